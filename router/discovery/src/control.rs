@@ -346,12 +346,13 @@ impl EndpointSources {
     /// Also forgets the drains of endpoints that have left the pool.
     fn view(&mut self) -> PoolView {
         let all = self.list();
-        self.drains.retain_engines(&all);
+        self.drains.retain_engines(&all, &self.pool.unready);
         self.drains.retain_peers(|url| self.named.contains_key(url));
 
         let (drained, open): (Vec<_>, _) = all.into_iter().partition(|listed| listed.drained);
         let view = PoolView {
             drained: drained.into_iter().map(|listed| listed.endpoint).collect(),
+            unready: Vec::new(),
             ..PoolView::clone(&self.pool)
         };
         view.with_endpoints(open.into_iter().map(|listed| listed.endpoint))

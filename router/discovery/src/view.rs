@@ -40,6 +40,9 @@ pub struct PoolView {
     pub peers: Vec<Arc<PoolEndpoint>>,
     /// Endpoints that an operator has drained. They get no requests, and are still monitored.
     pub drained: Vec<Arc<PoolEndpoint>>,
+    /// Endpoints of the manifests that are not ready. They are neither used nor monitored, but they
+    /// have not left, so they keep their drains. The view of a `PoolControl` has none.
+    pub unready: Vec<Arc<PoolEndpoint>>,
     pub strategy: Strategy,
     /// InferenceModels and InferenceModelRewrites of the pool, by model name.
     pub models: BTreeMap<String, ModelRule>,

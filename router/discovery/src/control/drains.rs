@@ -2,12 +2,14 @@
 //!
 //! A drain belongs to the engine that was meant, however the operator spelled it, and ends when that
 //! engine leaves the pool. So a new pod never inherits a drain through an address or a name, and the
-//! number of drains is bounded by the size of the pool.
+//! number of drains is bounded by the size of the pool. A pod that is not ready has not left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use super::ListedEndpoint;
+use super::{ListedBy, ListedEndpoint};
+use crate::endpoint::PoolEndpoint;
 
 #[derive(Default)]
 pub(super) struct Drains {
@@ -48,15 +50,22 @@ impl Drains {
         }
     }
 
-    /// Forgets the drains of engines that are not in `pool`, which is sorted by address.
-    pub(super) fn retain_engines(&mut self, pool: &[ListedEndpoint]) {
+    /// Forgets the drains of engines that are in neither `pool`, which is sorted by address, nor
+    /// `unready`.
+    pub(super) fn retain_engines(
+        &mut self,
+        pool: &[ListedEndpoint],
+        unready: &[Arc<PoolEndpoint>],
+    ) {
         self.engines.retain(|address, at_address| {
             let start = pool.partition_point(|listed| listed.endpoint.address < *address);
             let end = pool.partition_point(|listed| listed.endpoint.address <= *address);
             let present = &pool[start..end];
 
-            at_address
-                .retain(|drained| present.iter().any(|listed| is_same_engine(drained, listed)));
+            at_address.retain(|drained| {
+                present.iter().any(|listed| is_same_engine(drained, listed))
+                    || is_unready(drained, unready)
+            });
             !at_address.is_empty()
         });
     }
@@ -74,6 +83,13 @@ fn is_same_engine(drained: &ListedEndpoint, listed: &ListedEndpoint) -> bool {
         return true;
     }
     drained.endpoint.name == listed.endpoint.name && drained.endpoint.url == listed.endpoint.url
+}
+
+fn is_unready(drained: &ListedEndpoint, unready: &[Arc<PoolEndpoint>]) -> bool {
+    let is_same_pod = |pod: &Arc<PoolEndpoint>| {
+        pod.address == drained.endpoint.address && pod.name == drained.endpoint.name
+    };
+    drained.listed_by == ListedBy::Pool && unready.iter().any(is_same_pod)
 }
 
 #[cfg(test)]
@@ -135,6 +151,24 @@ mod tests {
                 let mut sources = pod_drained_by(spelling);
                 assert_eq!(sources.drained_among(&[successor]), 0, "{spelling}");
                 assert!(sources.drains.engines.is_empty(), "{spelling}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_same_pod_is_drained_after_it_was_not_ready() {
+        for spelling in SPELLINGS {
+            for (name, expected) in [("default/pod", 1), ("default/new", 0)] {
+                let mut sources = pod_drained_by(spelling);
+                let pod = PoolEndpoint::new(name, ADDRESS.parse().unwrap());
+                sources.pool = Arc::new(PoolView {
+                    unready: vec![Arc::new(pod)],
+                    ..PoolView::default()
+                });
+                assert_eq!(sources.view(), PoolView::default(), "{spelling}");
+
+                let drained = sources.drained_among(&[(name, ADDRESS)]);
+                assert_eq!(drained, expected, "{spelling}");
             }
         }
     }

@@ -49,16 +49,27 @@ pub(crate) struct ResolvedEndpoint {
 impl Resolved {
     /// `strategy` applies if the pool's manifests set none.
     pub(crate) fn view(&self, synced: bool, strategy: &Strategy) -> PoolView {
-        let ready = self.endpoints.values().filter(|resolved| resolved.ready);
+        let mut ready = Vec::new();
+        let mut unready = Vec::new();
+        for resolved in self.endpoints.values() {
+            let endpoint = Arc::clone(&resolved.endpoint);
+            if resolved.ready {
+                ready.push(endpoint);
+            } else {
+                unready.push(endpoint);
+            }
+        }
+
         let view = PoolView {
             pool: self.pool.clone(),
             synced,
             strategy: self.rules.strategy.as_ref().unwrap_or(strategy).clone(),
             models: self.rules.models.clone(),
             objectives: self.rules.objectives.clone(),
+            unready,
             ..PoolView::default()
         };
-        view.with_endpoints(ready.map(|resolved| Arc::clone(&resolved.endpoint)))
+        view.with_endpoints(ready)
     }
 
     /// The address and name of every endpoint, ready or not.
