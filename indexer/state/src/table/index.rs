@@ -13,9 +13,13 @@
 //! | *head*: any other block | in `by_key` |
 //!
 //! If two different prefixes collide in all 64 bits of their keys, and the older block is linked,
-//! the collision goes unnoticed. Readers then hear of that key twice, and the table stays sound. But
-//! a copy that has restored the older block from an image holds it as a head and notices, so the
-//! fingerprints of the two copies part.
+//! the collision goes unnoticed. The table stays sound, but readers hear of that key twice, and hear
+//! of its removal while the other hash still has it. A copy that has restored the older block from
+//! an image holds it as a head and notices, as an older release with an index of all keys does.
+//! The fingerprints of such copies then part.
+//!
+//! By chance that hardly ever happens, but a writer can cause it without any search: the chain value
+//! of a first block is its local hash, which the writer may set to a linked block's chain value.
 
 use hashbrown::HashMap;
 use proto_model::Medium;
