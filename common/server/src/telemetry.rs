@@ -1,5 +1,6 @@
 //! Logs to standard error, and traces over OTLP where an endpoint is given.
 
+mod compat;
 mod otlp;
 mod settings;
 mod trace_context;

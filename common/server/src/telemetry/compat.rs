@@ -1,0 +1,60 @@
+//! The log filters of the releases up to 4c3813dc, which may name crates whose code has moved.
+
+/// A target of those releases, and the target that its log lines have.
+const MOVED_TARGETS: [(&str, &str); 3] = [
+    ("services_edge", "common_server"),
+    ("router_discovery", "router_monitor"),
+    ("router_discovery::monitor", "router_monitor"),
+];
+
+/// Adds a directive for each moved target, unless the filter names its new place itself.
+pub(super) fn add_moved_targets(directives: &mut Vec<String>) {
+    let mut moved: Vec<_> = directives
+        .iter()
+        .filter_map(|directive| moved(directive))
+        .collect();
+    moved.retain(|new| {
+        directives
+            .iter()
+            .all(|given| target_of(given) != target_of(new))
+    });
+    directives.extend(moved);
+}
+
+fn moved(directive: &str) -> Option<String> {
+    // The modules of `services_edge` have kept their names.
+    if let Some(module) = directive.strip_prefix("services_edge::") {
+        return Some(format!("common_server::{module}"));
+    }
+
+    let target = target_of(directive);
+    let (_, new) = MOVED_TARGETS.iter().find(|(old, _)| *old == target)?;
+    Some(directive.replacen(target, new, 1))
+}
+
+fn target_of(directive: &str) -> &str {
+    directive.split(['=', '[']).next().unwrap_or(directive)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::telemetry::TelemetrySettings;
+
+    #[test]
+    fn a_filter_follows_the_code_that_it_names() {
+        for (log_level, added) in [
+            ("info,services_edge=debug", ",common_server=debug"),
+            ("warn,services_edge::tls=off", ",common_server::tls=off"),
+            ("info,router_discovery=debug", ",router_monitor=debug"),
+            ("info,router_discovery::monitor=off", ",router_monitor=off"),
+            ("info,router_discovery::files=debug", ""),
+            ("info,router_discovery=off,router_monitor=debug", ""),
+        ] {
+            let settings = TelemetrySettings {
+                log_level: log_level.to_owned(),
+                ..Default::default()
+            };
+            assert_eq!(settings.filter(), format!("{log_level}{added}"));
+        }
+    }
+}
