@@ -144,7 +144,8 @@ impl<'a> CachedPrefixes<'a> {
                 f64::from(prompt.counted_tokens) / f64::from(prompt.prompt_tokens.max(1));
             evidence.indexed = Held {
                 tokens: row.reusable_tokens.min(prompt.prompt_tokens),
-                share: row.score * counted_share,
+                // A broken scorer's NaN becomes 0 too.
+                share: (row.score * counted_share).max(0.0),
             };
             evidence.speculative_tokens = row.speculative_tokens;
             evidence.is_complete = self.is_complete(row);
