@@ -62,14 +62,18 @@ impl Location {
 }
 
 /// An object, and how one client may look for it.
+#[derive(Hash)]
 pub(super) struct Query {
     pub(super) id: String,
     /// An engine that has the object answers a `GET` for one of these.
     pub(super) paths: Vec<String>,
     pub(super) key: Option<HeaderValue>,
     pub(super) clusters: AllowedClusters,
-    /// A search that began before this time may have missed an object that exists by now.
-    pub(super) asked_at: Instant,
+    /// A client may poll for an object that is still being made. That miss must not count for the
+    /// request that later continues the object.
+    pub(super) is_poll: bool,
+    /// A miss counts only while the engines stay the same.
+    pub(super) generation: u64,
 }
 
 /// The searches that wait for the background task.
@@ -153,9 +157,8 @@ impl Gateway {
             while running.try_join_next().is_some() {}
             let gateway = Arc::clone(&self);
             running.spawn(async move {
-                let began_at = Instant::now();
                 let location = gateway.search_fleet(&search.query).await;
-                gateway.stored.remember(&search.query, location, began_at);
+                gateway.stored.remember(&search.query, location);
                 let _ = search.result.send(location);
             });
         }

@@ -7,7 +7,7 @@
 
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
@@ -29,6 +29,9 @@ const OBJECTS_MAX: usize = 100_000;
 const CONVERSATION_ENGINES_MAX: usize = 4;
 
 const MISSES_MAX: usize = 10_000;
+
+/// Short, because an engine may store a response only when it has ended.
+const MISS_TTL: Duration = Duration::from_secs(5);
 
 const ID_BYTES_MAX: usize = 256;
 
@@ -62,7 +65,7 @@ pub(crate) struct StoredObjects {
     engines: Cache<String, EngineId>,
     /// The engines of each conversation's latest objects, newest first.
     conversations: Cache<u64, Vec<EngineId>>,
-    /// When a search that found nothing began, by the hash of its query.
+    /// When a search found nothing, by the hash of its query.
     misses: Cache<u64, Instant>,
     hasher: RandomState,
 }
@@ -94,7 +97,8 @@ impl Gateway {
             paths,
             key: request.headers.get(AUTHORIZATION).cloned(),
             clusters: request.clusters.clone(),
-            asked_at: Instant::now(),
+            is_poll: request.method == Method::GET,
+            generation: self.engines.generation(),
         };
         // The future is boxed because it is large, and few requests need it.
         Box::pin(self.find_object(query, request, &roster)).await
@@ -113,7 +117,7 @@ impl Gateway {
         let mut location = self.search_among(&likely, &query).await;
 
         if let Location::At(_) = location {
-            stored.remember(&query, location, query.asked_at);
+            stored.remember(&query, location);
         } else if let Some(remembered) = stored.remembered(&query, roster) {
             location = remembered;
         } else {
@@ -168,29 +172,19 @@ impl StoredObjects {
             return Some(Location::At(engine));
         }
 
-        self.has_missed(query).then_some(Location::Nowhere)
+        let missed_at = self.misses.get(&self.hasher.hash_one(query))?;
+        (missed_at.elapsed() < MISS_TTL).then_some(Location::Nowhere)
     }
 
-    /// `began_at` is when the search began that had this result.
-    pub(super) fn remember(&self, query: &Query, location: Location, began_at: Instant) {
+    pub(super) fn remember(&self, query: &Query, location: Location) {
         match location {
             Location::At(engine) => self.engines.insert(query.id.clone(), engine),
-            Location::Nowhere => self.misses.insert(self.hash_of(query), began_at),
+            Location::Nowhere => {
+                let query = self.hasher.hash_one(query);
+                self.misses.insert(query, Instant::now());
+            }
             Location::Unknown => {}
         }
-    }
-
-    /// A miss counts only for the requests that were already waiting when its search began. An engine
-    /// may store the object at any moment, for example when its response ends.
-    fn has_missed(&self, query: &Query) -> bool {
-        let began_at = self.misses.get(&self.hash_of(query));
-        began_at.is_some_and(|began_at| began_at > query.asked_at)
-    }
-
-    /// The same for queries that engines would answer alike.
-    fn hash_of(&self, query: &Query) -> u64 {
-        let parts = (&query.paths, &query.key, &query.clusters);
-        self.hasher.hash_one(parts)
     }
 
     fn known_engine(&self, id: &str, roster: &Roster) -> Option<EngineId> {
@@ -336,33 +330,7 @@ fn first_id(json: &[u8]) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use http::HeaderValue;
-    use router_monitor::AllowedClusters;
-
     use super::*;
-
-    #[test]
-    fn a_miss_counts_only_for_earlier_queries_with_the_same_key() {
-        let query = |key: &'static str, asked_at: Instant| Query {
-            id: "resp_1".to_owned(),
-            paths: vec!["/v1/responses/resp_1".to_owned()],
-            key: Some(HeaderValue::from_static(key)),
-            clusters: AllowedClusters::default(),
-            asked_at,
-        };
-        let before = Instant::now();
-        let began_at = before + Duration::from_millis(1);
-        let after = began_at + Duration::from_millis(1);
-
-        let objects = StoredObjects::default();
-        objects.remember(&query("one", before), Location::Nowhere, began_at);
-
-        assert!(objects.has_missed(&query("one", before)));
-        assert!(!objects.has_missed(&query("one", after)));
-        assert!(!objects.has_missed(&query("other", before)));
-    }
 
     #[test]
     fn an_id_is_found_wherever_the_answer_is_cut() {

@@ -1,6 +1,5 @@
 //! Objects that only one engine has, and how much work the search for them may cause.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -90,30 +89,16 @@ async fn a_response_is_found_where_its_conversation_was_not_before() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_stored_just_after_a_miss_is_found() {
-    static IS_STORED: AtomicBool = AtomicBool::new(false);
-    async fn stores_late(asked: Asked) {
-        if IS_STORED.load(SeqCst) {
-            holds(asked).await;
-        } else {
-            lacks(asked).await;
+async fn a_miss_is_remembered_but_not_for_another_key() {
+    let (engines, gateway) = pool(4).await;
+
+    for (headers, expected) in [("", 1), ("", 1), ("authorization: Bearer other\r\n", 2)] {
+        let answer = turn(&gateway, headers, "resp_expired_1").await;
+        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+        for engine in &engines {
+            assert_eq!(lookups(engine, "resp_expired_1"), expected);
         }
     }
-    let mut engines = Vec::new();
-    for _ in 0..5 {
-        engines.push(TestEngine::start("q", lacks).await);
-    }
-    engines.push(TestEngine::start("q", stores_late).await);
-    let addresses = Vec::from_iter(engines.iter().map(|engine| engine.address));
-    let gateway = TestGateway::without_scorer(&addresses).await;
-
-    let answer = turn(&gateway, "", "resp_held_1").await;
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-
-    IS_STORED.store(true, SeqCst);
-    let answer = turn(&gateway, "", "resp_held_1").await;
-    assert!(answer.ends_with("held"), "{answer}");
-    assert_eq!(lookups(&engines[5], "resp_held_1"), 2);
 }
 
 #[tokio::test]
