@@ -15,6 +15,6 @@ pub mod http;
 pub mod listener;
 pub mod memory;
 pub mod metrics;
-pub mod peer;
+pub mod process_client;
 pub mod telemetry;
 pub mod tls;

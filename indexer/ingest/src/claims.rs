@@ -17,7 +17,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use common_server::admin::Readiness;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
-use common_server::peer::PeerClient;
+use common_server::process_client::ProcessClient;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -56,7 +56,7 @@ impl Claimant {
     /// This ingestor may be among the `ingestors`. Never returns.
     pub async fn follow_others(
         self,
-        ingestors: Vec<PeerClient>,
+        ingestors: Vec<ProcessClient>,
         left_to_others: watch::Sender<BTreeSet<SocketAddr>>,
     ) {
         let diagnoses = Diagnoses::default();
@@ -115,7 +115,7 @@ impl Claimant {
 
 /// The answers that arrive in time. `addresses` has the latest successful lookup of each client.
 async fn fetch_all_claims(
-    ingestors: &[PeerClient],
+    ingestors: &[ProcessClient],
     addresses: &mut [Vec<SocketAddr>],
 ) -> Vec<io::Result<Claims>> {
     let mut requests = Vec::new();
@@ -131,7 +131,7 @@ async fn fetch_all_claims(
     join_all(requests).await.into_iter().flatten().collect()
 }
 
-async fn fetch_claims(client: &PeerClient, address: SocketAddr) -> io::Result<Claims> {
+async fn fetch_claims(client: &ProcessClient, address: SocketAddr) -> io::Result<Claims> {
     let response = client.get(&[address], ROUTE).await?;
     let body = axum::body::to_bytes(response.into_body(), ANSWER_BYTES_MAX)
         .await
@@ -179,7 +179,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let other = tokio::spawn(async { axum::serve(listener, routes).await });
-        let client = PeerClient::new(&address, None, ClientTls::default(), None);
+        let client = ProcessClient::new(&address, None, ClientTls::default(), None);
         let (leave, mut left) = watch::channel(BTreeSet::new());
         tokio::spawn(claimant.follow_others(vec![client], leave));
         left.changed().await.unwrap();

@@ -49,7 +49,10 @@ impl FirstReleaseFilter {
 
         for command in &mut batch.to_mut().commands {
             if let Command::Events(events) = command
-                && events.spaces.iter().any(KeySpace::needs_second_release)
+                && events
+                    .spaces
+                    .iter()
+                    .any(KeySpace::is_unreadable_by_first_release)
             {
                 events.spaces.clear();
                 for message in &mut events.messages {

@@ -12,7 +12,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use common_server::diagnosis::with_causes;
-use common_server::peer::PeerClient;
+use common_server::process_client::ProcessClient;
 use futures::TryStreamExt;
 use tempfile::{NamedTempFile, PathPersistError};
 use tokio::io::AsyncWriteExt;
@@ -56,7 +56,7 @@ fn backup_response(backup: Backup) -> Response {
 
 /// Puts the predecessor's backup into `directory`, if that is empty, and returns the file. A first
 /// process has no predecessor, so a failure is only logged.
-pub async fn copy_index(predecessor: &PeerClient, directory: &Path) -> Option<PathBuf> {
+pub async fn copy_index(predecessor: &ProcessClient, directory: &Path) -> Option<PathBuf> {
     if std::fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()) {
         return None;
     }
@@ -96,7 +96,7 @@ enum DownloadError {
     Persist(#[from] PathPersistError),
 }
 
-async fn download(predecessor: &PeerClient, directory: &Path) -> Result<PathBuf, DownloadError> {
+async fn download(predecessor: &ProcessClient, directory: &Path) -> Result<PathBuf, DownloadError> {
     let request = async {
         let addresses = predecessor.addresses().await?;
         predecessor.get(&addresses, "/v1/store/backup").await

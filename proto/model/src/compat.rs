@@ -6,7 +6,7 @@ impl KeySpace {
     /// Whether release b1fa6af cannot read this space. That release knows neither lookahead nor
     /// KV-cache groups.
     #[must_use]
-    pub fn needs_second_release(&self) -> bool {
+    pub fn is_unreadable_by_first_release(&self) -> bool {
         !matches!(self.extras, Extras::Published | Extras::Hidden)
     }
 }

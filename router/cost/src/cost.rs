@@ -8,7 +8,8 @@
 //!    any input, because engines report nonsense too: [`share`] clamps a ratio and turns NaN into 0.
 //!    Multiply by `self.pace` if a slower engine takes longer for it.
 //! 2. Add the method to one of the four parts in [`Terms::sum`]. Use `wait` only for a delay of the
-//!    first token, because that part also decides whether a request may leave for a peer. A fifth
+//!    first token, because that part also decides whether a request may leave for a peer. A price
+//!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
 //! 3. Name the term in the table "The cost" of `docs/picking.md`, and add a case to `tests/rules.rs`.
 //!

@@ -33,5 +33,5 @@ pub use cost::Cost;
 pub use policy::Policy;
 pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
 pub use sent::{SentId, SentRequest, SentRequests};
-pub use shortlist::{BEST_HOLDERS, COMPARED_WHOLE_MAX, draw};
+pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

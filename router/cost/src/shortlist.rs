@@ -7,7 +7,7 @@ use crate::jitter::Jitter;
 pub const COMPARED_WHOLE_MAX: usize = 64;
 
 /// How many endpoints with a prefix of the prompt are compared in a larger pool.
-pub const BEST_HOLDERS: usize = 16;
+pub const LONGEST_PREFIXES: usize = 16;
 
 const DRAWN: usize = 16;
 

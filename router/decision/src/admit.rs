@@ -138,15 +138,15 @@ impl Admitter {
             return Ok(None);
         };
 
+        // A body of an unknown path may be work for the model too.
+        let mut requirements = Requirements::of(pool, route, parsed);
+        requirements.purpose = Purpose::Inference;
+
         let arrival = Arrival {
             priority: parsed.model.priority,
             tenant: route.tenant(),
             bytes: body.len(),
-            // A body of an unknown path may be work for the model too.
-            requirements: Requirements {
-                purpose: Purpose::Inference,
-                ..Requirements::of(pool, route, parsed)
-            },
+            requirements,
         };
         flow_control.enter(arrival, capacity_of).map(Some)
     }

@@ -131,13 +131,14 @@ impl Committer {
         Routed {
             endpoints,
             model: request.model().to_owned(),
+            requirements: request.requirements,
             body: changes.body,
             transfers,
             is_single_use: request.has_kv_transfer,
             set_headers: changes.set_headers,
             remove_headers: changes.remove_headers,
             model_name: request.parsed.model_name_restorer(),
-            crossing: Some(hop),
+            cluster_hop: Some(hop),
             observer,
         }
     }

@@ -21,6 +21,7 @@ pub(crate) use routed::host_of;
 pub use routed::{
     P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER, Transfers,
 };
+pub(crate) use subset::AddressSet;
 pub use subset::{Subset, SubsetEntry, allowed};
 
 #[async_trait]

@@ -5,7 +5,7 @@
 //!          which     cached in       a few of     here, or
 //!          engines   a large pool    many         at a peer
 //! ```
-//! A new filter is a function in `rules.rs`.
+//! `rules.rs` says how to add a filter.
 
 mod capacity;
 mod clusters;

@@ -57,6 +57,7 @@ pub use hash::stable_hash;
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::prompt_hashes::names_conversation;
+pub use request::{Requirements, reads_header};
 pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,

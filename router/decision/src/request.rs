@@ -12,17 +12,30 @@ use bytes::Bytes;
 use router_discovery::PoolView;
 use router_openai::{
     ApiPath, BodyDecoder, BodyFields, BodyText, MEDIA_BYTES, Member, ModelNameRestorer, Refused,
-    RefusedKind, TransferBodies, is_encoded, parse_body, plain_path, text_bytes,
+    RefusedKind, TransferBodies, is_encoded, is_steering, parse_body, plain_path, text_bytes,
 };
 use serde::Deserialize;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 use crate::RouteRequest;
 
-pub(crate) use requirements::{Purpose, Requirements};
+pub(crate) use requirements::Purpose;
+pub use requirements::Requirements;
 
 /// The last parts of the paths that need only the engine's tokenizer.
 const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];
+
+/// Whether a decision depends on a header, or continues the trace that it names. Our gateway passes on
+/// no others.
+#[must_use]
+pub fn reads_header(name: &str) -> bool {
+    name.starts_with("x-llm-d-")
+        || name.starts_with("x-gateway-")
+        || is_steering(name)
+        || prompt_hashes::names_conversation(name)
+        || requirements::HEADERS.contains(&name)
+        || matches!(name, "content-encoding" | "traceparent" | "tracestate")
+}
 
 /// How much of a body is parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -355,7 +355,7 @@ impl PickerSettings {
         if self.speculation.as_millis() == 0 || self.speculation > SPECULATION_MAX {
             mistakes.push("speculation", HumanDuration(self.speculation), "1ms to 1m");
         }
-        mistakes.some_time(&[
+        mistakes.nonzero_durations(&[
             ("scorer_timeout", self.scorer_timeout),
             ("scorer_age_max", self.scorer_age_max),
         ]);

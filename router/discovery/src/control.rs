@@ -21,7 +21,7 @@ use futures::StreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub use self::candidates::Strangers;
+pub use self::candidates::UnknownCandidates;
 use self::drains::Drains;
 pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorEntry;

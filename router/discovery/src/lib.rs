@@ -23,7 +23,8 @@ mod view;
 
 pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
-    EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError, Strangers,
+    EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError,
+    UnknownCandidates,
 };
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};

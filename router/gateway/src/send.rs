@@ -39,7 +39,7 @@ type Answered = Result<Answer, EngineError>;
 struct Sender<'a> {
     gateway: &'a Gateway,
     request: &'a EngineRequest,
-    /// The engines that may serve the request; empty: all.
+    /// The engines that may serve the request, or is empty if all may.
     subset: &'a [EngineId],
     routed: Routed,
     changes: Changes,
@@ -53,7 +53,7 @@ struct Sender<'a> {
 }
 
 impl Gateway {
-    /// `subset` has the engines that may serve the request; empty: all.
+    /// `subset` has the engines that may serve the request, or is empty if all may.
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
@@ -159,7 +159,7 @@ impl<'a> Sender<'a> {
     }
 
     fn can_send_to(&self, engine: &Engine) -> bool {
-        let may_cross = self.routed.crossing.is_some();
+        let may_cross = self.routed.cluster_hop.is_some();
         engine.takes_requests() && !engine.is_lost() && (engine.peer().is_none() || may_cross)
     }
 

@@ -102,7 +102,7 @@ impl GatewaySettings {
         }
 
         mistakes.at_least_one(&[("requests", self.requests_max)]);
-        mistakes.some_time(&[
+        mistakes.nonzero_durations(&[
             ("connect_timeout", self.connect_timeout),
             ("silence_timeout", self.silence_timeout),
         ]);

@@ -17,8 +17,8 @@ use crate::send::request::EngineRequest;
 use named_model::{model_in_json, models_beside_json};
 
 impl Gateway {
-    /// The engines that may serve the request; empty: all. `object_engine` has the stored object that
-    /// the request names.
+    /// The engines that may serve the request. The list is empty if all may. `object_engine` has the
+    /// stored object that the request names.
     pub(crate) async fn subset(
         &self,
         request: &EngineRequest,

@@ -100,7 +100,7 @@ impl Engine {
             sharing: Mutex::default(),
             load: ArcSwapOption::empty(),
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
-            health_tier: AtomicU8::new(HealthTier::Open as u8),
+            health_tier: AtomicU8::new(HealthTier::Healthy as u8),
             is_half_open: AtomicBool::new(false),
             has_trouble: AtomicBool::new(false),
             numbering: Mutex::default(),

@@ -349,8 +349,8 @@ impl Health {
             self.waited = Duration::ZERO;
             self.abandoned = Abandoned::default();
             let tier = match cause {
-                Cause::NotAsked => HealthTier::Open,
-                Cause::Sleeps => HealthTier::Closed,
+                Cause::NotAsked => HealthTier::Healthy,
+                Cause::Sleeps => HealthTier::Excluded,
                 _ => HealthTier::LastResort,
             };
             return (Some(cause), tier);
@@ -373,7 +373,7 @@ impl Health {
         if self.is_doubted(&overdue, now) {
             (None, HealthTier::Doubted)
         } else {
-            (None, HealthTier::Open)
+            (None, HealthTier::Healthy)
         }
     }
 
@@ -478,7 +478,7 @@ impl Health {
 
         // A request that still waits at the engine is a probe already.
         if now >= probe.due_at && self.waiting.is_empty() {
-            HealthTier::Open
+            HealthTier::Healthy
         } else {
             HealthTier::LastResort
         }

@@ -30,9 +30,9 @@ mod tests;
 pub use clusters::{AllowedClusters, ClusterLoad, MeanLoad, Peer};
 pub use engine::{Drain, Engine, EngineId};
 pub use engines::{
-    Administered, EngineOutcome, Engines, LoadCounters, NoSuchEngine, Roster, Selection,
+    Administered, EngineOutcome, Engines, LoadCounters, NoSuchEngine, Roster, AdministeredEngines,
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use metrics::{EngineLoad, Served};
-pub use poll::ReadingExchange;
+pub use poll::SampleExchange;
 pub use settings::{MonitorSettings, ScrapeMistake};

@@ -19,7 +19,7 @@ pub(crate) use self::text::read;
 /// The most ranks that are read of one engine.
 pub(crate) const RANKS_MAX: usize = 1024;
 
-/// One sample of an engine's metrics. Another field needs another `ReadingExchange::FORMAT`.
+/// One sample of an engine's metrics. Another field needs another `SampleExchange::FORMAT`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EngineLoad {
     /// Requests of all data-parallel ranks together, and the mean of their caches' usage.

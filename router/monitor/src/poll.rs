@@ -33,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use self::p2p_ports::P2pPorts;
 pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
-pub use self::sharing::ReadingExchange;
+pub use self::sharing::SampleExchange;
 pub(crate) use self::sharing::Sharing;
 use crate::{Engine, Engines};
 

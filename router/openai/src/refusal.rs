@@ -5,7 +5,7 @@
 //! begins as a `SelectionError` of `router/cost`. Mind that:
 //!
 //! - a prompt's tokens are an estimate unless an endpoint holds all of them (`held_prefix_only`);
-//! - our gateway passes on only `deciding_headers`, and decides by itself on another try;
+//! - our gateway passes on only the headers of `reads_header`, and decides by itself on another try;
 //! - bodies of other paths or in an unknown encoding pass unread, and only our gateway finds a model
 //!   in a form or a query;
 //! - a scorer's errors refuse no request, because the picker then decides without scores.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use proto_api::{Failure, limits};
 use router_decision::{Subset, SubsetEntry};
-use router_discovery::{PoolControl, PoolView, Strangers};
+use router_discovery::{PoolControl, PoolView, UnknownCandidates};
 use router_monitor::{Cause, Engine, Engines};
 use tokio::time::{Instant, timeout};
 
@@ -34,7 +34,7 @@ struct AddressCache {
     view: Arc<PoolView>,
     since: Instant,
     /// By candidate: its addresses, and how much was tried to find them.
-    addresses: HashMap<String, (Vec<SocketAddr>, Strangers)>,
+    addresses: HashMap<String, (Vec<SocketAddr>, UnknownCandidates)>,
 }
 
 /// The candidates of one request, as far as the pool has them.
@@ -64,7 +64,7 @@ impl NamedCandidates {
     pub(crate) async fn resolve(
         &self,
         candidates: Vec<String>,
-        strangers: Strangers,
+        strangers: UnknownCandidates,
     ) -> Result<Resolved, Failure> {
         at_most("candidates", candidates.len(), limits::CANDIDATES)?;
         let longest = candidates.iter().map(String::len).max();
@@ -102,7 +102,11 @@ impl NamedCandidates {
     }
 
     /// The addresses of each candidate. Waits briefly for the first check of new engines among them.
-    async fn find(&self, candidates: &[&str], strangers: Strangers) -> Vec<Vec<SocketAddr>> {
+    async fn find(
+        &self,
+        candidates: &[&str],
+        strangers: UnknownCandidates,
+    ) -> Vec<Vec<SocketAddr>> {
         let found = self.pool.find(candidates, strangers).await;
 
         let roster = self.engines.current();

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use common_server::metrics::Registry;
 use proto_api::{Failure, FailureKind, limits, v1};
 use router_decision::Decider;
-use router_discovery::{PoolControl, Strangers};
+use router_discovery::{PoolControl, UnknownCandidates};
 
 use crate::candidates::{NamedCandidates, Resolved};
 use crate::prompt::Prompt;
@@ -114,11 +114,11 @@ impl Picks {
         rights: PickRights,
     ) -> Result<Resolved, Failure> {
         let strangers = if rights.adds && self.takes_candidates {
-            Strangers::Add
+            UnknownCandidates::Add
         } else if rights.writes {
-            Strangers::LookUp
+            UnknownCandidates::LookUp
         } else {
-            Strangers::Ignore
+            UnknownCandidates::Ignore
         };
 
         let resolved = self.named.resolve(candidates, strangers).await?;
@@ -130,9 +130,9 @@ impl Picks {
         Ok(resolved)
     }
 
-    fn none_in_pool(&self, first: &str, strangers: Strangers) -> Failure {
+    fn none_in_pool(&self, first: &str, strangers: UnknownCandidates) -> Failure {
         let advice = match strangers {
-            Strangers::Add => "name engines as ip:port, host:port or by their URL",
+            UnknownCandidates::Add => "name engines as ip:port, host:port or by their URL",
             _ if self.takes_candidates => {
                 "only callers with the right to write add engines: see access.clients, or without \
                  it epp.operator_networks"

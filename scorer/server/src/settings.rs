@@ -141,7 +141,7 @@ impl ScorerSettings {
         }
 
         mistakes.at_least_one(&[("in_flight", self.in_flight), ("streams", self.streams)]);
-        mistakes.some_time(&[("estimated_lifetime", self.estimated_lifetime)]);
+        mistakes.nonzero_durations(&[("estimated_lifetime", self.estimated_lifetime)]);
         if let Some(size) = self.index_memory.filter(|size| size.bytes() < 1 << 20) {
             mistakes.push("index_memory", size, "at least 1MiB");
         }

@@ -68,7 +68,7 @@ impl Mistakes {
     }
 
     /// Records each of these times that is 0.
-    pub fn some_time(&mut self, times: &[(&str, Duration)]) {
+    pub fn nonzero_durations(&mut self, times: &[(&str, Duration)]) {
         for (key, _) in times.iter().filter(|(_, time)| time.is_zero()) {
             self.push(*key, "0s", "more than 0s");
         }

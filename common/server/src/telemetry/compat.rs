@@ -1,7 +1,12 @@
 //! The log filters of the releases up to 4c3813dc, which may name crates whose code has moved.
 
 /// A target of those releases, and the target that its log lines have.
-const MOVED_TARGETS: [(&str, &str); 3] = [
+const MOVED_TARGETS: [(&str, &str); 8] = [
+    ("kvatlas", "indexer_ingest::warm_up"),
+    ("kvatlas", "indexer_store::backup_http"),
+    ("kvatlas", "indexer_store_raft::bootstrap"),
+    ("kvatlas", "router_decision::departed"),
+    ("kvatlas", "router_discovery::announced"),
     ("services_edge", "common_server"),
     ("router_discovery", "router_monitor"),
     ("router_discovery::monitor", "router_monitor"),
@@ -9,27 +14,26 @@ const MOVED_TARGETS: [(&str, &str); 3] = [
 
 /// Adds a directive for each moved target, unless the filter names its new place itself.
 pub(super) fn add_moved_targets(directives: &mut Vec<String>) {
-    let mut moved: Vec<_> = directives
-        .iter()
-        .filter_map(|directive| moved(directive))
-        .collect();
-    moved.retain(|new| {
+    let mut added: Vec<_> = directives.iter().flat_map(|given| moved(given)).collect();
+    added.retain(|new| {
         directives
             .iter()
             .all(|given| target_of(given) != target_of(new))
     });
-    directives.extend(moved);
+    directives.extend(added);
 }
 
-fn moved(directive: &str) -> Option<String> {
+fn moved(directive: &str) -> Vec<String> {
     // The modules of `services_edge` have kept their names.
     if let Some(module) = directive.strip_prefix("services_edge::") {
-        return Some(format!("common_server::{module}"));
+        return vec![format!("common_server::{module}")];
     }
 
-    let target = target_of(directive);
-    let (_, new) = MOVED_TARGETS.iter().find(|(old, _)| *old == target)?;
-    Some(directive.replacen(target, new, 1))
+    MOVED_TARGETS
+        .iter()
+        .filter(|(old, _)| *old == target_of(directive))
+        .map(|(old, new)| directive.replacen(old, new, 1))
+        .collect()
 }
 
 fn target_of(directive: &str) -> &str {

@@ -17,7 +17,7 @@ impl Translator {
         if !pending
             .spaces
             .iter()
-            .any(|space| space.needs_second_release())
+            .any(|space| space.is_unreadable_by_first_release())
         {
             return;
         }

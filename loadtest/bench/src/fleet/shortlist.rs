@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use router_cost::{
-    BEST_HOLDERS, COMPARED_WHOLE_MAX, Candidate, Policy, SelectionRequest, draw, select,
+    COMPARED_WHOLE_MAX, Candidate, LONGEST_PREFIXES, Policy, SelectionRequest, draw, select,
     share_of_others,
 };
 
@@ -30,7 +30,7 @@ pub(super) fn shortlist(policy: &Policy, candidates: &[Candidate], seed: u64) ->
     holders.retain(|at| candidates[*at].reusable_tokens > 0);
     let held = |at: usize| Reverse(candidates[at].reusable_tokens);
     holders.sort_by_cached_key(|at| (held(*at), !listed.contains(at), tie(*at)));
-    holders.truncate(BEST_HOLDERS);
+    holders.truncate(LONGEST_PREFIXES);
     holders.retain(|at| !listed.contains(at));
     listed.extend(holders);
     listed

@@ -108,7 +108,7 @@ impl<'a> P2pSources<'a> {
         }
 
         let offer = self.best_offer(engine)?;
-        offer.engine.named_as_source();
+        offer.engine.named_as_p2p_source();
 
         Some(P2pSource {
             engine: Arc::clone(offer.engine),

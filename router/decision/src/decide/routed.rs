@@ -8,7 +8,7 @@ use router_monitor::Engine;
 use router_openai::{ApiPath, ModelNameRestorer, TransferBodies, parse_body};
 use serde_json::{Value, json};
 
-use crate::{ClusterHop, Prefill, REGIONS_HEADER, ResponseObserver};
+use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -28,6 +28,8 @@ pub struct Routed {
     pub endpoints: Vec<Arc<Engine>>,
     /// The model that the engine is asked for; empty where none was read.
     pub model: String,
+    /// A front end that tries further engines than `endpoints` must keep to those that these permit.
+    pub requirements: Requirements,
     /// Replaces the request's body.
     pub body: Option<Bytes>,
     /// `None`: no other engine helps with the prompt, unless a header says so.
@@ -42,7 +44,7 @@ pub struct Routed {
     /// Set if the model was renamed: restores the client's name in the response.
     pub model_name: Option<ModelNameRestorer>,
     /// Also set without peers, because one may appear before a retry. `None`: no peer gets the request.
-    pub crossing: Option<ClusterHop>,
+    pub cluster_hop: Option<ClusterHop>,
     pub observer: Box<dyn ResponseObserver>,
 }
 
@@ -59,7 +61,7 @@ impl Routed {
     /// For a proxy that sends the same headers to every fallback. A peer is then no fallback, because
     /// it needs its own key. The fallbacks of a peer are engines of this cluster.
     pub fn fix_headers(&mut self) {
-        let (Some(hop), Some(first)) = (&self.crossing, self.endpoints.first().cloned()) else {
+        let (Some(hop), Some(first)) = (&self.cluster_hop, self.endpoints.first().cloned()) else {
             return;
         };
         self.endpoints

@@ -3,7 +3,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use hashbrown::HashSet;
 use router_monitor::Engine;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -13,7 +12,7 @@ pub enum Subset {
     Only(Vec<SubsetEntry>),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubsetEntry {
     pub ip: IpAddr,
     /// `None`: every port of the address.
@@ -53,24 +52,53 @@ impl SubsetEntry {
     }
 }
 
+/// A subset in a form that can be searched. The default has every address.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct AddressSet {
+    /// Sorted, and with canonical IP addresses.
+    entries: Option<Vec<SubsetEntry>>,
+}
+
+impl AddressSet {
+    pub(crate) fn of(subset: &Subset) -> Self {
+        let Subset::Only(entries) = subset else {
+            return Self::default();
+        };
+
+        let mut entries = entries.clone();
+        for entry in &mut entries {
+            entry.ip = entry.ip.to_canonical();
+        }
+        entries.sort_unstable();
+
+        Self {
+            entries: Some(entries),
+        }
+    }
+
+    pub(crate) fn contains(&self, address: SocketAddr) -> bool {
+        let Some(entries) = &self.entries else {
+            return true;
+        };
+
+        let covering = SubsetEntry::covering(address);
+        covering
+            .iter()
+            .any(|entry| entries.binary_search(entry).is_ok())
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.entries.as_deref().map_or(0, size_of_val)
+    }
+}
+
 /// The engines that the subset allows, in the same order.
 pub fn allowed<'a>(engines: &'a [Arc<Engine>], subset: &Subset) -> Vec<&'a Arc<Engine>> {
-    let entries = match subset {
-        Subset::Only(entries) if !engines.is_empty() => entries,
-        _ => return engines.iter().collect(),
-    };
-
-    let canonical = |entry: &SubsetEntry| SubsetEntry {
-        ip: entry.ip.to_canonical(),
-        port: entry.port,
-    };
-    let entries: HashSet<_> = entries.iter().map(canonical).collect();
-
-    let is_allowed = |engine: &&Arc<Engine>| {
-        let covering = SubsetEntry::covering(engine.id.address);
-        covering.iter().any(|entry| entries.contains(entry))
-    };
-    engines.iter().filter(is_allowed).collect()
+    let addresses = AddressSet::of(subset);
+    engines
+        .iter()
+        .filter(|engine| addresses.contains(engine.id.address))
+        .collect()
 }
 
 #[cfg(test)]

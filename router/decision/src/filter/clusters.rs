@@ -165,9 +165,9 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
 
     match peer.health_tier() {
         _ if lacks_model => Fitness::Unlisted,
-        HealthTier::Open if names_model && !is_full(&load, limits) => Fitness::Serves,
-        HealthTier::Open | HealthTier::Doubted => Fitness::IfNeeded,
-        HealthTier::LastResort | HealthTier::Closed => Fitness::Failing,
+        HealthTier::Healthy if names_model && !is_full(&load, limits) => Fitness::Serves,
+        HealthTier::Healthy | HealthTier::Doubted => Fitness::IfNeeded,
+        HealthTier::LastResort | HealthTier::Excluded => Fitness::Failing,
     }
 }
 

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::rules;
 use crate::request::{Purpose, Requirements};
-use crate::{Subset, SubsetEntry, stable_hash};
+use crate::{SubsetEntry, stable_hash};
 
 /// Bounds each cache, in engines. Clients choose the models' names, and so the number of entries.
 const CACHED_ENGINES_MAX: u64 = 1 << 16;
@@ -25,8 +25,8 @@ const CACHED_ENGINES_MAX: u64 = 1 << 16;
 /// An entry weighs as much as this many engines, beside those that it lists.
 const ENTRY_ENGINES: usize = 8;
 
-/// This many bytes of a model's name weigh as much as an engine.
-const NAME_BYTES_PER_ENGINE: usize = 32;
+/// This many bytes of a request's requirements weigh as much as an engine.
+const BYTES_PER_ENGINE: usize = 32;
 
 /// How long a group that was found saturated is not searched for capacity again.
 const SATURATED_FOR: Duration = Duration::from_millis(20);
@@ -324,13 +324,7 @@ struct EngineCount;
 
 impl Weighter<Requirements, Weak<EligibleSet>> for EngineCount {
     fn weight(&self, requirements: &Requirements, _: &Weak<EligibleSet>) -> u64 {
-        let subset = match &requirements.subset {
-            Subset::Whole => 0,
-            Subset::Only(entries) => entries.len(),
-        };
-        let regions = requirements.clusters.regions().unwrap_or_default();
-        let names = (requirements.model.len() + regions.len()) / NAME_BYTES_PER_ENGINE;
-        (ENTRY_ENGINES + subset + names) as u64
+        (ENTRY_ENGINES + requirements.heap_bytes() / BYTES_PER_ENGINE) as u64
     }
 }
 
@@ -378,12 +372,10 @@ mod tests {
         let (_views, receiver) = tokio::sync::watch::channel(Arc::new(view));
         let monitor = Arc::new(Engines::new(Default::default(), receiver).unwrap());
         let sets = EligibleSets::new(Arc::clone(&monitor));
-        let requirements = |model: &str| Requirements {
-            pool: None,
-            model: model.to_owned(),
-            subset: Subset::Whole,
-            clusters: Default::default(),
-            purpose: Purpose::Inference,
+        let requirements = |model: &str| {
+            let mut requirements = Requirements::default();
+            requirements.model = model.to_owned();
+            requirements
         };
         let set_of = |model: &str| sets.get(&monitor.current(), &requirements(model));
 

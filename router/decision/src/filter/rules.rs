@@ -2,34 +2,35 @@
 //!
 //! To add a filter, choose its kind:
 //!
-//! - A constraint that no request may escape goes into [`permitted`], which holds for every role.
-//!   If it leaves no engine, [`decode_engines`] refuses the request.
+//! - A constraint, such as a required label, holds even if it leaves no engine. It goes into
+//!   [`Requirements::permits`], and the top of `request/requirements.rs` has the steps.
 //! - A preference is a step of [`decode_engines`] that calls [`keep_best`], and so never leaves none.
 //!   Lists of models are such hints: they may cost a cache hit, but never a request.
 //!
-//! A rule learns about the request from [`Requirements`] only, so give that a field for a header or a
-//! setting. An engine's labels are in `engine.endpoint.labels`. Large pools cache the result until the
-//! pool, or an engine's health tier or models change. So a rule must not read load: that is a cost.
+//! A rule learns about the request from [`Requirements`] only. It must not read an engine's load, which
+//! is a cost: large pools cache the result, and notice only changes of members, health tiers and models.
 
 use std::sync::Arc;
 
 use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster};
 use router_openai::{Refused, RefusedKind};
 
-use crate::allowed;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::{Purpose, Requirements};
 
-/// Those of `engines` that the request may touch at all, in the same order. They may be decode or
-/// prefill engines, P2P sources, or peers, which have no labels.
+/// Those of `engines` that the request may touch at all, in the same order.
 pub(super) fn permitted<'a>(
     engines: &'a [Arc<Engine>],
     requirements: &Requirements,
 ) -> Vec<&'a Arc<Engine>> {
-    allowed(engines, &requirements.subset)
+    engines
+        .iter()
+        .filter(|engine| requirements.permits(engine))
+        .collect()
 }
 
-/// The engines that may answer the request, in the pool's order. Never empty.
+/// The engines that may answer the request, in the pool's order. Never empty. Without disaggregated
+/// prefill, every engine is a decode engine.
 pub(super) fn decode_engines<'a>(
     monitor: &Engines,
     roster: &'a Roster,
@@ -56,7 +57,7 @@ pub(super) fn prefill_engines<'a>(
     eligible.retain(|engine| {
         // An engine that also answers requests gets its half-open probes that way.
         let awaits_probe = engine.is_half_open() && !engine.endpoint.only_prefills();
-        engine.health_tier() == HealthTier::Open && !awaits_probe
+        engine.health_tier() == HealthTier::Healthy && !awaits_probe
     });
 
     // A name that no engine lists may be an alias, which prefill engines know as well as the others.
@@ -111,7 +112,7 @@ fn keep_serving_model(
 fn keep_healthiest(engines: &mut Vec<&Arc<Engine>>, purpose: Purpose) -> Result<(), Refused> {
     match purpose {
         Purpose::Inference => {
-            if keep_best(engines, Engine::health_tier) == Some(HealthTier::Closed) {
+            if keep_best(engines, Engine::health_tier) == Some(HealthTier::Excluded) {
                 let message = "every engine for this request sleeps: wake one up";
                 return Err(Refused::new(RefusedKind::NoEndpoint, message));
             }
@@ -122,7 +123,7 @@ fn keep_healthiest(engines: &mut Vec<&Arc<Engine>>, purpose: Purpose) -> Result<
         Purpose::Other => {
             // The outcome of such a request is not judged, so it cannot be a half-open probe.
             keep_best(engines, |engine| match engine.health_tier() {
-                HealthTier::Open if engine.is_half_open() => HealthTier::LastResort,
+                HealthTier::Healthy if engine.is_half_open() => HealthTier::LastResort,
                 tier => tier,
             });
         }

@@ -198,11 +198,11 @@ impl<'a> Shortlist<'a> {
         let roster = self.filter.engines.of_pool(self.requirements.pool);
 
         // This is the usual case, and saves applying the rules twice.
-        let is_open = |engine: &Arc<Engine>| engine.health_tier() == HealthTier::Open;
+        let is_healthy = |engine: &Arc<Engine>| engine.health_tier() == HealthTier::Healthy;
         let is_unchanged = Arc::ptr_eq(&roster, &self.set.roster)
             && !self.set.is_large()
             && roster.prefill.is_empty()
-            && self.destinations.iter().all(is_open);
+            && self.destinations.iter().all(is_healthy);
         if is_unchanged {
             return Ok(());
         }

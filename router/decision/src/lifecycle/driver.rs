@@ -107,7 +107,7 @@ impl ResponseObserver for Driver {
 
     fn has_timed_out(&self) -> bool {
         let attempt = self.request.attempt.as_ref();
-        attempt.is_some_and(Attempt::is_hopeless)
+        attempt.is_some_and(Attempt::has_timed_out)
     }
 
     fn has_never_seen_response(&self) -> bool {

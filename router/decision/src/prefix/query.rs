@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
-use router_cost::BEST_HOLDERS;
+use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRouting, Strategy};
 use router_openai::{ApiPath, truncated_to, with_hashed_media};
 
@@ -147,7 +147,7 @@ impl<'a, 's> Query<'a, 's> {
 
         let mut partial_response = None;
         if self.shortlist.is_partial() && !older_scorers.need_all_engines() {
-            query.request.best_holders = BEST_HOLDERS as u32;
+            query.request.best_holders = LONGEST_PREFIXES as u32;
             query.request.seed = rand::random();
 
             let mut response = self.send(&mut query, deadline).await?;

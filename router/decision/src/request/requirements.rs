@@ -1,11 +1,25 @@
 //! Everything about a request that decides which engines may serve it.
+//!
+//! # Adding a constraint, such as an engine's label
+//!
+//! 1. Give [`Requirements`] a field, and set it in [`Requirements::of`]. If it comes from a header, add
+//!    the header to [`HEADERS`], or our gateway will not pass it on.
+//! 2. Check it in [`Requirements::permits`]. An engine's labels are in `engine.endpoint.labels`.
+//! 3. Give `no_endpoint` in `refusals.rs` a message for a request that no engine meets.
+//!
+//! The constraint then holds in large pools, under flow control, and for the gateway's retries. Envoy
+//! does not know it, so a pool that fails open serves the request anywhere while no picker answers.
 
 use router_discovery::HOP_HEADER;
-use router_monitor::AllowedClusters;
+use router_monitor::{AllowedClusters, Engine};
 use router_openai::{ApiPath, Headers, RESERVE};
 
+use crate::decide::AddressSet;
 use crate::request::ParsedRequest;
-use crate::{REGIONS_HEADER, RouteRequest, Subset};
+use crate::{REGIONS_HEADER, RouteRequest};
+
+/// The headers from which requirements are read.
+pub(super) const HEADERS: [&str; 2] = [HOP_HEADER, REGIONS_HEADER];
 
 /// The last parts of the paths that end a sleep or a pause.
 const WAKING_PATHS: [&str; 4] = [
@@ -16,21 +30,22 @@ const WAKING_PATHS: [&str; 4] = [
 ];
 
 /// All that the filter knows of a request. Requests with equal requirements share their eligible
-/// engines in a cache, and their capacity in flow control. Both follow a new field by themselves.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Requirements {
+/// engines in a cache, and their capacity in flow control. The default permits every engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Requirements {
     /// One of several pools; `None` stands for all engines.
     pub(crate) pool: Option<usize>,
     /// The target model; empty where none was read.
     pub(crate) model: String,
-    pub(crate) subset: Subset,
+    subset: AddressSet,
     pub(crate) clusters: AllowedClusters,
     pub(crate) purpose: Purpose,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Purpose {
     /// A request of an API that the picker reads.
+    #[default]
     Inference,
     /// Ends an engine's sleep or pause.
     Wake,
@@ -47,10 +62,32 @@ impl Requirements {
         Self {
             pool,
             model: parsed.target_model().to_owned(),
-            subset: route.subset.clone(),
+            subset: AddressSet::of(&route.subset),
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
         }
+    }
+
+    /// Whether the request may touch an engine at all: to answer it, to compute its prompt, or as a
+    /// P2P source. The engine may also be a peer, which has no labels. Regions concern whole clusters,
+    /// so `filter/clusters.rs` checks them.
+    #[must_use]
+    pub fn permits(&self, engine: &Engine) -> bool {
+        self.subset.contains(engine.id.address)
+    }
+
+    /// Clients choose the sizes of some fields, so a cache must count them.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let Self {
+            pool: _,
+            model,
+            subset,
+            clusters,
+            purpose: _,
+        } = self;
+
+        let regions = clusters.regions().unwrap_or_default();
+        model.len() + subset.heap_bytes() + regions.len()
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use common_server::backoff::Backoff;
 use hashbrown::HashMap;
 use proto_api::v1;
-use router_monitor::{Engines, ReadingExchange};
+use router_monitor::{Engines, SampleExchange};
 use tokio::time::{sleep, timeout};
 
 use super::{ScorerClient, Scorers};
@@ -61,7 +61,7 @@ impl Scorers {
 
 async fn run(client: Arc<ScorerClient>, engines: Arc<Engines>, settings: PickerSettings) {
     let picker = rand::random();
-    let mut exchange = ReadingExchange::new(Arc::clone(&engines), picker, settings.name);
+    let mut exchange = SampleExchange::new(Arc::clone(&engines), picker, settings.name);
     let pause = (settings.scrape.interval / EXCHANGES_PER_INTERVAL).clamp(PAUSE_MIN, PAUSE_ALONE);
     let mut relays = HashMap::<String, Relay>::new();
     let mut others_seen_at = Instant::now();
@@ -71,7 +71,7 @@ async fn run(client: Arc<ScorerClient>, engines: Arc<Engines>, settings: PickerS
         sleep(if is_alone { PAUSE_ALONE } else { pause }).await;
 
         let pool = &engines.current().view.pool;
-        let group = stable_hash(&(ReadingExchange::FORMAT, &settings.cluster, pool));
+        let group = stable_hash(&(SampleExchange::FORMAT, &settings.cluster, pool));
         let nodes = client.pool.nodes();
         relays.retain(|name, _| nodes.iter().any(|node| node.name == *name));
 

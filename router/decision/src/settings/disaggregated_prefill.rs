@@ -9,7 +9,7 @@ use super::PickerSettings;
 
 impl PickerSettings {
     /// The decode and prefill endpoints, with their roles.
-    pub fn endpoints_apart(&self) -> Result<Vec<NamedEndpoint>, EndpointError> {
+    pub fn disaggregated_endpoints(&self) -> Result<Vec<NamedEndpoint>, EndpointError> {
         let decode: Vec<NamedEndpoint> = words(&self.decode_endpoints)
             .map(str::parse)
             .collect::<Result<_, _>>()?;
@@ -38,7 +38,7 @@ impl PickerSettings {
     }
 
     pub(super) fn check_disaggregated_prefill(&self, mistakes: &mut Mistakes) {
-        if let Err(error) = self.endpoints_apart() {
+        if let Err(error) = self.disaggregated_endpoints() {
             let want = "addresses here and in epp.decode_endpoints";
             mistakes.push("prefill_endpoints", error, want);
         }
@@ -88,7 +88,7 @@ mod tests {
                 .unwrap()
                 .with_role(role, port)
         });
-        assert_eq!(read.endpoints_apart().unwrap(), expected);
-        assert!(settings(&["a:1 99999"]).endpoints_apart().is_err());
+        assert_eq!(read.disaggregated_endpoints().unwrap(), expected);
+        assert!(settings(&["a:1 99999"]).disaggregated_endpoints().is_err());
     }
 }

@@ -49,6 +49,6 @@ impl FlowControlSettings {
             let want = "more than 0";
             mistakes.push("bytes", ByteSize(0), want);
         }
-        mistakes.some_time(&[("timeout", self.timeout)]);
+        mistakes.nonzero_durations(&[("timeout", self.timeout)]);
     }
 }

@@ -111,7 +111,7 @@ impl ServeSettings {
         }
         mistakes.at_least_one(&[("streams", self.streams_max)]);
 
-        mistakes.some_time(&[
+        mistakes.nonzero_durations(&[
             ("decision_timeout", self.decision_timeout),
             ("body_idle_timeout", self.body_idle_timeout),
         ]);

@@ -22,7 +22,7 @@ const LOOKUPS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is done about a candidate that is no name, address or URL of the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Strangers {
+pub enum UnknownCandidates {
     Ignore,
     /// Its host name may lead to an endpoint of the pool.
     LookUp,
@@ -40,7 +40,11 @@ struct Missing {
 impl PoolControl {
     /// The addresses that each candidate stands for; none if the pool does not have it. Only `Add`
     /// renews the leases of added candidates.
-    pub async fn find(&self, candidates: &[&str], strangers: Strangers) -> Vec<Vec<SocketAddr>> {
+    pub async fn find(
+        &self,
+        candidates: &[&str],
+        strangers: UnknownCandidates,
+    ) -> Vec<Vec<SocketAddr>> {
         let mut known = self.shared.state().addresses_by_id();
         let mut found = vec![Vec::new(); candidates.len()];
         let mut missing = Vec::new();
@@ -50,7 +54,7 @@ impl PoolControl {
             if let Some(addresses) = known.get(*candidate).or_else(by_url) {
                 found[index].clone_from(addresses);
             } else if let Some(endpoint) = endpoint
-                && strangers >= Strangers::LookUp
+                && strangers >= UnknownCandidates::LookUp
             {
                 missing.push(Missing { index, endpoint });
             }
@@ -60,7 +64,7 @@ impl PoolControl {
         for (candidate, endpoints) in self.look_up(missing).await {
             let mut addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
             let is_known = |address: &SocketAddr| known.contains_key(&address.to_string());
-            if strangers == Strangers::Add && !addresses.iter().any(is_known) {
+            if strangers == UnknownCandidates::Add && !addresses.iter().any(is_known) {
                 // A later candidate may be another name of the same engine.
                 for address in &addresses {
                     known.insert(address.to_string(), vec![*address]);
@@ -84,7 +88,7 @@ impl PoolControl {
                 }
             });
         }
-        if strangers == Strangers::Add {
+        if strangers == UnknownCandidates::Add {
             let addresses = found.iter().flatten().copied().collect();
             self.shared.state().renew_leases(&addresses);
         }

@@ -326,7 +326,7 @@ impl StreamDriver {
         self.decision = Some(Box::pin(decide(Arc::clone(&self.context), route)));
     }
 
-    /// WaitsFor while the gateway does not read: up to the idle timeout for parts of a request, and
+    /// Waits while the gateway does not read: up to the idle timeout for parts of a request, and
     /// without a limit for parts of a response.
     async fn send(&mut self, answer: PickerMessage) -> ControlFlow<()> {
         if let PickerMessage::Immediate(refused) = &answer {

@@ -120,10 +120,11 @@ pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
         body: None,
         transfers: None,
         is_single_use: false,
+        requirements: Default::default(),
         set_headers: Vec::new(),
         remove_headers: Vec::new(),
         model_name: None,
-        crossing: None,
+        cluster_hop: None,
         observer: books.observer(),
     }
 }

@@ -112,7 +112,9 @@ impl Sender<'_> {
     }
 
     fn may_use(&self, engine: &Engine) -> bool {
-        allows(self.subset, engine) && self.request.clusters.allows(engine)
+        allows(self.subset, engine)
+            && self.request.clusters.allows(engine)
+            && self.routed.requirements.permits(engine)
     }
 
     /// `None` if the request names no model, or the engine has not listed its models.

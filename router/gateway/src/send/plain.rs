@@ -74,8 +74,8 @@ impl Sender<'_> {
             .request
             .build(&self.changes, names_helpers, current.names_rank);
 
-        if let (Some(peer), Some(crossing)) = (engine.peer(), &self.routed.crossing) {
-            let mut added = crossing.headers(peer, self.tries.reached());
+        if let (Some(peer), Some(cluster_hop)) = (engine.peer(), &self.routed.cluster_hop) {
+            let mut added = cluster_hop.headers(peer, self.tries.reached());
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, models.clone()));
             }

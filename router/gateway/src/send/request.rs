@@ -12,12 +12,11 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use router_decision::{
-    KnownClient, PREFILL_HEADER, RANK_HEADERS, REGIONS_HEADER, RouteRequest, SOURCE_HEADER, Subset,
-    names_conversation,
+    KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset,
+    reads_header,
 };
-use router_discovery::HOP_HEADER;
 use router_monitor::AllowedClusters;
-use router_openai::{Headers, is_steering};
+use router_openai::{Headers};
 
 use crate::access_log::REQUEST_ID;
 
@@ -90,21 +89,12 @@ impl EngineRequest {
         }
     }
 
-    /// The headers that decisions depend on, and the client's trace context.
+    /// The headers that a decision reads. The others are not copied for it.
     pub(crate) fn deciding_headers(&self) -> Headers {
-        let decides = |name: &str| {
-            name.starts_with("x-llm-d-")
-                || name.starts_with("x-gateway-")
-                || is_steering(name)
-                || names_conversation(name)
-                || matches!(name, HOP_HEADER | REGIONS_HEADER)
-                || matches!(name, "content-encoding" | "traceparent" | "tracestate")
-        };
-
         Headers::new(
             self.headers
                 .iter()
-                .filter(|(name, _)| decides(name.as_str()))
+                .filter(|(name, _)| reads_header(name.as_str()))
                 .map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec())),
         )
     }

@@ -209,7 +209,8 @@ impl Sender<'_> {
             let mut attempt = prefill.attempt();
             let body = bodies.prefill(source.map(P2pSource::params));
             let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
-            let is_lost = || prefill.engine.is_down() || attempt.is_hopeless() || is_source_lost();
+            let is_lost =
+                || prefill.engine.is_down() || attempt.has_timed_out() || is_source_lost();
 
             match watched(self.send_prefill(prefill, body), is_lost).await {
                 Ok(answer) => {
@@ -263,7 +264,7 @@ impl Sender<'_> {
         drop(prefill.attempt());
 
         loop {
-            let [prefill_body, decode_body] = bodies.in_room(prefill.bootstrap(), rank);
+            let [prefill_body, decode_body] = bodies.in_bootstrap_room(prefill.bootstrap(), rank);
             let mut attempt = prefill.engine.attempt(None);
             let mut prefilled = Box::pin(self.send_prefill(prefill, prefill_body));
             let request = self.request_with(decode_body, current.names_rank);

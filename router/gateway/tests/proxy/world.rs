@@ -159,10 +159,11 @@ impl Decide for InOrder {
             body: None,
             transfers: None,
             is_single_use: false,
+            requirements: Default::default(),
             set_headers: Vec::new(),
             remove_headers: Vec::new(),
             model_name: None,
-            crossing: None,
+            cluster_hop: None,
             observer: Box::new(Observer(Arc::clone(&self.ends))),
         })
     }

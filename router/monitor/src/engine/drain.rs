@@ -18,7 +18,7 @@ impl Engine {
         *self.drain.lock()
     }
 
-    pub fn named_as_source(&self) {
+    pub fn named_as_p2p_source(&self) {
         if let Some(drain) = &mut *self.drain.lock() {
             drain.named_at = Instant::now();
         }

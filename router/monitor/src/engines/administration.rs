@@ -41,7 +41,7 @@ impl Administered {
 }
 
 /// Engines of the pool, of any role and in any state. Never empty.
-pub struct Selection {
+pub struct AdministeredEngines {
     engines: Vec<Arc<Engine>>,
     /// Engines without a list of models are selected too, to be named as failed.
     is_by_model: bool,
@@ -60,7 +60,7 @@ impl Engines {
         &self,
         wanted: &str,
         may_use: impl Fn(&Engine) -> bool,
-    ) -> Result<Selection, NoSuchEngine> {
+    ) -> Result<AdministeredEngines, NoSuchEngine> {
         let model = wanted.strip_prefix("model=");
         let is_wanted = |engine: &Engine| match model {
             Some(model) => engine.lists(model) != Some(false),
@@ -79,7 +79,7 @@ impl Engines {
         }
 
         engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
-        Ok(Selection {
+        Ok(AdministeredEngines {
             engines,
             is_by_model: model.is_some(),
         })
@@ -89,7 +89,7 @@ impl Engines {
     /// receive weights wait for each other. On return, the lists of models are up to date.
     pub async fn administer(
         &self,
-        selection: Selection,
+        selection: AdministeredEngines,
         request: impl Fn(&Engine) -> Result<Request<Bytes>, String>,
         timeout: Duration,
     ) -> Administered {

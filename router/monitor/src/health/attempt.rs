@@ -130,7 +130,7 @@ impl Attempt {
 
     /// Whether the request should stop waiting and go to another engine.
     #[must_use]
-    pub fn is_hopeless(&self) -> bool {
+    pub fn has_timed_out(&self) -> bool {
         let Some(waiting) = &self.waiting else {
             return false;
         };

@@ -43,16 +43,16 @@ impl EngineState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthTier {
     /// Up, not asked yet, or due for a half-open probe.
-    Open,
+    Healthy,
     /// Up, but its last requests have failed or have no answer.
     Doubted,
     LastResort,
     /// Gets no prompt, even if there is no other engine.
-    Closed,
+    Excluded,
 }
 
 impl HealthTier {
-    pub(crate) const ALL: [Self; 4] = [Self::Open, Self::Doubted, Self::LastResort, Self::Closed];
+    pub(crate) const ALL: [Self; 4] = [Self::Healthy, Self::Doubted, Self::LastResort, Self::Excluded];
 }
 
 /// Why an engine is not up.

@@ -36,7 +36,7 @@ const LONG_WAIT: Duration = Duration::from_secs(2);
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// One picker's end of the exchange.
-pub struct ReadingExchange {
+pub struct SampleExchange {
     engines: Arc<Engines>,
     picker: u64,
     host: String,
@@ -75,7 +75,7 @@ impl Sharing {
     }
 }
 
-impl ReadingExchange {
+impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
     pub const FORMAT: u32 = 1;
 

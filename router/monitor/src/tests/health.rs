@@ -27,7 +27,7 @@ impl Watched {
             evidence,
             now,
         };
-        assert_eq!(watched.after(0), (None, HealthTier::Open));
+        assert_eq!(watched.after(0), (None, HealthTier::Healthy));
         watched
     }
 
@@ -49,16 +49,16 @@ fn failures_count_only_beside_an_engine_that_works() {
     let mut engine = Watched::up(Some(0));
     engine.fail(50);
     assert_eq!(engine.after(0), (None, HealthTier::Doubted));
-    assert_eq!(engine.after(2), (None, HealthTier::Open));
+    assert_eq!(engine.after(2), (None, HealthTier::Healthy));
     engine.evidence.served += 1;
     let failing = Some(Cause::RequestsFail);
     assert_eq!(engine.after(0), (failing, HealthTier::LastResort));
     // One request tries it.
-    assert_eq!(engine.after(2), (failing, HealthTier::Open));
+    assert_eq!(engine.after(2), (failing, HealthTier::Healthy));
     engine.health.sent(engine.now);
     assert_eq!(engine.after(3), (failing, HealthTier::LastResort));
     assert!(!engine.health.served(engine.now));
-    assert_eq!(engine.after(0), (None, HealthTier::Open));
+    assert_eq!(engine.after(0), (None, HealthTier::Healthy));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
     engine.evidence.served += 1;
     assert_eq!(engine.after(30).0, None);
     engine.evidence.has_bad_requests = false;
-    assert_eq!(engine.after(0), (None, HealthTier::Open));
+    assert_eq!(engine.after(0), (None, HealthTier::Healthy));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
             "{tokens} {running:?} {requests}"
         );
         engine.health.worked(engine.now);
-        assert_eq!(engine.after(0), (None, HealthTier::Open));
+        assert_eq!(engine.after(0), (None, HealthTier::Healthy));
     }
 }
 
@@ -129,7 +129,7 @@ fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
     for is_streamed in [false, true, true, true] {
         engine.health.wait(20, is_streamed, engine.now);
     }
-    assert_eq!(engine.after(600), (None, HealthTier::Open));
+    assert_eq!(engine.after(600), (None, HealthTier::Healthy));
 }
 
 #[test]
@@ -169,5 +169,5 @@ fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
         (Some(Cause::Paused), HealthTier::LastResort)
     );
     engine.health.is_paused = false;
-    assert_eq!(engine.after(1), (None, HealthTier::Open));
+    assert_eq!(engine.after(1), (None, HealthTier::Healthy));
 }

@@ -11,13 +11,13 @@ use tokio::sync::watch;
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick, view};
 use crate::health::Health;
-use crate::{Cause, EngineLoad, Engines, MonitorSettings, ReadingExchange};
+use crate::{Cause, EngineLoad, Engines, MonitorSettings, SampleExchange};
 
 /// Asks no engine, and its readings are never late.
 struct Picker {
     number: u64,
     engines: Arc<Engines>,
-    exchange: ReadingExchange,
+    exchange: SampleExchange,
 }
 
 impl Picker {
@@ -34,7 +34,7 @@ impl Picker {
         }
         Self {
             number,
-            exchange: ReadingExchange::new(Arc::clone(&engines), number, host.to_owned()),
+            exchange: SampleExchange::new(Arc::clone(&engines), number, host.to_owned()),
             engines,
         }
     }
@@ -148,7 +148,7 @@ async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
 async fn a_picker_reads_by_itself_when_readings_end() {
     let engine = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
     let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
-    let end = |n: u64| ReadingExchange::new(Arc::clone(&pools[n as usize].engines), n, "".into());
+    let end = |n: u64| SampleExchange::new(Arc::clone(&pools[n as usize].engines), n, "".into());
     let [mut one, mut other] = [0, 1].map(end);
     let is_covered = |pool: &Pool| {
         let roster = pool.engines.current();
@@ -173,5 +173,5 @@ fn another_encoding_needs_another_format() {
     let mut sample = EngineLoad::of(Load::default());
     sample.ranks.push((1, sample.load));
     let bytes = postcard::to_stdvec(&sample).unwrap().len();
-    assert_eq!((ReadingExchange::FORMAT, bytes), (1, 142));
+    assert_eq!((SampleExchange::FORMAT, bytes), (1, 142));
 }

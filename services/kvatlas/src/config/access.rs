@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use common_server::config::Mistakes;
-use common_server::peer::PeerClient;
+use common_server::process_client::ProcessClient;
 use common_server::tls::{CertificateFiles, ClientTls, TlsSource};
 use serde::{Deserialize, Serialize};
 
@@ -70,8 +70,8 @@ impl AccessSection {
 
     /// A client for the HTTP port of another process. `name` replaces the URL's host in the check of
     /// the certificate.
-    pub(crate) fn client_for(&self, url: &str, name: Option<&str>) -> PeerClient {
-        PeerClient::new(url, name, self.client_tls(), self.token_file.clone())
+    pub(crate) fn client_for(&self, url: &str, name: Option<&str>) -> ProcessClient {
+        ProcessClient::new(url, name, self.client_tls(), self.token_file.clone())
     }
 
     fn identity(&self) -> Option<(PathBuf, PathBuf)> {

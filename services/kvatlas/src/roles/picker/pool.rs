@@ -58,7 +58,11 @@ impl Pool {
         let (mut lists, manifests) =
             EndpointLists::among(&section.manifests).context("epp.manifests")?;
         lists.add_to(&mut named);
-        named.extend(section.endpoints_apart().context("epp.prefill_endpoints")?);
+        named.extend(
+            section
+                .disaggregated_endpoints()
+                .context("epp.prefill_endpoints")?,
+        );
         for peer in config.peers() {
             named.push(peer.endpoint().context("epp.peers")?);
         }

@@ -19,7 +19,7 @@ use crate::tls::ClientTls;
 
 /// Asks the processes behind one URL. Callers set their own timeouts.
 #[derive(Debug)]
-pub struct PeerClient {
+pub struct ProcessClient {
     /// `host:port`.
     authority: String,
     /// With the name that certificates must have. `None` for plaintext.
@@ -27,7 +27,7 @@ pub struct PeerClient {
     token: Option<TokenFile>,
 }
 
-impl PeerClient {
+impl ProcessClient {
     /// `url` is `host:port`, with an optional scheme. `name` replaces the host in the check of
     /// certificates.
     #[must_use]
