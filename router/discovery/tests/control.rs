@@ -125,6 +125,15 @@ async fn a_drain_by_host_name_ends_with_the_engine() {
         tokio::time::sleep(Duration::from_secs(6)).await;
         assert_eq!(addresses(&discovery), ["10.0.0.1:80"], "{spelling}");
 
+        // Behind a load balancer, the same engine has other addresses from time to time.
+        hosts.write(&[("engine", "10.0.0.4")]);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        let is_open = addresses(&discovery).len() == 2;
+        assert_eq!(is_open, spelling == "10.0.0.2:80", "{spelling}");
+
+        // The name of a pod has no address between that pod and its successor.
+        hosts.write(&[("other", "10.0.0.9")]);
+        tokio::time::sleep(Duration::from_secs(6)).await;
         hosts.write(&[("engine", "10.0.0.3")]);
         tokio::time::sleep(Duration::from_secs(6)).await;
         let both = ["10.0.0.1:80", "10.0.0.3:80"];

@@ -17,7 +17,7 @@ use router_cost::COMPARED_WHOLE_MAX;
 use router_discovery::PoolView;
 use tokio::sync::watch;
 
-pub use self::administration::{Administered, EngineOutcome, NoSuchEngine, AdministeredEngines};
+pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
 pub use self::roster::Roster;
 pub(crate) use self::shared::Shared;
 use crate::metrics::SCRAPE_ERROR_KINDS;

@@ -5,7 +5,7 @@
 //! number of drains is bounded by the size of the pool. A pod that is not ready has not left.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::{ListedBy, ListedEndpoint};
@@ -18,12 +18,19 @@ pub(super) struct Drains {
     /// The URLs of peers that are drained as a whole. A peer stays the same cluster when the
     /// addresses of its gateways change.
     peers: BTreeSet<String>,
+    /// The URLs of endpoints that an operator has named by a host name, and drained as a whole. A load
+    /// balancer may change its addresses, so only a name without any address has left the pool.
+    hosts: BTreeSet<String>,
 }
 
 impl Drains {
     pub(super) fn covers(&self, listed: &ListedEndpoint) -> bool {
         let endpoint = &listed.endpoint;
         if endpoint.peer.is_some() && self.peers.contains(&endpoint.url.to_string()) {
+            return true;
+        }
+
+        if has_host_name(listed) && self.hosts.contains(&endpoint.url.to_string()) {
             return true;
         }
 
@@ -34,8 +41,12 @@ impl Drains {
     /// `id` is the name, address or URL by which the operator has selected the endpoint.
     pub(super) fn begin(&mut self, listed: ListedEndpoint, id: &str) {
         let endpoint = &listed.endpoint;
-        if endpoint.peer.is_some() && (endpoint.name == id || endpoint.url.matches_text(id)) {
+        let means_all_addresses = endpoint.name == id || endpoint.url.matches_text(id);
+
+        if means_all_addresses && endpoint.peer.is_some() {
             self.peers.insert(endpoint.url.to_string());
+        } else if means_all_addresses && has_host_name(&listed) {
+            self.hosts.insert(endpoint.url.to_string());
         } else if !self.covers(&listed) {
             let at_address = self.engines.entry(endpoint.address).or_default();
             at_address.push(listed);
@@ -45,6 +56,8 @@ impl Drains {
     pub(super) fn end(&mut self, listed: &ListedEndpoint) {
         let endpoint = &listed.endpoint;
         self.peers.remove(&endpoint.url.to_string());
+        self.hosts.remove(&endpoint.url.to_string());
+
         if let Some(at_address) = self.engines.get_mut(&endpoint.address) {
             at_address.retain(|drained| !is_same_engine(drained, listed));
         }
@@ -68,6 +81,11 @@ impl Drains {
             });
             !at_address.is_empty()
         });
+
+        self.hosts.retain(|url| {
+            let mut named = pool.iter().filter(|listed| has_host_name(listed));
+            named.any(|listed| listed.endpoint.url.to_string() == *url)
+        });
     }
 
     pub(super) fn retain_peers(&mut self, is_configured: impl Fn(&str) -> bool) {
@@ -83,6 +101,11 @@ fn is_same_engine(drained: &ListedEndpoint, listed: &ListedEndpoint) -> bool {
         return true;
     }
     drained.endpoint.name == listed.endpoint.name && drained.endpoint.url == listed.endpoint.url
+}
+
+fn has_host_name(listed: &ListedEndpoint) -> bool {
+    let host = listed.endpoint.url.host().trim_matches(['[', ']']);
+    listed.listed_by == ListedBy::Operator && host.parse::<IpAddr>().is_err()
 }
 
 fn is_unready(drained: &ListedEndpoint, unready: &[Arc<PoolEndpoint>]) -> bool {

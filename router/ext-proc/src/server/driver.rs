@@ -44,6 +44,10 @@ pub(super) struct StreamDriver {
     listening: bool,
 }
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "an input is handled at once, and never stored"
+)]
 enum StreamInput {
     Message(Box<ProcessingRequest>),
     Decided(Result<Routed, Refused>),

@@ -12,11 +12,10 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use router_decision::{
-    KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset,
-    reads_header,
+    KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset, reads_header,
 };
 use router_monitor::AllowedClusters;
-use router_openai::{Headers};
+use router_openai::Headers;
 
 use crate::access_log::REQUEST_ID;
 

@@ -52,7 +52,12 @@ pub enum HealthTier {
 }
 
 impl HealthTier {
-    pub(crate) const ALL: [Self; 4] = [Self::Healthy, Self::Doubted, Self::LastResort, Self::Excluded];
+    pub(crate) const ALL: [Self; 4] = [
+        Self::Healthy,
+        Self::Doubted,
+        Self::LastResort,
+        Self::Excluded,
+    ];
 }
 
 /// Why an engine is not up.
