@@ -39,7 +39,7 @@ type Answered = Result<Answer, EngineError>;
 struct Sender<'a> {
     gateway: &'a Gateway,
     request: &'a EngineRequest,
-    /// The engines that may serve the request, or is empty if all may.
+    /// The engines that may serve the request. Empty if all may.
     subset: &'a [EngineId],
     routed: Routed,
     changes: Changes,
