@@ -10,6 +10,10 @@ use std::io::{self, Write};
 use indexer_state::{Restorer, State, StateLimits};
 use proto_model::*;
 
+/// The program's allocator, because the table's runs are sized for it.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Events that are generated ahead of one measurement, which must last many ticks of the clock.
 const EVENTS_PER_MEASUREMENT: usize = 1_000_000;
 
