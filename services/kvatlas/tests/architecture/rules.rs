@@ -118,6 +118,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         "router-cost" => (&[], &[]),
         "router-discovery" => (&[SERVER, ENGINE], &[]),
         "router-monitor" => (&["router-cost", "router-discovery", SERVER, ENGINE], &[]),
+        // Its tests of P2P sources also go through `Pick`, with the same double of a scorer.
         "router-decision" => (
             &[
                 "proto-api",
@@ -128,7 +129,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 SERVER,
                 ENGINE,
             ],
-            &[],
+            &["router-pick-api"],
         ),
         "router-ext-proc" => (
             &["router-decision", "router-monitor", "router-openai", SERVER],
@@ -154,7 +155,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-openai",
                 SERVER,
             ],
-            &[],
+            &[ENGINE],
         ),
         "router-admin" => (
             &[
