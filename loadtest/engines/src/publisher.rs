@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -11,7 +11,8 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zeromq::{
-    Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage,
+    Endpoint, MultiPeerBackend, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend,
+    XPubSocket, ZmqMessage,
 };
 
 use crate::engine::Engine;
@@ -139,11 +140,24 @@ impl Publisher {
     pub(crate) async fn close(&mut self) {
         self.tasks.shutdown().await;
         if let Some(EventsSocket::Bound(socket)) = self.socket.take() {
+            let backend = Arc::downgrade(&socket.backend());
             socket.close().await;
+            tokio::spawn(close_late_connections(backend));
         }
         self.sequence = 0;
         self.buffer = Arc::default();
         self.subscribed.send_replace(false);
+    }
+}
+
+/// The crate `zeromq` lets a handshake that was under way join a closed socket. That subscriber would
+/// wait for ever at an engine that has died, so its connection is closed here. The backend lives for
+/// as long as any handshake or connection does.
+async fn close_late_connections(backend: Weak<dyn MultiPeerBackend>) {
+    while let Some(alive) = backend.upgrade() {
+        alive.shutdown();
+        drop(alive);
+        sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -247,5 +261,44 @@ impl Feed {
         self.socket.send(message).await.context("publish")?;
         self.sequence += 1;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+    use crate::loopback;
+
+    #[tokio::test]
+    async fn a_restart_also_closes_a_connection_whose_handshake_is_under_way() {
+        let config = PublisherConfig {
+            events: EventsEndpoint::Bind(loopback(0)),
+            replay: None,
+            replay_steps: 0,
+            topic: Bytes::new(),
+            topic_in_replays: false,
+        };
+        let mut publisher = Publisher::open(config).await.unwrap();
+        let EventsEndpoint::Bind(address) = publisher.config.events else {
+            unreachable!("it binds");
+        };
+
+        // The greeting shows that the socket has accepted the connection.
+        let mut subscriber = TcpStream::connect(address).await.unwrap();
+        let mut greeting = [0; 64];
+        subscriber.read_exact(&mut greeting).await.unwrap();
+        publisher.close().await;
+
+        let ready = b"\x04\x19\x05READY\x0bSocket-Type\x00\x00\x00\x03SUB";
+        let handshake = [&greeting[..], ready].concat();
+        subscriber.write_all(&handshake).await.unwrap();
+
+        let mut rest = Vec::new();
+        let closed =
+            tokio::time::timeout(Duration::from_secs(60), subscriber.read_to_end(&mut rest));
+        assert!(closed.await.is_ok(), "the connection has stayed open");
     }
 }
