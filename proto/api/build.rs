@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use prost::Message;
 use tonic_prost_build::Builder;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 10] = [
     "kvatlas/v1/scorer.proto",
     "kvatlas/v1/pick.proto",
     "kvatlas/v1/index.proto",
+    "kvatlas/v1/live.proto",
+    "kvatlas/v1/news.proto",
     "kvatlas/v1/raft.proto",
     "kvatlas/v1/routes.proto",
     "kvatlas/v1/store.proto",
@@ -197,6 +199,9 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.RaftSnapshotPiece")
         .bytes(".kvatlas.v1.ReportDecisionsRequest")
         .bytes(".kvatlas.v1.SharedReadings")
+        .bytes(".kvatlas.v1.ProcessMessage")
+        .bytes(".kvatlas.v1.Envelope")
+        .bytes(".kvatlas.v1.PickerNews")
         .bytes(".kvatlas.v1.Decision.marks")
 }
 

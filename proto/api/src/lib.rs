@@ -13,6 +13,7 @@ mod key_sample;
 pub mod limits;
 mod marks;
 mod names;
+mod news;
 mod routes;
 mod score;
 mod store;

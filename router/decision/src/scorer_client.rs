@@ -23,13 +23,13 @@ pub(crate) use reporter::DecisionReport;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::FallbackReason;
+use common_live::{Member, ScorerAddresses};
 use proto_api::{Failure, FailureKind, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::{PickerSettings, ScorerStats};
+use crate::{FallbackReason, PickerSettings, ScorerStats};
 
 use call::Call;
 use hedging::{Hedging, Latency};
@@ -56,6 +56,7 @@ pub struct Scorers {
 #[derive(Debug)]
 struct ScorerClient {
     pool: ScorerPool,
+    member: Arc<Member>,
     hedging: Hedging,
     latency: Latency,
     in_flight: Semaphore,
@@ -92,26 +93,46 @@ impl Scorers {
     /// Begins to follow the addresses. Connections are made when they are needed.
     #[must_use]
     pub fn start(settings: PickerSettings) -> Self {
-        let scorers = Self::of(ScorerPool::new(&settings), &settings);
+        let stop = CancellationToken::new();
+        let addresses = ScorerAddresses::follow(
+            &settings.scorers,
+            settings.scorer_tls.clone(),
+            settings.scorer_token_file.clone(),
+            stop.clone(),
+        );
+        let mut channels = addresses.subscribe();
+        let pool = ScorerPool::new(&channels.borrow_and_update());
+        let member = Member::start(settings.name.clone(), None, Some(addresses));
+        let scorers = Self::of(pool, member, &settings, stop.clone());
 
         let client = Arc::clone(&scorers.shared);
-        let stop = scorers.stop.clone();
-        let resolve = async move { client.pool.resolve(&settings.scorers, stop).await };
-        scorers.tasks.spawn(resolve);
+        let following = async move { client.pool.follow(channels).await };
+        scorers
+            .tasks
+            .spawn(stop.run_until_cancelled_owned(following));
         scorers
     }
 
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
     pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &PickerSettings) -> Self {
-        let mut scorers = Self::of(ScorerPool::in_process(scorer), settings);
+        let member = Member::start(settings.name.clone(), scorer.hub(), None);
+        let pool = ScorerPool::in_process(scorer);
+
+        let mut scorers = Self::of(pool, member, settings, CancellationToken::new());
         scorers.own = scorers.shared.pool.choose(&[]);
         scorers
     }
 
-    fn of(pool: ScorerPool, settings: &PickerSettings) -> Self {
+    fn of(
+        pool: ScorerPool,
+        member: Member,
+        settings: &PickerSettings,
+        stop: CancellationToken,
+    ) -> Self {
         let shared = Arc::new(ScorerClient {
             pool,
+            member: Arc::new(member),
             hedging: Hedging::new(settings.hedge_share),
             latency: Latency::default(),
             in_flight: Semaphore::new(settings.serve.streams_max),
@@ -125,7 +146,6 @@ impl Scorers {
             stats: ScorerStats::default(),
         });
 
-        let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let (queue, waiting) = mpsc::channel(recorder::QUEUE_MAX);
         tasks.spawn(recorder::run(Arc::clone(&shared), waiting, stop.clone()));
@@ -164,6 +184,12 @@ impl Scorers {
         let response = call.answer().await?;
         self.index_start().note(response.revision, Instant::now());
         Ok(response)
+    }
+
+    /// This process in the live view.
+    #[must_use]
+    pub fn member(&self) -> &Arc<Member> {
+        &self.shared.member
     }
 
     pub(crate) fn own(&self) -> Option<&dyn ScorerApi> {
@@ -261,6 +287,7 @@ impl Scorers {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        self.shared.member.leave().await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod headers;
 mod index;
+mod live_view;
 mod more;
 mod pods;
 mod routes;
@@ -17,6 +18,7 @@ use common_server::telemetry::TraceRequests;
 use indexer_store::IndexWatch;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
 use proto_api::v1::index_server::IndexServer;
+use proto_api::v1::live_view_server::LiveViewServer;
 use proto_api::v1::routes_server::RoutesServer;
 use proto_api::v1::scorer_server::ScorerServer;
 use proto_api::{DESCRIPTORS, Failure, FailureKind, limits};
@@ -93,7 +95,7 @@ struct GrpcService {
     stop: CancellationToken,
 }
 
-/// Serves scorer, index, routes, llm-d, health and reflection until `stop`, then returns once the
+/// Serves scorer, index, routes, live view, llm-d, health and reflection until `stop`, then returns once the
 /// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
 /// plus [`GrpcSettings::last_answers`]. `stores` are the stores that the scorer's replicas follow,
 /// in the same order.
@@ -182,6 +184,8 @@ fn all_services(
     let index = IndexServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
     let routes = RoutesServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
+    let live_view = LiveViewServer::from_arc(Arc::clone(&service))
+        .max_decoding_message_size(common_live::MESSAGE_BYTES_MAX);
     let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
     let health = health.max_decoding_message_size(SMALL_MESSAGE_BYTES);
     let services = more
@@ -190,6 +194,7 @@ fn all_services(
         .add_service(limited.named_layer(index))
         .add_service(limited.named_layer(routes))
         .add_service(limited.named_layer(pods))
+        .add_service(timeout.named_layer(live_view))
         .add_service(timeout.named_layer(health));
 
     let names = [

@@ -13,19 +13,19 @@
 //! | answer | `scoring/answer` |
 //!
 //! `replica` keeps the index current from a store. `routes` records where requests went. An answer
-//! waits for the network only if `engines` is set to ask an engine for token ids. `relay` passes data
-//! on to pickers and peers. Pickers' decisions go to `scorer-analytics`.
+//! waits for the network only if `engines` is set to ask an engine for token ids. `key_sample` is
+//! kept for peers. The live view is in `common-live`, and pickers' decisions go to `scorer-analytics`.
 
 mod compat;
 mod engines;
 mod grpc;
 mod http;
+mod key_sample;
 mod listing;
 mod metrics;
 mod models;
 mod panics;
 mod peer_sync;
-mod relay;
 mod replica;
 mod routes;
 mod runtime;
@@ -37,11 +37,11 @@ mod tokenize;
 pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
+pub use key_sample::KeySampler;
 pub use listing::index_listing;
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
 pub use peer_sync::{PeerGateways, PeerSampleCollector, follow_peer};
-pub use relay::{KeySampler, ReadingRelay};
 pub use replica::{
     Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
     RevisionWentBack,

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use common_engine::Descriptions;
+use common_live::Hub;
 use common_server::telemetry::SPANS;
 use proto_api::v1::Decision;
 use proto_api::{DecisionCounter, Failure, Input, InvalidQuery, PromptExtent, ScoreQuery};
@@ -15,9 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use crate::compat::ReadingRelay;
 use crate::engines::{self, Engines};
+use crate::key_sample::KeySampler;
 use crate::metrics::{Rpc, ScorerMetrics};
-use crate::relay::{KeySampler, ReadingRelay};
 use crate::scoring::{Outcome, ScoreError, Scoring, Target, View};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
@@ -48,8 +50,18 @@ pub struct Scorer {
     pub key_sampler: KeySampler,
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
+    hub: Arc<Hub>,
     readings: ReadingRelay,
     metrics: ScorerMetrics,
+}
+
+/// A hub that passes the pickers' decisions to its scorer.
+fn hub_of(scorer: Weak<Scorer>) -> Arc<Hub> {
+    Hub::new(move |decisions| {
+        if let Some(scorer) = scorer.upgrade() {
+            scorer.report(decisions);
+        }
+    })
 }
 
 impl Scorer {
@@ -58,7 +70,8 @@ impl Scorer {
             0 => settings.cores,
             given => given,
         };
-        Arc::new(Self {
+        Arc::new_cyclic(|scorer: &Weak<Self>| Self {
+            hub: hub_of(Weak::clone(scorer)),
             key_sampler: KeySampler::new(scoring.replicas().clone()),
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
@@ -97,7 +110,12 @@ impl Scorer {
         )
     }
 
-    pub fn readings(&self) -> &ReadingRelay {
+    /// This scorer's end of the live view.
+    pub fn hub(&self) -> &Arc<Hub> {
+        &self.hub
+    }
+
+    pub(crate) fn readings(&self) -> &ReadingRelay {
         &self.readings
     }
 

@@ -1,23 +1,19 @@
 //! The calls that a picker makes to one scorer: over gRPC, or within the process.
 
 use std::error::Error;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_server::access::TokenFile;
+use common_live::{Hub, ScorerChannel};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-use common_server::telemetry::inject_current;
-use common_server::tls::{ClientTls, TlsClient, TlsSettingNames};
+use common_server::tls::TlsSettingNames;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::{Candidate, Document, Failure, FailureKind, v1};
-use tonic::codegen::http::HeaderMap;
-use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -25,11 +21,6 @@ use tonic_health::pb::health_client::HealthClient;
 
 /// The largest answer: all endpoints, and a long prompt's keys.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The interval and timeout of HTTP/2 pings.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     tls: "https:// in epp.scorers",
@@ -67,22 +58,31 @@ pub trait ScorerApi: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<(), Failure>;
 
+    /// For a scorer that has no stream of the live view.
     async fn report_decisions(
         &self,
-        request: v1::ReportDecisionsRequest,
-        timeout: Duration,
-    ) -> Result<(), Failure>;
+        _request: v1::ReportDecisionsRequest,
+        _timeout: Duration,
+    ) -> Result<(), Failure> {
+        Ok(())
+    }
 
     async fn sample_keys(&self, _after: u64, _timeout: Duration) -> Result<v1::KeySample, Failure> {
         Err(Failure::new(FailureKind::Unavailable, "it has no sample"))
     }
 
+    /// For scorers of release 4c3813dc.
     async fn share_readings(
         &self,
         _request: v1::ShareReadingsRequest,
         _timeout: Duration,
     ) -> Result<v1::ShareReadingsResponse, Failure> {
         Ok(v1::ShareReadingsResponse::default())
+    }
+
+    /// The scorer's end of the live view, if the scorer is in this process.
+    fn hub(&self) -> Option<Arc<Hub>> {
+        None
     }
 
     /// Whether the index has nothing about the model but this picker's speculative routes. The
@@ -97,10 +97,7 @@ pub trait ScorerApi: Send + Sync + 'static {
 
 /// A scorer at an address. Connects when it is first used.
 pub(super) struct GrpcScorer {
-    address: SocketAddr,
-    is_encrypted: bool,
-    channel: Channel,
-    token: Option<Arc<TokenFile>>,
+    scorer: Arc<ScorerChannel>,
     /// The scorer has refused this picker's token, which is logged once.
     was_refused: AtomicBool,
     /// The last probe could not connect, possibly because of TLS.
@@ -110,55 +107,32 @@ pub(super) struct GrpcScorer {
 }
 
 impl GrpcScorer {
-    /// `tls` includes the host that the scorer's certificate must name.
-    pub(super) fn new(
-        address: SocketAddr,
-        tls: Option<(&ClientTls, &str)>,
-        token: Option<Arc<TokenFile>>,
-    ) -> Result<Self, String> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| error.to_string())?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .initial_stream_window_size(4 << 20)
-            .initial_connection_window_size(16 << 20)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
-            .keep_alive_while_idle(true);
-
-        let channel = match tls {
-            None => endpoint.connect_lazy(),
-            Some((tls, host)) => TlsClient::new(tls.clone()).connect_lazy(&endpoint, host),
-        };
-        Ok(Self {
-            address,
-            is_encrypted: tls.is_some(),
-            channel,
-            token,
+    pub(super) fn new(scorer: Arc<ScorerChannel>) -> Self {
+        Self {
+            scorer,
             was_refused: AtomicBool::new(false),
             had_failed: AtomicBool::new(false),
             not_connected: Diagnoses::default(),
-        })
+        }
+    }
+
+    fn channel(&self) -> Channel {
+        self.scorer.channel.clone()
     }
 
     fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
-        let mut request = Request::new(message);
+        let mut request = self.scorer.request(message);
         request.set_timeout(timeout);
-
-        let headers: &mut HeaderMap = request.metadata_mut().as_mut();
-        inject_current(headers);
-        let token = self.token.as_ref().and_then(|token| token.header());
-        headers.extend(token.map(|token| (AUTHORIZATION, token)));
         request
     }
 
     /// What to do about a failure of the transport, if TLS is the reason.
     fn diagnosis(&self, failure: &dyn Error) -> Option<Diagnosis> {
         let seen = with_causes(failure);
-        let advice = TLS_SETTINGS.advice(&seen, self.is_encrypted)?;
+        let advice = TLS_SETTINGS.advice(&seen, self.scorer.is_encrypted)?;
         Some(Diagnosis {
             level: Level::Error,
-            subject: format!("scorer {}", self.address),
+            subject: format!("scorer {}", self.scorer.address),
             seen,
             expected: "a connection".to_owned(),
             advice,
@@ -199,7 +173,7 @@ impl ScorerApi for GrpcScorer {
         };
 
         let mut client =
-            ScorerClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            ScorerClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.score(self.request(request, timeout)).await;
         let response = answer.map_err(|status| self.failure(&status))?;
 
@@ -212,7 +186,7 @@ impl ScorerApi for GrpcScorer {
         request: v1::RecordRouteRequest,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let mut client = RoutesClient::new(self.channel.clone());
+        let mut client = RoutesClient::new(self.channel());
         let answer = client.record(self.request(request, timeout)).await;
         answer.map(drop).map_err(|status| self.failure(&status))
     }
@@ -222,7 +196,7 @@ impl ScorerApi for GrpcScorer {
         request: v1::RemoveEndpointRequest,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let mut client = RoutesClient::new(self.channel.clone());
+        let mut client = RoutesClient::new(self.channel());
         let answer = client.remove_endpoint(self.request(request, timeout)).await;
         answer.map(drop).map_err(|status| self.failure(&status))
     }
@@ -232,7 +206,7 @@ impl ScorerApi for GrpcScorer {
         request: v1::ReportDecisionsRequest,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let mut client = RoutesClient::new(self.channel.clone());
+        let mut client = RoutesClient::new(self.channel());
         let answer = client
             .report_decisions(self.request(request, timeout))
             .await;
@@ -241,7 +215,7 @@ impl ScorerApi for GrpcScorer {
 
     async fn sample_keys(&self, after: u64, timeout: Duration) -> Result<v1::KeySample, Failure> {
         let mut client =
-            IndexClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            IndexClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let request = self.request(v1::SampleKeysRequest { after }, timeout);
         let answer = client.sample_keys(request).await;
         Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
@@ -253,14 +227,14 @@ impl ScorerApi for GrpcScorer {
         timeout: Duration,
     ) -> Result<v1::ShareReadingsResponse, Failure> {
         let mut client =
-            RoutesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            RoutesClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.share_readings(self.request(request, timeout)).await;
         Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
     }
 
     async fn is_serving(&self) -> bool {
         let service = "kvatlas.v1.Scorer".to_owned();
-        let mut client = HealthClient::new(self.channel.clone());
+        let mut client = HealthClient::new(self.channel());
         let answer = client.check(HealthCheckRequest { service }).await;
 
         // A scorer that shuts down also closes the connection, but only once. So only the second

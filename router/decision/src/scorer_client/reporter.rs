@@ -129,12 +129,15 @@ async fn send(shared: &ScorerClient) {
         .collect();
 
     for batch in decisions.chunks(BATCH_MAX) {
-        let report = v1::ReportDecisionsRequest {
-            decisions: batch.to_vec(),
-        };
-        let calls = reached
-            .iter()
-            .map(|node| node.report_decisions(report.clone(), REPORT_TIMEOUT));
+        let mut calls = Vec::new();
+        for node in &reached {
+            // Scorers up to release 4c3813dc have no stream, and take a call.
+            if !shared.member.report(&node.name, batch) {
+                let decisions = batch.to_vec();
+                let report = v1::ReportDecisionsRequest { decisions };
+                calls.push(node.report_decisions(report, REPORT_TIMEOUT));
+            }
+        }
         join_all(calls).await;
     }
 }

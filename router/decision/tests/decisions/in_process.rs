@@ -73,14 +73,6 @@ impl ScorerApi for OwnScorer {
         Ok(())
     }
 
-    async fn report_decisions(
-        &self,
-        _: v1::ReportDecisionsRequest,
-        _: Duration,
-    ) -> Result<(), Failure> {
-        Ok(())
-    }
-
     fn knows_only_own_routes(&self, _: &str) -> bool {
         !self.has_events.load(Relaxed)
     }

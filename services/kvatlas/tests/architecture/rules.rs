@@ -47,6 +47,8 @@ const ANYTHING: &[&str] = &["*"];
 const MODEL: &[&str] = &["proto-model"];
 /// For every server of ours.
 const SERVER: &str = "common-server";
+/// For all that take part in the live view.
+const LIVE: &str = "common-live";
 /// For all that talk to engines.
 const ENGINE: &str = "common-engine";
 
@@ -109,6 +111,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "scorer-analytics",
                 "scorer-index",
                 "scorer-prompt",
+                LIVE,
                 SERVER,
                 ENGINE,
             ],
@@ -126,6 +129,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-discovery",
                 "router-monitor",
                 "router-openai",
+                LIVE,
                 SERVER,
                 ENGINE,
             ],
@@ -170,6 +174,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         SERVER => (&[], &[]),
         ENGINE => (&[SERVER], &[]),
+        LIVE => (&["proto-api", SERVER], &[]),
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
         "loadtest-engines" => (&[], &[]),

@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use proto_api::v1;
 use proto_model::KeySpace;
 
-use crate::relay::{KEYS_MAX, SPACES_MAX, sampled};
+use crate::key_sample::{KEYS_MAX, SPACES_MAX, sampled};
 use crate::scoring::keys::{KeyPlan, KeySource, plans};
 use crate::scoring::{Row, Target, Warnings};
 use crate::tokenize::Prepared;

@@ -98,7 +98,8 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
         "/indexer.v1.IndexerService/",
         "/grpc.reflection.",
     ];
-    const WRITES: [&str; 5] = [
+    const WRITES: [&str; 6] = [
+        "/kvatlas.v1.LiveView/Join",
         "/v1/routes",
         "/kvatlas.v1.Routes/",
         "/kvatlas.v1.Store/Append",

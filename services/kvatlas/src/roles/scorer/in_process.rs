@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_live::Hub;
 use proto_api::{Failure, ScoreQuery, v1};
 use router_decision::{ScorerApi, ScorerRequest};
 use scorer_server::{Routes, Rpc, Scorer};
@@ -60,26 +61,12 @@ impl ScorerApi for InProcess {
         Ok(())
     }
 
-    async fn report_decisions(
-        &self,
-        request: v1::ReportDecisionsRequest,
-        _: Duration,
-    ) -> Result<(), Failure> {
-        self.scorer.report(request.decoded()?);
-        Ok(())
-    }
-
     async fn sample_keys(&self, after: u64, _: Duration) -> Result<v1::KeySample, Failure> {
         Ok(self.scorer.key_sampler.read(after))
     }
 
-    async fn share_readings(
-        &self,
-        request: v1::ShareReadingsRequest,
-        _: Duration,
-    ) -> Result<v1::ShareReadingsResponse, Failure> {
-        let now = std::time::Instant::now();
-        Ok(self.scorer.readings().exchange(request, now))
+    fn hub(&self) -> Option<Arc<Hub>> {
+        Some(Arc::clone(self.scorer.hub()))
     }
 
     async fn is_serving(&self) -> bool {

@@ -1,5 +1,5 @@
-//! Passes the engines' metrics samples from one picker on to the other pickers of its group. The API
-//! calls them readings. The scorer does not decode them.
+//! `ShareReadings`, for pickers of release 4c3813dc. It passes the engines' metrics samples from one
+//! picker on to the others of its group, without decoding them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const ANSWER_BYTES_MAX: usize = 4 << 20;
 const BATCH_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
-pub struct ReadingRelay(Mutex<Batches>);
+pub(crate) struct ReadingRelay(Mutex<Batches>);
 
 #[derive(Debug, Default)]
 struct Batches {
@@ -43,7 +43,11 @@ impl Batch {
 
 impl ReadingRelay {
     /// Keeps the caller's samples, and answers with those that others have sent since its last call.
-    pub fn exchange(&self, request: ShareReadingsRequest, now: Instant) -> ShareReadingsResponse {
+    pub(crate) fn exchange(
+        &self,
+        request: ShareReadingsRequest,
+        now: Instant,
+    ) -> ShareReadingsResponse {
         let shared = SharedReadings {
             picker: request.picker,
             age_us: 0,

@@ -1,0 +1,221 @@
+//! Turns the configured names of scorers into one gRPC channel for each scorer.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_server::access::TokenFile;
+use common_server::telemetry::inject_current;
+use common_server::tls::{ClientTls, TlsClient};
+use futures::future::join_all;
+use tokio::net::lookup_host;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Request;
+use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::transport::{Channel, Endpoint};
+
+const SCORERS_MAX: usize = 64;
+
+/// Names are looked up at the longer interval, and at the shorter one while a scorer is missing.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval and timeout of HTTP/2 pings.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// With TLS, each address has the host that its certificate must name.
+type Addresses = BTreeMap<SocketAddr, Option<String>>;
+
+/// The scorers that a list of names leads to.
+#[derive(Debug)]
+pub struct ScorerAddresses {
+    channels: watch::Sender<Vec<Arc<ScorerChannel>>>,
+    tls: ClientTls,
+    token: Option<Arc<TokenFile>>,
+    is_scorer_missing: Notify,
+}
+
+/// The way to one scorer. It connects when it is first used.
+#[derive(Debug)]
+pub struct ScorerChannel {
+    pub address: SocketAddr,
+    pub is_encrypted: bool,
+    pub channel: Channel,
+    token: Option<Arc<TokenFile>>,
+}
+
+/// A configured name, and what is known of it.
+struct Name {
+    text: String,
+    /// A name keeps its last addresses while its lookup fails.
+    addresses: Vec<SocketAddr>,
+    is_failing: bool,
+}
+
+impl ScorerAddresses {
+    /// Follows `names` until `stop`. Each is `host:port`, with `https://` before it for TLS. Scorers with
+    /// IP addresses are known at once, and the others after their lookup.
+    pub fn follow(
+        names: &[String],
+        tls: ClientTls,
+        token_file: Option<PathBuf>,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let addresses = Arc::new(Self {
+            channels: watch::Sender::default(),
+            tls,
+            token: token_file.map(|path| Arc::new(TokenFile::new("access.token_file", path))),
+            is_scorer_missing: Notify::new(),
+        });
+
+        let names: Vec<_> = names.iter().map(|text| Name::new(text)).collect();
+        addresses.replace(&names);
+
+        let resolving = Arc::clone(&addresses).resolve(names);
+        tokio::spawn(stop.run_until_cancelled_owned(resolving));
+        addresses
+    }
+
+    /// In the order of their addresses.
+    #[must_use]
+    pub fn channels(&self) -> Vec<Arc<ScorerChannel>> {
+        self.channels.borrow().clone()
+    }
+
+    /// A scorer keeps its channel for as long as its address stays.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<Vec<Arc<ScorerChannel>>> {
+        self.channels.subscribe()
+    }
+
+    /// A scorer cannot be reached, and may have a successor at another address.
+    pub(crate) fn look_up_soon(&self) {
+        self.is_scorer_missing.notify_one();
+    }
+
+    async fn resolve(self: Arc<Self>, mut names: Vec<Name>) {
+        loop {
+            join_all(names.iter_mut().map(Name::look_up)).await;
+            self.replace(&names);
+
+            sleep(LOOKUP_INTERVAL_MIN).await;
+            let rest = LOOKUP_INTERVAL - LOOKUP_INTERVAL_MIN;
+            let _ = timeout(rest, self.is_scorer_missing.notified()).await;
+        }
+    }
+
+    fn replace(&self, names: &[Name]) {
+        let mut addresses = Addresses::new();
+        for name in names {
+            let (_, tls_host) = split(&name.text);
+            for address in &name.addresses {
+                addresses.insert(*address, tls_host.map(str::to_owned));
+            }
+        }
+
+        let old = self.channels();
+        let mut channels = Vec::new();
+        for (address, host) in addresses.iter().take(SCORERS_MAX) {
+            match old.iter().find(|channel| channel.address == *address) {
+                Some(kept) => channels.push(Arc::clone(kept)),
+                None => channels.extend(self.connect(*address, host.as_deref())),
+            }
+        }
+
+        let mut pairs = channels.iter().zip(&old);
+        if channels.len() == old.len() && pairs.all(|(new, old)| Arc::ptr_eq(new, old)) {
+            return;
+        }
+
+        tracing::info!(scorers = channels.len(), "scorers known");
+        self.channels.send_replace(channels);
+    }
+
+    fn connect(&self, address: SocketAddr, tls_host: Option<&str>) -> Option<Arc<ScorerChannel>> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .inspect_err(|error| tracing::error!(scorer = %address, %error, "unusable address"))
+            .ok()?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .initial_stream_window_size(4 << 20)
+            .initial_connection_window_size(16 << 20)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .keep_alive_while_idle(true);
+
+        let channel = match tls_host {
+            None => endpoint.connect_lazy(),
+            Some(host) => TlsClient::new(self.tls.clone()).connect_lazy(&endpoint, host),
+        };
+        Some(Arc::new(ScorerChannel {
+            address,
+            is_encrypted: tls_host.is_some(),
+            channel,
+            token: self.token.clone(),
+        }))
+    }
+}
+
+impl ScorerChannel {
+    /// A request with this process's token and the current trace.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+
+        let headers: &mut HeaderMap = request.metadata_mut().as_mut();
+        inject_current(headers);
+        let token = self.token.as_ref().and_then(|token| token.header());
+        headers.extend(token.map(|token| (AUTHORIZATION, token)));
+        request
+    }
+}
+
+impl Name {
+    fn new(text: &str) -> Self {
+        let (address, _) = split(text);
+        Self {
+            text: text.to_owned(),
+            addresses: address.parse().into_iter().collect(),
+            is_failing: false,
+        }
+    }
+
+    async fn look_up(&mut self) {
+        let (name, _) = split(&self.text);
+        let found = match timeout(LOOKUP_TIMEOUT, lookup_host(name)).await {
+            Ok(Ok(found)) => found.collect(),
+            Ok(Err(error)) => {
+                if !self.is_failing {
+                    tracing::warn!(scorer = name, %error, "the name leads nowhere");
+                }
+                Vec::new()
+            }
+            Err(_) => {
+                tracing::warn!(scorer = name, "the name could not be looked up in time");
+                Vec::new()
+            }
+        };
+
+        self.is_failing = found.is_empty();
+        if !self.is_failing {
+            self.addresses = found;
+        }
+    }
+}
+
+/// `host:port` of a configured address, and the host alone if it is under TLS.
+fn split(address: &str) -> (&str, Option<&str>) {
+    let Some(address) = address.strip_prefix("https://") else {
+        return (address.strip_prefix("http://").unwrap_or(address), None);
+    };
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    (address, Some(host.trim_matches(['[', ']'])))
+}

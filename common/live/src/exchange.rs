@@ -1,0 +1,239 @@
+//! Gives each other picker of the group this picker's part, and receives theirs.
+//!
+//! A picker has a stream to every scorer, but sends to each other picker through only one: the first, in
+//! an order that is the same at all pickers, that both have joined. So pickers hear each other for as long
+//! as they reach one scorer in common. Whenever the path to a picker changes, it gets the part whole, and
+//! numbered changes follow. The numbers let it ignore what still arrives on the old path.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proto_api::v1::{self, EnvelopeKind};
+use tokio::sync::mpsc;
+use tokio::time::{Duration, Instant};
+
+use crate::member::Shared;
+use crate::member::link::{Link, LinkEvent};
+
+pub struct Exchange {
+    member: Arc<Shared>,
+    events: mpsc::Receiver<LinkEvent>,
+    group: u64,
+    /// The pickers at each joined scorer.
+    lists: Vec<(Arc<Link>, Vec<v1::JoinedPicker>)>,
+    /// By the id of each other picker of the group.
+    paths: BTreeMap<u64, Path>,
+    /// The number of this picker's last changes.
+    sequence: u64,
+    /// The number of the last changes that were received, for each picker whose part is known.
+    received: BTreeMap<u64, u64>,
+}
+
+struct Path {
+    link: Arc<Link>,
+    /// The epochs of this picker and of the other one at that scorer.
+    epochs: (u64, u64),
+    needs_whole: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Received {
+    /// Replaces all that is known of the sender's part.
+    Whole(News),
+    /// Follows the sender's whole part or its last changes, without a gap.
+    Changes(News),
+    /// See [`Exchange::send_to`].
+    Direct(News),
+    /// No scorer has the picker with this id any more, and its part has ended.
+    Ended(u64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct News {
+    pub from: u64,
+    pub content: Bytes,
+    /// By this process's clock. It is late by the time on the network.
+    pub sent_at: Instant,
+}
+
+impl Exchange {
+    pub(crate) fn new(member: Arc<Shared>, events: mpsc::Receiver<LinkEvent>, group: u64) -> Self {
+        member.group.send_replace(Some(group));
+        Self {
+            member,
+            events,
+            group,
+            lists: Vec::new(),
+            paths: BTreeMap::new(),
+            sequence: 0,
+            received: BTreeMap::new(),
+        }
+    }
+
+    /// Takes effect when the scorers have confirmed it with new lists.
+    pub fn set_group(&mut self, group: u64) {
+        if self.group != group {
+            self.group = group;
+            self.member.group.send_replace(Some(group));
+        }
+    }
+
+    /// The ids of the other pickers of the group that can be reached.
+    pub fn others(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.paths.keys().copied()
+    }
+
+    /// Whether some picker waits for the next [`publish`](Self::publish) to get this picker's part.
+    #[must_use]
+    pub fn is_whole_due(&self) -> bool {
+        self.paths.values().any(|path| path.needs_whole)
+    }
+
+    /// Waits for the next message of any scorer. [`others`](Self::others) may have changed even if the
+    /// result is empty. Cancel-safe.
+    pub async fn receive(&mut self) -> Vec<Received> {
+        // The member's shared state has a sender, so the channel never closes.
+        let Some(event) = self.events.recv().await else {
+            return std::future::pending().await;
+        };
+
+        let mut received = Vec::new();
+        match event {
+            LinkEvent::Received {
+                link,
+                message,
+                received_at,
+            } => {
+                let accept = |envelope| self.accept(envelope, received_at);
+                received.extend(message.envelopes.into_iter().filter_map(accept));
+                if let Some(list) = message.pickers {
+                    self.lists.retain(|(known, _)| !Arc::ptr_eq(known, &link));
+                    self.lists.push((link, list.pickers));
+                    self.choose_paths();
+                }
+            }
+            LinkEvent::Ended(link) => {
+                self.lists.retain(|(known, _)| !Arc::ptr_eq(known, &link));
+                self.choose_paths();
+            }
+        }
+
+        self.received.retain(|picker, _| {
+            let is_reached = self.paths.contains_key(picker);
+            if !is_reached {
+                received.push(Received::Ended(*picker));
+            }
+            is_reached
+        });
+        received
+    }
+
+    /// Sends `changes` to the pickers that have this picker's part, and the whole part to those that lack
+    /// it. The whole part must include the changes.
+    pub fn publish(&mut self, changes: Option<Bytes>, whole: impl FnOnce() -> Bytes) {
+        if let Some(changes) = changes {
+            self.sequence += 1;
+            self.send(EnvelopeKind::Changes, &changes, |_, path| !path.needs_whole);
+        }
+
+        if self.is_whole_due() {
+            self.send(EnvelopeKind::Whole, &whole(), |_, path| path.needs_whole);
+            for path in self.paths.values_mut() {
+                path.needs_whole = false;
+            }
+        }
+    }
+
+    /// Changes were lost before they were published, so every picker needs the whole part.
+    pub fn start_over(&mut self) {
+        for path in self.paths.values_mut() {
+            path.needs_whole = true;
+        }
+    }
+
+    /// Sends a message outside the sequence. It is lost if its path breaks.
+    pub fn send_to(&self, pickers: &[u64], content: &Bytes) {
+        self.send(EnvelopeKind::Direct, content, |id, _| pickers.contains(&id));
+    }
+
+    fn send(&self, kind: EnvelopeKind, content: &Bytes, is_recipient: impl Fn(u64, &Path) -> bool) {
+        for (link, _) in &self.lists {
+            let to: Vec<_> = self
+                .paths
+                .iter()
+                .filter(|(id, path)| Arc::ptr_eq(&path.link, link) && is_recipient(**id, path))
+                .map(|(id, _)| *id)
+                .collect();
+            if to.is_empty() {
+                continue;
+            }
+
+            let envelope = v1::Envelope {
+                to,
+                kind: kind.into(),
+                sequence: self.sequence,
+                content: content.clone(),
+                ..v1::Envelope::default()
+            };
+            link.send(v1::ProcessMessage {
+                envelopes: vec![envelope],
+                ..v1::ProcessMessage::default()
+            });
+        }
+    }
+
+    fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<Received> {
+        let kind = EnvelopeKind::try_from(envelope.kind).ok()?;
+        let news = News {
+            from: envelope.from,
+            content: envelope.content,
+            sent_at: received_at.checked_sub(Duration::from_micros(envelope.age_us))?,
+        };
+
+        let sequence = envelope.sequence;
+        let last = self.received.get(&news.from).copied();
+        match kind {
+            EnvelopeKind::Direct => Some(Received::Direct(news)),
+            EnvelopeKind::Whole if last.is_none_or(|last| sequence >= last) => {
+                self.received.insert(news.from, sequence);
+                Some(Received::Whole(news))
+            }
+            EnvelopeKind::Changes if last.is_some() && last == sequence.checked_sub(1) => {
+                self.received.insert(news.from, sequence);
+                Some(Received::Changes(news))
+            }
+            EnvelopeKind::Whole | EnvelopeKind::Changes => None,
+        }
+    }
+
+    fn choose_paths(&mut self) {
+        // The order depends on the group, so that the pools of a cluster spread over its scorers.
+        let group = self.group;
+        self.lists.sort_by_key(|(link, _)| link.scorer ^ group);
+
+        let mut paths = BTreeMap::new();
+        for (link, pickers) in &self.lists {
+            let own_id = self.member.identity.id;
+            let Some(own) = pickers.iter().find(|picker| picker.id == own_id) else {
+                continue;
+            };
+
+            for picker in pickers {
+                if picker.group != group || picker.id == own_id {
+                    continue;
+                }
+
+                let epochs = (own.epoch, picker.epoch);
+                let is_same = |old: &&Path| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
+                let unchanged = self.paths.get(&picker.id).filter(is_same);
+                paths.entry(picker.id).or_insert_with(|| Path {
+                    link: Arc::clone(link),
+                    epochs,
+                    needs_whole: unchanged.is_none_or(|old| old.needs_whole),
+                });
+            }
+        }
+        self.paths = paths;
+    }
+}

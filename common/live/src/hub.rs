@@ -1,0 +1,345 @@
+//! A scorer's end of the streams. It keeps each process's status, tells pickers of each other, and passes
+//! their envelopes on.
+
+mod outbox;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
+use proto_api::v1;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use self::outbox::Outbox;
+use crate::{SILENCE_MAX, ScorerStream};
+
+const PROCESSES_MAX: usize = 1_024;
+
+/// The statuses of all processes together.
+const STATUS_BYTES_MAX: usize = 256 << 20;
+
+const HOST_BYTES_MAX: usize = 256;
+
+/// How many processes are remembered after their streams have ended, and for how long.
+const DEPARTED_MAX: usize = 256;
+const DEPARTED_TTL: Duration = Duration::from_secs(3_600);
+
+/// The pause between two messages to one picker, for each picker that has joined. So a scorer sends at most
+/// 2,000 messages a second, and two pickers hear of each other within a millisecond.
+const PAUSE_PER_PICKER: Duration = Duration::from_micros(500);
+
+type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
+
+pub struct Hub {
+    pub(crate) id: u64,
+    state: Mutex<HubState>,
+    take_decisions: Box<DecisionSink>,
+    bytes_received: AtomicU64,
+    bytes_sent: AtomicU64,
+}
+
+/// A process that has a stream to this scorer, or had one lately.
+#[derive(Debug, Clone)]
+pub struct KnownProcess {
+    /// Random, and new at every start of the process.
+    pub id: u64,
+    pub host: String,
+    /// The latest [`Member::set_status`](crate::Member::set_status). Empty before the first.
+    pub status: Bytes,
+    pub departure: Option<Departure>,
+}
+
+/// The end of a process's stream. A process that joins again has none.
+#[derive(Debug, Clone, Copy)]
+pub struct Departure {
+    pub at: Instant,
+    /// The process has said that it leaves. Otherwise it has died, or is cut off.
+    pub is_orderly: bool,
+}
+
+/// The content of the envelopes so far, and the pickers at present.
+#[derive(Debug, Clone, Copy)]
+pub struct HubTraffic {
+    pub pickers: usize,
+    pub bytes_received: u64,
+    pub bytes_sent: u64,
+}
+
+#[derive(Default)]
+struct HubState {
+    processes: BTreeMap<u64, Entry>,
+    last_epoch: u64,
+}
+
+struct Entry {
+    process: KnownProcess,
+    /// `None` once the stream has ended.
+    outbox: Option<Arc<Outbox>>,
+    /// `None` unless the process is a picker with a stream.
+    picker: Option<v1::JoinedPicker>,
+}
+
+impl std::fmt::Debug for Hub {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Hub").field(&self.id).finish()
+    }
+}
+
+impl Hub {
+    /// `take_decisions` gets the decisions that pickers report.
+    pub fn new(take_decisions: impl Fn(Vec<v1::Decision>) + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            id: rand::random(),
+            state: Mutex::default(),
+            take_decisions: Box::new(take_decisions),
+            bytes_received: AtomicU64::new(0),
+            bytes_sent: AtomicU64::new(0),
+        })
+    }
+
+    /// Serves one process until it leaves or falls silent, or until `stop`.
+    pub fn join(
+        self: &Arc<Self>,
+        incoming: impl Stream<Item = Result<v1::ProcessMessage, Status>> + Send + 'static,
+        stop: &CancellationToken,
+    ) -> ScorerStream {
+        let outbox = Arc::new(Outbox::new(stop.child_token()));
+        tokio::spawn(Arc::clone(self).serve(incoming, Arc::clone(&outbox)));
+
+        let greeting = v1::ScorerMessage {
+            scorer: self.id,
+            ..v1::ScorerMessage::default()
+        };
+        outbox.into_stream(greeting)
+    }
+
+    /// In the order of their ids.
+    #[must_use]
+    pub fn processes(&self) -> Vec<KnownProcess> {
+        let mut state = self.state.lock();
+        state.forget_departed();
+
+        let entries = state.processes.values();
+        entries.map(|entry| entry.process.clone()).collect()
+    }
+
+    #[must_use]
+    pub fn traffic(&self) -> HubTraffic {
+        HubTraffic {
+            pickers: self.state.lock().pickers().count(),
+            bytes_received: self.bytes_received.load(Relaxed),
+            bytes_sent: self.bytes_sent.load(Relaxed),
+        }
+    }
+
+    async fn serve(
+        self: Arc<Self>,
+        incoming: impl Stream<Item = Result<v1::ProcessMessage, Status>>,
+        outbox: Arc<Outbox>,
+    ) {
+        let mut incoming = pin!(incoming);
+        let mut sender = None;
+        let mut is_leaving = false;
+
+        while !is_leaving {
+            let next = timeout(SILENCE_MAX, incoming.next());
+            let Some(Ok(Some(Ok(message)))) = outbox.closed.run_until_cancelled(next).await else {
+                break;
+            };
+
+            is_leaving = message.leaving;
+            if let Err(refusal) = self.receive(&mut sender, &outbox, message) {
+                outbox.refuse(refusal);
+            }
+        }
+
+        if let Some(id) = sender {
+            self.state.lock().depart(id, &outbox, is_leaving);
+        }
+        outbox.closed.cancel();
+    }
+
+    /// `sender` is the stream's process, once its first message has named it.
+    fn receive(
+        &self,
+        sender: &mut Option<u64>,
+        outbox: &Arc<Outbox>,
+        message: v1::ProcessMessage,
+    ) -> Result<(), Status> {
+        let mut state = self.state.lock();
+        let id = match *sender {
+            Some(id) => id,
+            None => *sender.insert(state.admit(message.identity, outbox)?),
+        };
+        if state.entry_of(id, outbox).is_none() {
+            return Err(Status::aborted("the process has opened another stream"));
+        }
+
+        if let Some(status) = message.status {
+            state.set_status(id, &status)?;
+        }
+        if let Some(group) = message.group {
+            state.set_group(id, group);
+        }
+        for envelope in message.envelopes {
+            self.pass_on(&state, id, envelope);
+        }
+        drop(state);
+
+        if !message.decisions.is_empty() {
+            let decisions = message.decisions;
+            match (v1::ReportDecisionsRequest { decisions }).decoded() {
+                Ok(decisions) => (self.take_decisions)(decisions),
+                Err(failure) => tracing::debug!(%failure, "decisions were not taken"),
+            }
+        }
+        Ok(())
+    }
+
+    fn pass_on(&self, state: &HubState, from: u64, mut envelope: v1::Envelope) {
+        let mut recipients = std::mem::take(&mut envelope.to);
+        recipients.sort_unstable();
+        recipients.dedup();
+        envelope.from = from;
+
+        let bytes = envelope.content.len() as u64;
+        self.bytes_received.fetch_add(bytes, Relaxed);
+
+        for recipient in recipients {
+            if let Some(entry) = state.processes.get(&recipient)
+                && let Some(outbox) = &entry.outbox
+                && entry.picker.is_some()
+            {
+                outbox.push(envelope.clone());
+                self.bytes_sent.fetch_add(bytes, Relaxed);
+            }
+        }
+    }
+}
+
+impl HubState {
+    /// Returns the process's id. A process that joins again replaces its old stream.
+    fn admit(
+        &mut self,
+        identity: Option<v1::ProcessIdentity>,
+        outbox: &Arc<Outbox>,
+    ) -> Result<u64, Status> {
+        let Some(v1::ProcessIdentity { id, host }) = identity else {
+            return Err(Status::invalid_argument(
+                "the first message of a stream must have the process's identity",
+            ));
+        };
+        if host.len() > HOST_BYTES_MAX {
+            let text = format!("a host name may have at most {HOST_BYTES_MAX} bytes");
+            return Err(Status::invalid_argument(text));
+        }
+
+        self.forget_departed();
+        let entries = self.processes.values();
+        let joined = entries.filter(|entry| entry.outbox.is_some()).count();
+        if joined >= PROCESSES_MAX && !self.processes.contains_key(&id) {
+            let text = format!("{PROCESSES_MAX} processes have joined, which is a scorer's limit");
+            return Err(Status::resource_exhausted(text));
+        }
+
+        let entry = Entry {
+            process: KnownProcess {
+                id,
+                host,
+                status: Bytes::new(),
+                departure: None,
+            },
+            outbox: Some(Arc::clone(outbox)),
+            picker: None,
+        };
+        if let Some(old) = self.processes.insert(id, entry) {
+            if let Some(old_outbox) = old.outbox {
+                old_outbox.closed.cancel();
+            }
+            if old.picker.is_some() {
+                self.announce_pickers();
+            }
+        }
+        Ok(id)
+    }
+
+    /// The process's entry, unless a newer stream has replaced the one with this outbox.
+    fn entry_of(&mut self, id: u64, outbox: &Arc<Outbox>) -> Option<&mut Entry> {
+        let entry = self.processes.get_mut(&id)?;
+        Arc::ptr_eq(entry.outbox.as_ref()?, outbox).then_some(entry)
+    }
+
+    fn set_status(&mut self, id: u64, status: &[u8]) -> Result<(), Status> {
+        let others = self.processes.iter().filter(|(other, _)| **other != id);
+        let others_bytes: usize = others.map(|(_, entry)| entry.process.status.len()).sum();
+        if others_bytes + status.len() > STATUS_BYTES_MAX {
+            let text = format!("the statuses of all processes exceed {STATUS_BYTES_MAX} bytes");
+            return Err(Status::resource_exhausted(text));
+        }
+
+        // A copy, because a slice would keep the whole buffer in which it arrived.
+        if let Some(entry) = self.processes.get_mut(&id) {
+            entry.process.status = Bytes::copy_from_slice(status);
+        }
+        Ok(())
+    }
+
+    fn set_group(&mut self, id: u64, group: u64) {
+        self.last_epoch += 1;
+        let epoch = self.last_epoch;
+        if let Some(entry) = self.processes.get_mut(&id) {
+            entry.picker = Some(v1::JoinedPicker { id, group, epoch });
+        }
+        self.announce_pickers();
+    }
+
+    fn depart(&mut self, id: u64, outbox: &Arc<Outbox>, is_orderly: bool) {
+        let Some(entry) = self.entry_of(id, outbox) else {
+            return;
+        };
+
+        entry.outbox = None;
+        entry.process.departure = Some(Departure {
+            at: Instant::now(),
+            is_orderly,
+        });
+        if entry.picker.take().is_some() {
+            self.announce_pickers();
+        }
+    }
+
+    fn pickers(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.processes.values();
+        entries.filter(|entry| entry.picker.is_some())
+    }
+
+    fn announce_pickers(&self) {
+        let pickers: Vec<_> = self.pickers().filter_map(|entry| entry.picker).collect();
+        let pause = PAUSE_PER_PICKER * pickers.len() as u32;
+        let list = v1::PickerList { pickers };
+
+        for outbox in self.pickers().filter_map(|entry| entry.outbox.as_ref()) {
+            outbox.set_pickers(list.clone(), pause);
+        }
+    }
+
+    fn forget_departed(&mut self) {
+        let departure = |(id, entry): (&u64, &Entry)| Some((entry.process.departure?.at, *id));
+        let mut departed: Vec<_> = self.processes.iter().filter_map(departure).collect();
+        departed.sort_unstable();
+
+        let surplus = departed.len().saturating_sub(DEPARTED_MAX);
+        for (position, (departed_at, id)) in departed.into_iter().enumerate() {
+            if position < surplus || departed_at.elapsed() > DEPARTED_TTL {
+                self.processes.remove(&id);
+            }
+        }
+    }
+}

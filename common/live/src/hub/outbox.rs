@@ -1,0 +1,148 @@
+//! What waits to be sent to one process. All that has gathered during a pause goes in one message.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use proto_api::v1;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::{HEARTBEAT, ScorerStream};
+
+/// A picker that falls this far behind loses its stream, and gets all parts whole on the next one.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+
+/// A message takes further envelopes only up to this size.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The bytes that are counted for an envelope beside its content.
+const ENVELOPE_BYTES: usize = 128;
+
+pub(super) struct Outbox {
+    waiting: Mutex<Waiting>,
+    has_news: Notify,
+    /// Ends both directions of the stream.
+    pub(super) closed: CancellationToken,
+}
+
+#[derive(Default)]
+struct Waiting {
+    pickers: Option<v1::PickerList>,
+    /// Each with the time of its arrival.
+    envelopes: VecDeque<(Instant, v1::Envelope)>,
+    bytes: usize,
+    /// The least time between two messages.
+    pause: Duration,
+    refusal: Option<Status>,
+}
+
+impl Outbox {
+    pub(super) fn new(closed: CancellationToken) -> Self {
+        Self {
+            waiting: Mutex::default(),
+            has_news: Notify::new(),
+            closed,
+        }
+    }
+
+    pub(super) fn set_pickers(&self, pickers: v1::PickerList, pause: Duration) {
+        let mut waiting = self.waiting.lock();
+        waiting.pickers = Some(pickers);
+        waiting.pause = pause;
+        self.has_news.notify_one();
+    }
+
+    pub(super) fn push(&self, envelope: v1::Envelope) {
+        let mut waiting = self.waiting.lock();
+        waiting.bytes += counted_bytes(&envelope);
+        waiting.envelopes.push_back((Instant::now(), envelope));
+
+        if waiting.bytes <= WAITING_BYTES_MAX {
+            self.has_news.notify_one();
+            return;
+        }
+
+        *waiting = Waiting::default();
+        drop(waiting);
+        self.refuse(Status::resource_exhausted(
+            "the picker reads its stream too slowly",
+        ));
+    }
+
+    /// Ends the stream with an error.
+    pub(super) fn refuse(&self, refusal: Status) {
+        self.waiting.lock().refusal = Some(refusal);
+        self.closed.cancel();
+    }
+
+    /// Dropping the stream closes the outbox.
+    pub(super) fn into_stream(self: Arc<Self>, greeting: v1::ScorerMessage) -> ScorerStream {
+        let close_on_drop = self.closed.clone().drop_guard();
+        let state = (self, Instant::now(), close_on_drop);
+
+        let messages = stream::unfold(state, |(outbox, sent_at, close_on_drop)| async move {
+            let next = outbox.next_message(sent_at);
+            let item = match outbox.closed.run_until_cancelled(next).await {
+                Some(message) => Ok(message),
+                None => Err(outbox.waiting.lock().refusal.take()?),
+            };
+            Some((item, (outbox, Instant::now(), close_on_drop)))
+        });
+        stream::iter([Ok(greeting)]).chain(messages).boxed()
+    }
+
+    /// `sent_at` is the time of the last message.
+    async fn next_message(&self, sent_at: Instant) -> v1::ScorerMessage {
+        let heartbeat_at = sent_at + HEARTBEAT;
+        while self.waiting.lock().is_empty() {
+            if timeout_at(heartbeat_at, self.has_news.notified())
+                .await
+                .is_err()
+            {
+                break;
+            }
+        }
+
+        let due_at = sent_at + self.waiting.lock().pause;
+        if due_at > Instant::now() {
+            sleep_until(due_at).await;
+        }
+        self.waiting.lock().take_message()
+    }
+}
+
+impl Waiting {
+    fn is_empty(&self) -> bool {
+        self.pickers.is_none() && self.envelopes.is_empty()
+    }
+
+    fn take_message(&mut self) -> v1::ScorerMessage {
+        let now = Instant::now();
+        let mut envelopes = Vec::new();
+        let mut taken_bytes = 0;
+
+        while taken_bytes < BATCH_BYTES
+            && let Some((arrived_at, mut envelope)) = self.envelopes.pop_front()
+        {
+            taken_bytes += counted_bytes(&envelope);
+            envelope.age_us = now.duration_since(arrived_at).as_micros() as u64;
+            envelopes.push(envelope);
+        }
+        self.bytes -= taken_bytes;
+
+        v1::ScorerMessage {
+            pickers: self.pickers.take(),
+            envelopes,
+            ..v1::ScorerMessage::default()
+        }
+    }
+}
+
+fn counted_bytes(envelope: &v1::Envelope) -> usize {
+    ENVELOPE_BYTES + envelope.content.len()
+}

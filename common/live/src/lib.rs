@@ -1,0 +1,45 @@
+//! Carries the live view: what the processes of a cluster know of the present, and can say again.
+//!
+//! ```text
+//!  ingestor, store node ── status ─────────────────────▶ ┌────────┐
+//!  picker ──────────────── status, decisions, its part ─▶ │ scorer │ ── the other parts ─▶ picker
+//!                                                         └────────┘
+//! ```
+//!
+//! | type | in | duty |
+//! |---|---|---|
+//! | [`Member`] | every process | keeps a stream to each scorer, and publishes the process's status |
+//! | [`Hub`] | every scorer | keeps the statuses, and passes envelopes from picker to picker |
+//! | [`Exchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
+//!
+//! Only its owner writes a part or a status, and sends it whole again after a break. A scorer therefore
+//! holds nothing that would be lost with it, and scorers need no leader and no agreement.
+
+mod addresses;
+mod exchange;
+mod hub;
+mod member;
+
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use proto_api::v1;
+use tonic::Status;
+
+pub use addresses::{ScorerAddresses, ScorerChannel};
+pub use exchange::{Exchange, News, Received};
+pub use hub::{Departure, Hub, HubTraffic, KnownProcess};
+pub use member::{LinkState, Member};
+
+/// The largest message of a stream, in either direction.
+pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// A side that has nothing to say sends an empty message after this time.
+const HEARTBEAT: Duration = Duration::from_millis(400);
+
+/// A stream that has been silent for this long is ended. So long do the requests of a picker count after
+/// its machine has failed.
+const SILENCE_MAX: Duration = Duration::from_millis(1_500);
+
+/// What a scorer sends to one process.
+pub type ScorerStream = BoxStream<'static, Result<v1::ScorerMessage, Status>>;

@@ -1,0 +1,211 @@
+//! A process's end of the streams: one task for each scorer, which joins it and joins again after a break.
+
+pub(crate) mod link;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use proto_api::v1;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::link::{Link, LinkEvent, Target};
+use crate::{Exchange, Hub, ScorerAddresses, ScorerChannel};
+
+/// Messages of all scorers that wait for the [`Exchange`]. Beyond this the streams are not read.
+const EVENTS_MAX: usize = 256;
+
+/// One process in the live view. It leaves when it is dropped.
+#[derive(Debug)]
+pub struct Member {
+    shared: Arc<Shared>,
+    events: Mutex<Option<mpsc::Receiver<LinkEvent>>>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+/// The stream to one scorer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkState {
+    Joining,
+    Joined,
+    /// The address leads to a scorer that is joined by another way.
+    Duplicate,
+    /// The scorer is of a release without the live view.
+    Older,
+    /// Why the last try has failed, or the stream has ended.
+    Failed(String),
+}
+
+/// What the tasks of all links share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) identity: v1::ProcessIdentity,
+    status: watch::Sender<Option<Bytes>>,
+    /// `None` unless the process is a picker.
+    pub(crate) group: watch::Sender<Option<u64>>,
+    events: mpsc::Sender<LinkEvent>,
+    /// By the scorer's name.
+    links: Mutex<BTreeMap<String, LinkSlot>>,
+    /// The ids of the scorers that have a link.
+    joined: watch::Sender<BTreeSet<u64>>,
+    addresses: Option<Arc<ScorerAddresses>>,
+}
+
+#[derive(Debug)]
+struct LinkSlot {
+    state: LinkState,
+    /// Set while the scorer is joined.
+    link: Option<Arc<Link>>,
+}
+
+impl Member {
+    /// The name of the scorer in the member's own process.
+    pub const OWN_SCORER: &str = "in this process";
+
+    /// Joins the scorer of this process, if there is one, and those at `addresses`.
+    #[must_use]
+    pub fn start(
+        host: String,
+        own_hub: Option<Arc<Hub>>,
+        addresses: Option<Arc<ScorerAddresses>>,
+    ) -> Self {
+        let (events, waiting_events) = mpsc::channel(EVENTS_MAX);
+        let shared = Arc::new(Shared {
+            identity: v1::ProcessIdentity {
+                id: rand::random(),
+                host,
+            },
+            status: watch::Sender::default(),
+            group: watch::Sender::default(),
+            events,
+            links: Mutex::default(),
+            // No address may lead to the own scorer.
+            joined: watch::Sender::new(own_hub.iter().map(|hub| hub.id).collect()),
+            addresses,
+        });
+
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
+        if let Some(hub) = own_hub {
+            let target = Target::Own(hub);
+            tasks.spawn(link::keep(Arc::clone(&shared), target, stop.clone()));
+        }
+        if let Some(addresses) = &shared.addresses {
+            let channels = addresses.subscribe();
+            let following = follow(Arc::clone(&shared), channels, tasks.clone(), stop.clone());
+            tasks.spawn(following);
+        }
+
+        Self {
+            shared,
+            events: Mutex::new(Some(waiting_events)),
+            tasks,
+            stop,
+        }
+    }
+
+    /// As in [`KnownProcess::id`](crate::KnownProcess::id).
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.shared.identity.id
+    }
+
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.shared.identity.host
+    }
+
+    /// The scorers in other processes, for further calls.
+    #[must_use]
+    pub fn addresses(&self) -> Option<&Arc<ScorerAddresses>> {
+        self.shared.addresses.as_ref()
+    }
+
+    /// Sends the status to every scorer, unless it is equal to the last one. Scorers that are joined later
+    /// get it too.
+    pub fn set_status(&self, status: Bytes) {
+        self.shared.status.send_if_modified(|known| {
+            let is_new = known.as_ref() != Some(&status);
+            *known = Some(status);
+            is_new
+        });
+    }
+
+    /// Each scorer's address, or [`Self::OWN_SCORER`], with the state of the stream to it.
+    #[must_use]
+    pub fn links(&self) -> Vec<(String, LinkState)> {
+        let links = self.shared.links.lock();
+        links
+            .iter()
+            .map(|(name, slot)| (name.clone(), slot.state.clone()))
+            .collect()
+    }
+
+    /// Sends encoded decisions to the scorer with this name. Returns false if it has no stream.
+    pub fn report(&self, scorer: &str, decisions: &[Bytes]) -> bool {
+        let links = self.shared.links.lock();
+        let Some(slot) = links.get(scorer) else {
+            return false;
+        };
+        let Some(link) = &slot.link else {
+            return slot.state == LinkState::Duplicate;
+        };
+
+        link.send(v1::ProcessMessage {
+            decisions: decisions.to_vec(),
+            ..v1::ProcessMessage::default()
+        });
+        true
+    }
+
+    /// Makes the process a picker of `group`. Only the first call returns the exchange.
+    pub fn exchange(&self, group: u64) -> Option<Exchange> {
+        let events = self.events.lock().take()?;
+        Some(Exchange::new(Arc::clone(&self.shared), events, group))
+    }
+
+    /// Tells the scorers that the process leaves on purpose, and waits briefly until they have all that was
+    /// sent.
+    pub async fn leave(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// Keeps one task for each of the channels.
+async fn follow(
+    shared: Arc<Shared>,
+    mut channels: watch::Receiver<Vec<Arc<ScorerChannel>>>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+) {
+    let mut running = BTreeMap::new();
+    loop {
+        let current = channels.borrow_and_update().clone();
+        running.retain(|address, _| current.iter().any(|channel| channel.address == *address));
+
+        for channel in current {
+            running.entry(channel.address).or_insert_with(|| {
+                let stop = stop.child_token();
+                let target = Target::Remote(channel);
+                tasks.spawn(link::keep(Arc::clone(&shared), target, stop.clone()));
+                stop.drop_guard()
+            });
+        }
+
+        let Some(Ok(())) = stop.run_until_cancelled(channels.changed()).await else {
+            return;
+        };
+    }
+}

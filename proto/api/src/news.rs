@@ -1,0 +1,19 @@
+//! What pickers tell each other, as the content of the live view's envelopes.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::v1;
+
+impl v1::PickerNews {
+    #[must_use]
+    pub fn encoded(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+
+    /// The reverse of [`encoded`](Self::encoded).
+    #[must_use]
+    pub fn decoded(encoded: Bytes) -> Option<Self> {
+        Self::decode(encoded).ok()
+    }
+}
