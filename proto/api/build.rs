@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use prost::Message;
 use tonic_prost_build::Builder;
 
-const FILES: [&str; 10] = [
+const FILES: &[&str] = &[
     "kvatlas/v1/scorer.proto",
     "kvatlas/v1/pick.proto",
+    "kvatlas/v1/drains.proto",
     "kvatlas/v1/index.proto",
     "kvatlas/v1/live.proto",
     "kvatlas/v1/news.proto",
@@ -132,7 +133,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
-    let mut builder = tonic_prost_build::configure();
+    // A drain is rare, and must not make every delta larger.
+    let mut builder = tonic_prost_build::configure().boxed(".kvatlas.v1.Delta.change.drain_began");
     builder = with_json_answers(builder);
     builder = with_json_decisions(builder);
     builder = with_json_requests(builder);

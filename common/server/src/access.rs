@@ -11,6 +11,7 @@
 mod boundary;
 mod clients;
 mod layer;
+mod operators;
 mod reviews;
 mod token;
 
@@ -30,6 +31,7 @@ pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
 pub use self::layer::{AccessLayer, GuardedService};
+pub use self::operators::{OperatorCalls, check_operator};
 pub use self::reviews::AccountOfToken;
 use self::reviews::{Reviewed, Reviews};
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
@@ -112,6 +114,11 @@ pub enum Denied {
     NotLocal,
     #[error("a web page of another site may change nothing here: the request has its `Origin`")]
     OtherSite,
+    #[error(
+        "the pool is not changed from {from}: ask at localhost on its own machine, or list the \
+         network in epp.operator_networks"
+    )]
+    NotOperator { from: String },
 }
 
 /// The clients that may use this process's ports. The default allows every request. Clones share
@@ -120,6 +127,7 @@ pub enum Denied {
 pub struct AllowedClients {
     list: Option<Arc<AccessState>>,
     boundary: Option<Boundary>,
+    operator_calls: Option<OperatorCalls>,
 }
 
 struct AccessState {
@@ -147,7 +155,7 @@ impl AllowedClients {
 
         Ok(Self {
             list: Some(state),
-            boundary: None,
+            ..Self::default()
         })
     }
 
@@ -155,6 +163,13 @@ impl AllowedClients {
     #[must_use]
     pub fn within(mut self, boundary: Boundary) -> Self {
         self.boundary = Some(boundary);
+        self
+    }
+
+    /// The same clients. Without a list of clients, only operators may make `calls`.
+    #[must_use]
+    pub fn with_operator_calls(mut self, calls: OperatorCalls) -> Self {
+        self.operator_calls = Some(calls);
         self
     }
 
@@ -182,7 +197,8 @@ impl AllowedClients {
     /// [`review`](Self::review).
     fn authorize<B>(&self, request: &mut Request<B>, account: Option<&str>) -> Result<(), Denied> {
         let Some(state) = &self.list else {
-            return Ok(());
+            let calls = self.operator_calls.as_ref();
+            return calls.map_or(Ok(()), |calls| calls.check(request));
         };
         let Some(needed) = (state.needed)(request.method(), request.uri().path()) else {
             return Ok(());

@@ -6,12 +6,13 @@
 use std::iter::once;
 
 use proto_model::{
-    BlockKey, Configuration, EngineHash, Holder, Incarnation, KeySpace, Medium, MediumSet,
-    Publisher, RouteKind, StreamId, Timestamp, Trust,
+    BlockKey, Configuration, DrainId, DrainRecord, EngineHash, Holder, Incarnation, KeySpace,
+    Medium, MediumSet, Publisher, RouteKind, StreamId, Timestamp, Trust,
 };
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use crate::drains::StoredDrains;
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
@@ -21,12 +22,16 @@ use crate::table::SlotId;
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
 
+/// Most drains in one piece, which is then about as large as one of blocks.
+const DRAINS_PER_PIECE: usize = 128;
+
 /// A piece of an image. The pieces come in this order:
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
-/// 2. For each publisher: `Publisher`, its `Blocks`, its `Parked`.
-/// 3. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
-/// 4. `End`.
+/// 2. `Drains` and `EndedDrains`, if there are any.
+/// 3. For each publisher: `Publisher`, its `Blocks`, its `Parked`.
+/// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
+/// 5. `End`.
 ///
 /// Images are persisted, so a variant's position and fields must never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +60,10 @@ pub enum ImagePiece {
         /// The holders of publishers that are restored and not confirmed.
         unconfirmed: Vec<Holder>,
     },
+    /// Ascending by id.
+    Drains(Vec<DrainRecord>),
+    /// Oldest first.
+    EndedDrains(Vec<DrainId>),
 }
 
 /// A publisher without its blocks. `PublisherPosition` explains the fields from `stream` to
@@ -130,6 +139,7 @@ impl State {
 
         once(begin)
             .chain(self.configured_piece())
+            .chain(drain_pieces(&self.drains))
             .chain(publishers)
             .chain(route_pieces(&self.routes))
             .chain(once(ImagePiece::End))
@@ -148,13 +158,28 @@ impl State {
     }
 }
 
+fn drain_pieces(drains: &StoredDrains) -> impl Iterator<Item = ImagePiece> {
+    let in_force = drains.in_force.values().cloned();
+    let ended = drains.ended.iter().copied();
+    into_pieces_of(DRAINS_PER_PIECE, in_force, ImagePiece::Drains)
+        .chain(into_pieces(ended, ImagePiece::EndedDrains))
+}
+
 /// Splits items into pieces of at most [`ITEMS_PER_PIECE`].
 fn into_pieces<T>(
+    items: impl Iterator<Item = T>,
+    piece: fn(Vec<T>) -> ImagePiece,
+) -> impl Iterator<Item = ImagePiece> {
+    into_pieces_of(ITEMS_PER_PIECE, items, piece)
+}
+
+fn into_pieces_of<T>(
+    items_max: usize,
     mut items: impl Iterator<Item = T>,
     piece: fn(Vec<T>) -> ImagePiece,
 ) -> impl Iterator<Item = ImagePiece> {
     std::iter::from_fn(move || {
-        let next: Vec<T> = items.by_ref().take(ITEMS_PER_PIECE).collect();
+        let next: Vec<T> = items.by_ref().take(items_max).collect();
         (!next.is_empty()).then(|| piece(next))
     })
 }

@@ -22,6 +22,7 @@
 //!  shared_publisher             what snapshots share with the live state
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  routes                       what routing decisions say of caches
+//!  drains                       which endpoints operators have drained
 //!  state                        all publishers, and every command
 //!  shares                       who gives way in a full state
 //!  configure                    rules and limit from the log; the fingerprint
@@ -31,6 +32,7 @@
 mod changes;
 mod configure;
 mod deltas;
+mod drains;
 mod groups;
 mod image;
 mod limits;

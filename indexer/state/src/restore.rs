@@ -110,6 +110,12 @@ impl Restorer {
                 self.unconfirmed = unconfirmed.into_iter().collect();
             }
 
+            ImagePiece::Drains(records) => {
+                let by_id = records.into_iter().map(|record| (record.id, record));
+                Arc::make_mut(&mut self.state.drains).in_force.extend(by_id);
+            }
+            ImagePiece::EndedDrains(ids) => Arc::make_mut(&mut self.state.drains).ended.extend(ids),
+
             ImagePiece::Publisher(image) => {
                 self.close_publisher()?;
                 let mut state = open_publisher(&image, self.holders())?;
@@ -420,5 +426,7 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::RouteTable(_) => "RouteTable",
         ImagePiece::RouteKeys(_) => "RouteKeys",
         ImagePiece::Configured { .. } => "Configured",
+        ImagePiece::Drains(_) => "Drains",
+        ImagePiece::EndedDrains(_) => "EndedDrains",
     }
 }

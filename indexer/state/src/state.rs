@@ -11,6 +11,7 @@ use proto_model::{
 
 use crate::changes::Changes;
 use crate::deltas::{DeltaWriter, HolderNumbers};
+use crate::drains::StoredDrains;
 use crate::limits::{Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
@@ -30,6 +31,7 @@ pub struct State {
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
     pub(crate) routes: RecordedRoutes,
+    pub(crate) drains: Arc<StoredDrains>,
     pub(crate) fingerprint: Option<Fingerprint>,
     counters: Counters,
 }
@@ -44,6 +46,7 @@ impl State {
             parked_total: 0,
             blocks_total: 0,
             routes: RecordedRoutes::default(),
+            drains: Arc::default(),
             fingerprint: None,
             counters: Counters::default(),
         }
@@ -79,6 +82,13 @@ impl State {
                 self.configure(*configuration);
                 if *is_restored {
                     self.doubt_all(deltas);
+                }
+                Outcome::default()
+            }
+            Command::ChangeDrains(change) => {
+                // Redis can lose a configuration, and get a later batch again from its writer.
+                if self.limits.rules >= command.rules_needed() {
+                    Arc::make_mut(&mut self.drains).apply(change, deltas);
                 }
                 Outcome::default()
             }

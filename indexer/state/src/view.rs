@@ -15,8 +15,15 @@ impl State {
     /// [`KEYS_PER_DELTA`] keys. They are made publisher by publisher.
     pub fn view(&self) -> impl Iterator<Item = Delta> {
         let first = self.next_publisher(None);
-        std::iter::successors(first, move |last| self.next_publisher(Some(*last)))
-            .flat_map(move |publisher| self.view_of(publisher))
+        let publishers = std::iter::successors(first, move |last| self.next_publisher(Some(*last)));
+        self.view_of_drains()
+            .chain(publishers.flat_map(move |publisher| self.view_of(publisher)))
+    }
+
+    /// The part of [`State::view`] that comes before all publishers.
+    pub fn view_of_drains(&self) -> impl Iterator<Item = Delta> {
+        let records = self.drains.in_force.values();
+        records.map(|record| Delta::DrainBegan(Box::new(record.clone())))
     }
 
     /// The part of [`State::view`] about one publisher; empty if it is not known.

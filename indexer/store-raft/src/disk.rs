@@ -31,6 +31,7 @@ use std::time::Duration;
 use indexer_state::StateLimits;
 use indexer_store::LoadProgress;
 use parking_lot::Mutex;
+use proto_model::Rules;
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::database::Database;
@@ -187,9 +188,9 @@ impl Disk {
         }
     }
 
-    /// Durably marks the directory as one that older releases cannot read. Blocks.
-    pub(crate) fn raise_format(&self) -> Result<(), DiskError> {
-        let raised = self.storage.database.raise_format();
+    /// Durably marks the directory as one that releases without `rules` cannot read. Blocks.
+    pub(crate) fn raise_format(&self, rules: Rules) -> Result<(), DiskError> {
+        let raised = self.storage.database.raise_format(rules);
         raised.map_err(|reason| self.fail(reason))
     }
 

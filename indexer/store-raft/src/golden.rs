@@ -16,7 +16,10 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership, Vote,
 };
 use proto_api::v1::RaftHeader;
-use proto_model::{Configuration, HistoryId, Holder, Revision, Rules};
+use proto_model::{
+    Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, HistoryId, Holder,
+    Revision, Rules, Timestamp,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -174,4 +177,31 @@ fn configuration_in_a_batch_and_in_an_image() {
         unconfirmed: vec![Holder(5)],
     };
     assert_bytes(&piece, &[8, 9, 2, 0xac, 2, 77, 1, 5]);
+}
+
+/// What format 5 adds to entries and snapshots.
+#[test]
+fn drains_in_a_batch_and_in_an_image() {
+    let record = DrainRecord {
+        id: DrainId(9),
+        began_at: Timestamp(5),
+        cluster: "c".to_owned(),
+        pool: "p".to_owned(),
+        endpoint: DrainedEndpoint {
+            name: "n".to_owned(),
+            url: "u".to_owned(),
+            address: "a".to_owned(),
+            pod_uid: "i".to_owned(),
+            listed_by: "l".to_owned(),
+        },
+    };
+    let records: &[u8] = b"\x01\x09\x05\x01c\x01p\x01n\x01u\x01a\x01i\x01l";
+
+    let command = Command::ChangeDrains(DrainChange {
+        ended: vec![DrainId(4)],
+        begun: vec![record.clone()],
+    });
+    assert_bytes(&command, &[&[7, 1, 4], records].concat());
+    assert_bytes(&ImagePiece::Drains(vec![record]), &[&[9], records].concat());
+    assert_bytes(&ImagePiece::EndedDrains(vec![DrainId(4)]), &[10, 1, 4]);
 }

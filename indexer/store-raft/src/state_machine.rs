@@ -23,7 +23,7 @@ use openraft::{
     SnapshotMeta, StorageError, StorageIOError, StoredMembership,
 };
 use parking_lot::Mutex;
-use proto_model::{Batch, Command, Revision};
+use proto_model::{Batch, Revision};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::disk::{Disk, DiskError};
@@ -186,12 +186,14 @@ impl MachineShared {
     fn apply_batch(&self, bytes: &[u8]) -> Result<Appended, AnyError> {
         let batch: Batch = postcard::from_bytes(bytes).map_err(|error| AnyError::new(&error))?;
 
-        let configures = |command: &Command| matches!(command, Command::Configure { .. });
-        if batch.commands.iter().any(configures) && self.history.configuration().is_none() {
-            let raised = self.disk.raise_format();
+        if !self.history.has_rules_for(&batch) {
+            let raised = self.disk.raise_format(batch.rules_needed());
             raised.map_err(|error| AnyError::new(&error))?;
-            // Earlier entries depend on this process's limit, which may be another at a restart.
-            if self.history.stats().state.publishers > 0 {
+
+            // Entries before the first configuration depend on this process's limit, which may be
+            // another at a restart.
+            let is_first = self.history.configuration().is_none();
+            if is_first && self.history.stats().state.publishers > 0 {
                 self.request_snapshot();
             }
         }

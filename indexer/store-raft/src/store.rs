@@ -153,7 +153,17 @@ impl Drop for RaftStore {
 #[async_trait]
 impl IndexWriter for RaftStore {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        self.node.proposals.append(batch).await
+        if self.node.machine.history.has_rules_for(batch) {
+            return self.node.proposals.append(batch).await;
+        }
+
+        // A follower may not have applied the newest configuration yet.
+        if self.leads() {
+            Err(AppendError::older_format())
+        } else {
+            let leader = self.leader();
+            Err(AppendError::NotLeader { leader })
+        }
     }
 }
 

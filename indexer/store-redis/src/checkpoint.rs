@@ -14,7 +14,7 @@ use std::time::Duration;
 use indexer_state::{ImagePiece, State};
 use indexer_store::History;
 use parking_lot::Mutex;
-use proto_model::Revision;
+use proto_model::{Revision, Rules};
 use redis::Script;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -310,7 +310,7 @@ fn encode_pieces(
     out: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), LinkError> {
     let mut index = 0;
-    let begin = |index| PieceWriter::new(number, index, state.configuration().is_some());
+    let begin = |index| PieceWriter::new(number, index, Rules::of(state.configuration()));
     let mut writer = begin(index)?;
 
     for piece in state.image() {

@@ -4,19 +4,6 @@
 use std::time::Duration;
 
 use crate::link::millis;
-use crate::stored::FORMAT;
-
-/// The newest format that those releases read.
-const FORMAT_WITHOUT_CONFIGURATION: u8 = 2;
-
-/// The format byte that a value is written with, so that older releases read all that they can.
-pub(crate) fn oldest_format(has_configuration: bool) -> u8 {
-    if has_configuration {
-        FORMAT
-    } else {
-        FORMAT_WITHOUT_CONFIGURATION
-    }
-}
 
 /// The timing of the test for older processes, which precedes the first configuration.
 ///

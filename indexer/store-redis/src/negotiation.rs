@@ -38,6 +38,8 @@ pub(crate) struct Negotiator {
     /// Whether no older process can be reading: this one began the history, or has seen a
     /// configuration that Redis may have lost since.
     needs_no_challenge: bool,
+    /// The rules that were last seen in force. Redis may have lost them since.
+    rules_seen: Option<Rules>,
     diagnoses: Diagnoses,
 }
 
@@ -58,6 +60,7 @@ impl Negotiator {
             epoch: String::new(),
             epoch_seen_at: Instant::now(),
             needs_no_challenge: began_history && !settings.history.keep_format,
+            rules_seen: None,
             diagnoses: Diagnoses::default(),
             settings,
         }
@@ -106,9 +109,13 @@ impl Negotiator {
             .iter()
             .map(|process| Some(process.offer))
             .collect();
-        if current.is_some() && self.epoch_seen_at.elapsed() < self.settings.registration {
-            // After an outage the other processes need a moment to register again.
-            offers.push(None);
+        if let Some(rules) = self.rules_seen
+            && self.epoch_seen_at.elapsed() < self.settings.registration
+        {
+            // After an outage the other processes need a moment to register again, and they may know
+            // no later rules.
+            let blocks = current.map_or(0, |current| current.blocks);
+            offers.push(Some(Offer { rules, blocks }));
         }
         let Some(agreed) = negotiate(history, current, &offers) else {
             return Ok(());
@@ -136,6 +143,7 @@ impl Negotiator {
                 "the store has a new configuration"
             );
             self.needs_no_challenge = true;
+            self.rules_seen = Some(agreed.rules);
         }
         Ok(())
     }
@@ -143,8 +151,9 @@ impl Negotiator {
     /// Records the epoch and the configuration that Redis has, and reports a limit that differs
     /// from this process's own.
     fn observe(&mut self, epoch: String, current: Option<Configuration>) {
-        if current.is_some() {
+        if let Some(current) = current {
             self.needs_no_challenge = true;
+            self.rules_seen = Some(current.rules);
         }
 
         let own = self.settings.history.offer();
@@ -185,6 +194,14 @@ impl Negotiator {
         }
         Ok(live)
     }
+}
+
+pub(crate) async fn rules_in_force(link: &Link, keys: &Keys) -> Result<Rules, LinkError> {
+    let read = redis::Cmd::hget(keys.meta(), "configuration");
+    let text: Option<String> = link.command(&read).await?;
+
+    let in_force = text.as_deref().and_then(offer);
+    Ok(in_force.map_or(Rules::FIRST, |in_force| in_force.rules))
 }
 
 /// Reads `RULES BLOCKS`, and ignores what follows.

@@ -10,7 +10,7 @@ use indexer_store::{
     needs_store_time, stamped,
 };
 use prometheus_client::registry::Registry;
-use proto_model::{Batch, Revision};
+use proto_model::{Batch, Revision, Rules};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::Committer;
@@ -20,7 +20,7 @@ use crate::follow::{StreamFollower, start_watch};
 use crate::link::{Link, check_commands, check_tls};
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
-use crate::negotiation::Negotiator;
+use crate::negotiation::{Negotiator, rules_in_force};
 use crate::settings::RedisSettings;
 use crate::stored::Keys;
 
@@ -34,6 +34,7 @@ pub struct RedisStore {
     /// The link for the server's clock and the negotiation. It is separate from the committer's,
     /// because `WAIT` needs a link that no other task reconnects.
     clock: Link,
+    keys: Keys,
     follower: StreamFollower,
     metrics: RedisMetrics,
     batch_bytes_max: usize,
@@ -94,6 +95,7 @@ impl RedisStore {
         Ok(Arc::new(Self {
             committer,
             clock,
+            keys,
             follower,
             metrics,
             batch_bytes_max: settings.batch_bytes_max,
@@ -121,6 +123,11 @@ impl IndexWriter for RedisStore {
         let limit = self.batch_bytes_max;
         if bytes > limit {
             return Err(AppendError::TooLarge { bytes, limit });
+        }
+
+        let needed = batch.rules_needed();
+        if needed > Rules::FIRST && needed > rules_in_force(&self.clock, &self.keys).await? {
+            return Err(AppendError::older_format());
         }
 
         let started_at = tokio::time::Instant::now();

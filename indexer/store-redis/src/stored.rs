@@ -13,11 +13,10 @@
 //! ```
 
 use indexer_state::{ImagePiece, PublisherImage};
-use proto_model::{Batch, Command, Endpoint};
+use proto_model::{Batch, Endpoint, Rules};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::compat::oldest_format;
 use crate::error::LinkError;
 
 /// Names keys under one prefix.
@@ -73,15 +72,21 @@ impl Keys {
     }
 }
 
-/// The newest format. Format 2 is the same without a configuration, and format 1 also lacks routes.
-pub const FORMAT: u8 = 3;
+/// The newest format. Format 3 lacks drains, format 2 also a configuration, and format 1 also routes.
+pub const FORMAT: u8 = 4;
+
+/// The oldest format that has `rules`. A value is written with it, so that older releases read all
+/// that they can.
+fn format_of(rules: Rules) -> u8 {
+    match rules {
+        Rules::FIRST => 2,
+        Rules::SECOND => 3,
+        _ => FORMAT,
+    }
+}
 
 pub(crate) fn encode_batch(batch: &Batch) -> Result<Vec<u8>, LinkError> {
-    let has_configuration = batch
-        .commands
-        .iter()
-        .any(|command| matches!(command, Command::Configure { .. }));
-    encode(oldest_format(has_configuration), batch, "a batch")
+    encode(format_of(batch.rules_needed()), batch, "a batch")
 }
 
 pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
@@ -89,7 +94,7 @@ pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
 }
 
 pub(crate) fn encode_header(image: &PublisherImage) -> Result<Vec<u8>, LinkError> {
-    encode(oldest_format(false), image, "a header")
+    encode(format_of(Rules::FIRST), image, "a header")
 }
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<PublisherImage, LinkError> {
@@ -104,12 +109,8 @@ pub(crate) struct PieceWriter {
 
 impl PieceWriter {
     /// Begins the value `index` of checkpoint `number`.
-    pub(crate) fn new(number: u64, index: u64, is_configured: bool) -> Result<Self, LinkError> {
-        let bytes = encode(
-            oldest_format(is_configured),
-            &(number, index),
-            "a checkpoint's piece",
-        )?;
+    pub(crate) fn new(number: u64, index: u64, rules: Rules) -> Result<Self, LinkError> {
+        let bytes = encode(format_of(rules), &(number, index), "a checkpoint's piece")?;
         Ok(Self { bytes })
     }
 
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_piece_is_read_only_where_it_belongs() {
-        let mut piece = PieceWriter::new(3, 7, true).expect("begins");
+        let mut piece = PieceWriter::new(3, 7, Rules::NEWEST).expect("begins");
         piece.push(&ImagePiece::End).expect("takes one");
         piece.push(&ImagePiece::End).expect("takes another");
         let bytes = piece.finish();

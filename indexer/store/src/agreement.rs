@@ -61,7 +61,7 @@ pub fn negotiate(
 
     let agreed = Configuration {
         history,
-        rules: rules.max(current.map_or(Rules::FIRST, |current| current.rules)),
+        rules: rules.max(Rules::of(current)),
         blocks: offers.map(|offer| offer.blocks).max()?,
     };
     (agreed.rules > Rules::FIRST && Some(agreed) != current).then_some(agreed)

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use proto_model::{
-    Batch, Change, Command, Delta, Endpoint, EventsCommand, KeySpace, Publisher, RouteRecorded,
-    Timestamp,
+    Batch, Change, Command, Delta, DrainRecord, Endpoint, EventsCommand, KeySpace, Publisher,
+    RouteRecorded, Timestamp,
 };
 
 /// Upper bound of the encoded size of a number, tag or length.
@@ -29,7 +29,15 @@ fn command(command: &Command) -> usize {
         }
         Command::Expire { .. } => 2 * FIELD,
         Command::Configure { .. } => 5 * FIELD,
+        Command::ChangeDrains(change) => {
+            let begun: usize = change.begun.iter().map(drain_weight).sum();
+            (3 + change.ended.len()) * FIELD + begun
+        }
     }
+}
+
+fn drain_weight(record: &DrainRecord) -> usize {
+    10 * FIELD + record.text_bytes()
 }
 
 fn events_weight(events: &EventsCommand) -> usize {
@@ -72,7 +80,8 @@ pub(crate) fn delta_weight(delta: &Delta) -> usize {
         }
         Delta::Status(status) => publisher_weight(&status.publisher) + status.model.len(),
         Delta::Space(announced) => publisher_weight(&announced.publisher) + space(&announced.space),
-        Delta::HolderEnded { .. } => 0,
+        Delta::DrainBegan(record) => drain_weight(record),
+        Delta::HolderEnded { .. } | Delta::DrainEnded { .. } => 0,
     }
 }
 
@@ -82,6 +91,10 @@ pub fn needs_store_time(batch: &Batch) -> bool {
     batch.commands.iter().any(|command| match command {
         Command::RouteRecorded(route) => route.recorded_at == RouteRecorded::BY_STORE,
         Command::Expire { until } => *until == RouteRecorded::BY_STORE,
+        Command::ChangeDrains(change) => {
+            let mut begun = change.begun.iter();
+            begun.any(|record| record.began_at == RouteRecorded::BY_STORE)
+        }
         _ => false,
     })
 }
@@ -118,6 +131,14 @@ fn stamp(command: Command, now: Timestamp) -> Command {
         }
         Command::Expire { until } if until == RouteRecorded::BY_STORE => {
             Command::Expire { until: now }
+        }
+        Command::ChangeDrains(mut change) => {
+            for record in &mut change.begun {
+                if record.began_at == RouteRecorded::BY_STORE {
+                    record.began_at = now;
+                }
+            }
+            Command::ChangeDrains(change)
         }
         other => other,
     }

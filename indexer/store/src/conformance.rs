@@ -12,6 +12,7 @@
 
 mod appends;
 mod concurrent;
+mod drains;
 mod edges;
 mod fleet;
 mod ingestor;
@@ -39,6 +40,7 @@ pub use concurrent::{
     a_reader_that_sleeps_delays_nobody, readers_under_load_see_every_revision_as_it_was,
     several_writers_of_one_stream_are_one,
 };
+pub use drains::{a_drain_appended_again_changes_nothing, drains_are_seen_by_watchers};
 pub use edges::{
     a_batch_near_the_limit_arrives_whole, a_gap_given_up_is_reported, a_reset_happens_once,
     parked_blocks_come_with_their_parent,
@@ -47,6 +49,7 @@ pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
     overlapping_ingestors_are_one, revisions_of_concurrent_writers_are_unique,
 };
+pub use make::drains;
 pub use readers::{snapshots_under_load_are_of_one_moment, watches_resumed_from_everywhere_meet};
 pub use routes::{
     a_route_recorded_again_changes_nothing, routes_are_seen_by_watchers,
@@ -106,6 +109,8 @@ macro_rules! conformance_suite {
                 routes_expire_by_the_stores_clock,
                 routes_expire_when_they_are_told_to,
                 what_events_end_no_route_claims,
+                drains_are_seen_by_watchers,
+                a_drain_appended_again_changes_nothing,
             ],
             ShortHistory: [
                 too_old_a_revision_gets_a_snapshot,

@@ -140,7 +140,7 @@ fn load(
     };
     let agreed = negotiate(id, current, &[Some(settings.offer())]);
 
-    let format = frame::format(agreed.or(current).is_some());
+    let format = frame::format_of(agreed.or(current));
     let mut journal = last_journal(directory, history.revision(), format, last)?;
 
     if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
@@ -252,7 +252,7 @@ fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryC
     snapshot::write(directory, &state, revision)
         .map_err(io_error("write the first snapshot in", directory))?;
 
-    let format = frame::format(state.configuration().is_some());
+    let format = frame::format_of(state.configuration());
     let journal = last_journal(directory, revision, format, None)?;
     Ok(DirectoryContent { history, journal })
 }

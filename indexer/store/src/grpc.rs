@@ -10,6 +10,7 @@
 
 mod client;
 mod metrics;
+mod older_readers;
 mod server;
 
 use common_server::tls::TlsClient;
@@ -18,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
+pub use older_readers::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
 
 /// The node at `host:port`, for [`connect_lazy`].

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use indexer_state::{State, StateStats};
 use parking_lot::Mutex;
-use proto_model::{Batch, Configuration, Cursor, HistoryId, Publisher, Revision};
+use proto_model::{Batch, Configuration, Cursor, HistoryId, Publisher, Revision, Rules};
 use tokio::sync::watch;
 
 pub use self::core::STORE_FULL;
@@ -146,6 +146,13 @@ impl History {
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         self.shared.core.lock().configuration
+    }
+
+    /// Whether the rules in force have all commands of the batch.
+    #[must_use]
+    pub fn has_rules_for(&self, batch: &Batch) -> bool {
+        let needed = batch.rules_needed();
+        needed == Rules::FIRST || needed <= Rules::of(self.configuration())
     }
 
     #[must_use]

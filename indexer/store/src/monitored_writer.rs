@@ -79,7 +79,7 @@ impl MonitoredWriter {
         let mut last = self.last.lock();
         last.pending_since = None;
         match result {
-            Ok(_) | Err(AppendError::TooLarge { .. }) => {
+            Ok(_) | Err(AppendError::TooLarge { .. } | AppendError::Refused { .. }) => {
                 last.answered = Some(Instant::now());
                 last.error = None;
             }

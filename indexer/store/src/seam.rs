@@ -24,6 +24,8 @@ use proto_model::{Batch, Delta, Fingerprint, HistoryId, Outcome, Revision};
 ///   outcome is unknown must be appended again as it is.
 /// - **Timed**: the store sets the timestamps that a batch leaves to it ([`crate::stamped`]) before
 ///   the batch enters the history.
+/// - **Readable**: a batch that needs newer rules than those in force is refused, because some
+///   process of the store could not read it.
 #[async_trait]
 pub trait IndexWriter: Send + Sync + 'static {
     /// Appends the batch and returns the outcome of each command, in order.
@@ -57,6 +59,10 @@ pub enum AppendError {
         /// The leader's address (`host:port`), where it is known.
         leader: Option<String>,
     },
+    /// The store takes other batches, but not this one: it keeps an older format, or the writer
+    /// lacks the right.
+    #[error("{reason}")]
+    Refused { reason: String },
     /// The store cannot take the batch now. Whether it was appended is not known.
     #[error("store unavailable: {reason}")]
     Unavailable { reason: String },
@@ -73,6 +79,16 @@ fn leader_hint(leader: &Option<String>) -> String {
 }
 
 impl AppendError {
+    /// The refusal of a batch that [needs](Batch::rules_needed) newer rules than those in force.
+    #[must_use]
+    pub fn older_format() -> Self {
+        let reason = "the store keeps an older format: upgrade all its processes, and remove \
+                      store.keep_format";
+        Self::Refused {
+            reason: reason.to_owned(),
+        }
+    }
+
     /// Whether appending the same batch again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {

@@ -15,7 +15,8 @@ use crate::Offer;
 pub struct HistorySettings {
     /// Once the history has a configuration, `blocks` is only what this process asks for.
     pub limits: StateLimits,
-    /// Keeps the store at the format of older releases, so that they can be started again.
+    /// Keeps the store at the format that it has, so that the release that wrote it can be started
+    /// again. A new store gets the oldest format that is written.
     pub keep_format: bool,
     /// Memory for recent deltas, in bytes. A watcher that resumes from before the oldest delta gets
     /// a snapshot.
@@ -41,6 +42,7 @@ impl Default for HistorySettings {
 impl HistorySettings {
     #[must_use]
     pub fn offer(&self) -> Offer {
+        // The rules in force never go back, so offering the first ones keeps any.
         let rules = if self.keep_format {
             Rules::FIRST
         } else {

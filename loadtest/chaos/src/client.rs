@@ -5,16 +5,16 @@ use std::time::Duration;
 use anyhow::Result;
 use loadtest_engines::{BLOCK_SIZE, Prompt};
 use proto_api::v1::block_keys::Form;
+use proto_api::v1::drains_client::DrainsClient;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
-use proto_api::v1::watch_response::Item;
 use proto_api::v1::{
-    BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, ScoreResponse, StatsRequest,
-    StatsResponse, TokenIds, WatchRequest,
+    BlockKeys, ChangeDrainsRequest, EndpointInfo, ListEndpointsRequest, ScoreRequest,
+    ScoreResponse, StatsRequest, StatsResponse, TokenIds,
 };
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::fleet::{MODEL, anchor};
 
@@ -24,6 +24,7 @@ const CALL_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Client {
     scorer: ScorerClient<Channel>,
+    drains: DrainsClient<Channel>,
     index: IndexClient<Channel>,
 }
 
@@ -35,6 +36,7 @@ impl Client {
             .connect_lazy();
         Ok(Self {
             scorer: ScorerClient::new(channel.clone()),
+            drains: DrainsClient::new(channel.clone()),
             index: IndexClient::new(channel),
         })
     }
@@ -99,19 +101,15 @@ impl Client {
         Ok(answer.into_inner())
     }
 
-    /// Whether the store's snapshots come with a fingerprint.
-    pub(crate) async fn has_fingerprint(&mut self) -> Result<bool, Status> {
-        let mut items = self
-            .index
-            .watch(WatchRequest::default())
-            .await?
-            .into_inner();
-        while let Some(response) = items.message().await? {
-            if let Some(Item::SnapshotEnd(end)) = response.item {
-                return Ok(end.fingerprint.is_some());
-            }
+    /// Whether the store takes a change of drains, which only the newest format has.
+    pub(crate) async fn takes_drains(&mut self) -> Result<bool, Status> {
+        let Err(status) = self.drains.change(ChangeDrainsRequest::default()).await else {
+            return Ok(true);
+        };
+        match status.code() {
+            Code::FailedPrecondition | Code::Unimplemented => Ok(false),
+            _ => Err(status),
         }
-        Err(Status::unavailable("the watch ended within its snapshot"))
     }
 
     /// The longest match of the anchor's prompt, in blocks.

@@ -1,7 +1,8 @@
-//! The messages of the store's two calls: batches and their outcomes for an append, deltas for a
+//! The messages of the store's calls: batches and their outcomes for an append, deltas for a
 //! watch, and the failures of both.
 
 pub(crate) mod batch;
 mod delta;
+mod drain;
 pub(crate) mod failure;
 mod outcome;

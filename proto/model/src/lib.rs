@@ -32,4 +32,5 @@ pub use state::change::{
 };
 pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
+pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
 pub use state::route::{RouteKind, RouteRecorded, Source};

@@ -3,4 +3,5 @@
 pub(crate) mod change;
 pub(crate) mod configuration;
 pub(crate) mod delta;
+pub(crate) mod drain;
 pub(crate) mod route;

@@ -130,7 +130,11 @@ impl Writer {
                     self.remove(slot, *medium, keys);
                 }
             }
-            Delta::Status(_) | Delta::Space(_) | Delta::PublisherRemoved { .. } => {}
+            Delta::Status(_)
+            | Delta::Space(_)
+            | Delta::PublisherRemoved { .. }
+            | Delta::DrainBegan(_)
+            | Delta::DrainEnded { .. } => {}
         }
     }
 

@@ -1,5 +1,6 @@
 //! The gRPC front end: all services on one listener. The services only convert messages.
 
+mod drains;
 mod headers;
 mod index;
 mod live_view;
@@ -17,6 +18,7 @@ use common_server::listener::{BoundPort, ListenerSettings};
 use common_server::telemetry::TraceRequests;
 use indexer_store::IndexWatch;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
+use proto_api::v1::drains_server::{self, DrainsServer};
 use proto_api::v1::index_server::IndexServer;
 use proto_api::v1::live_view_server::LiveViewServer;
 use proto_api::v1::routes_server::RoutesServer;
@@ -186,6 +188,8 @@ fn all_services(
         .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
     let live_view = LiveViewServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(common_live::MESSAGE_BYTES_MAX);
+    let drains = DrainsServer::from_arc(Arc::clone(&service))
+        .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
     let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
     let health = health.max_decoding_message_size(SMALL_MESSAGE_BYTES);
     let services = more
@@ -193,13 +197,14 @@ fn all_services(
         .add_service(limited.named_layer(scores))
         .add_service(limited.named_layer(index))
         .add_service(limited.named_layer(routes))
+        .add_service(limited.named_layer(drains))
         .add_service(limited.named_layer(pods))
         .add_service(timeout.named_layer(live_view))
         .add_service(timeout.named_layer(health));
 
     let names = [
         &HEALTH_SERVICES[1..],
-        &["grpc.health.v1.Health"],
+        &[drains_server::SERVICE_NAME, "grpc.health.v1.Health"],
         &more.names,
     ]
     .concat();

@@ -276,7 +276,11 @@ impl Sample {
                     }
                 }
                 Delta::Space(announced) => self.announce(&announced.space),
-                Delta::HolderBegan { .. } | Delta::Status(_) | Delta::PublisherRemoved { .. } => {}
+                Delta::HolderBegan { .. }
+                | Delta::Status(_)
+                | Delta::PublisherRemoved { .. }
+                | Delta::DrainBegan(_)
+                | Delta::DrainEnded { .. } => {}
             }
         }
     }

@@ -17,6 +17,7 @@
 //! kept for peers. The live view is in `common-live`, and pickers' decisions go to `scorer-analytics`.
 
 mod compat;
+mod drains;
 mod engines;
 mod grpc;
 mod http;
@@ -34,6 +35,7 @@ mod scoring;
 mod settings;
 mod tokenize;
 
+pub use drains::Drains;
 pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};

@@ -11,6 +11,7 @@
 
 mod content;
 mod directory;
+mod drains;
 mod follow;
 mod freshness;
 mod hosts;

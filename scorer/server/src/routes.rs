@@ -27,6 +27,7 @@ use proto_model::{
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::drains::Drains;
 use crate::metrics::RouteMetrics;
 use crate::replica::{Replica, Replicas};
 use crate::scorer::Scorer;
@@ -44,6 +45,7 @@ pub struct Routes {
     deadline: Duration,
     /// How long an estimated route stays valid after its last use.
     estimated_lifetime: Duration,
+    drains: Drains,
     metrics: RouteMetrics,
 }
 
@@ -76,6 +78,7 @@ impl Routes {
             .unzip();
 
         let routes = Self {
+            drains: Drains::new(replicas.clone(), cluster.clone(), writers.clone()),
             replicas: replicas.clone(),
             cluster,
             queues,
@@ -94,6 +97,11 @@ impl Routes {
     /// Routes that refuse every call, for a scorer that only reads its stores.
     pub fn refusing(scorer: &Scorer) -> Arc<Self> {
         Self::new(scorer, String::new(), Vec::new()).0
+    }
+
+    /// Writes drains to the same stores.
+    pub fn drains(&self) -> &Drains {
+        &self.drains
     }
 
     /// Records where a request was sent. Returns once the store has the route, at the latest after

@@ -4,6 +4,7 @@ mod bounds;
 mod chains;
 mod changes;
 mod configure;
+mod drains;
 mod history;
 mod naive;
 mod naive_blocks;

@@ -90,7 +90,7 @@ impl Naive {
                 self.routes.expire(until.0);
                 Outcome::default()
             }
-            Command::Configure { .. } => Outcome::default(),
+            Command::Configure { .. } | Command::ChangeDrains(_) => Outcome::default(),
         }
     }
 

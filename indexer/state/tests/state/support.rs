@@ -214,6 +214,7 @@ impl Replica {
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
             }
+            Delta::DrainBegan(_) | Delta::DrainEnded { .. } => {}
         }
     }
 }

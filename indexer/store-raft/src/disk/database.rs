@@ -3,9 +3,10 @@
 use std::fmt::Debug;
 use std::fs::File;
 
+use proto_model::Rules;
 use sled::IVec;
 
-use super::marker::{FORMAT, Marker};
+use super::marker::Marker;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tree {
@@ -47,8 +48,8 @@ pub(crate) trait Database: Debug + Send + Sync {
     /// Makes all changes durable, and records `write` as the number of the last durable write.
     fn sync(&self, write: u64) -> Result<(), String>;
 
-    /// Durably records that the data has a configuration.
-    fn raise_format(&self) -> Result<(), String> {
+    /// Durably records that the data needs these rules.
+    fn raise_format(&self, _rules: Rules) -> Result<(), String> {
         Ok(())
     }
 }
@@ -82,8 +83,8 @@ impl Database for SledDatabase {
         self.trees[tree as usize].remove(key).map(drop)
     }
 
-    fn raise_format(&self) -> Result<(), String> {
-        let raised = self.marker.set_format(FORMAT);
+    fn raise_format(&self, rules: Rules) -> Result<(), String> {
+        let raised = self.marker.raise_format(rules);
         raised.map_err(|error| error.to_string())
     }
 

@@ -17,12 +17,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+use proto_model::Rules;
+
 use super::error::{OpenError, io_error};
 use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
-/// The newest format. A directory gets it with its first configuration.
-pub const FORMAT: u32 = 4;
+/// The newest format. A directory gets it when the newest rules come into force.
+pub const FORMAT: u32 = 5;
+const FORMAT_WITHOUT_DRAINS: u32 = 4;
 const FORMAT_WITHOUT_CONFIGURATION: u32 = 3;
 /// Raised on opening, because later writes may contain routes.
 const FORMAT_WITHOUT_ROUTES: u32 = 2;
@@ -45,6 +49,8 @@ pub(super) struct Marker {
     file: File,
     path: PathBuf,
     node: NodeId,
+    /// Held while the format is raised, which both applying and snapshots do.
+    raising: Mutex<()>,
 }
 
 impl Marker {
@@ -74,13 +80,22 @@ impl Marker {
             .write(true)
             .open(&path)
             .map_err(io_error("open", &path))?;
-        Ok(Self { file, path, node })
+        Ok(Self::of(file, path, node))
     }
 
     pub(super) fn open_read_only(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
         let path = directory.join(NAME);
         let file = File::open(&path).map_err(io_error("open", &path))?;
-        Ok(Self { file, path, node })
+        Ok(Self::of(file, path, node))
+    }
+
+    fn of(file: File, path: PathBuf, node: NodeId) -> Self {
+        Self {
+            file,
+            path,
+            node,
+            raising: Mutex::new(()),
+        }
     }
 
     /// Locks the directory, waiting up to `wait`.
@@ -173,8 +188,22 @@ impl Marker {
         })
     }
 
+    /// Never lowers the format. A snapshot or a replayed entry may have older rules than the log.
+    pub(super) fn raise_format(&self, rules: Rules) -> Result<(), OpenError> {
+        let _raising = self.raising.lock();
+        let mut current = [0; 4];
+        let read = self.file.read_exact_at(&mut current, MAGIC.len() as u64);
+        read.map_err(io_error("read", &self.path))?;
+
+        let format = format_of(rules);
+        if format <= u32::from_le_bytes(current) {
+            return Ok(());
+        }
+        self.set_format(format)
+    }
+
     /// The header lies within one sector, which a disk writes atomically.
-    pub(super) fn set_format(&self, format: u32) -> Result<(), OpenError> {
+    fn set_format(&self, format: u32) -> Result<(), OpenError> {
         let written = self.file.write_all_at(&header(format, self.node), 0);
         written
             .and_then(|()| self.file.sync_all())
@@ -207,6 +236,15 @@ impl Marker {
             what,
             node: self.node,
         }
+    }
+}
+
+/// The oldest format that has `rules`.
+fn format_of(rules: Rules) -> u32 {
+    match rules {
+        Rules::FIRST => FORMAT_WITHOUT_CONFIGURATION,
+        Rules::SECOND => FORMAT_WITHOUT_DRAINS,
+        _ => FORMAT,
     }
 }
 
@@ -254,8 +292,8 @@ mod tests {
     #[test]
     fn a_marker_keeps_its_format_until_it_is_raised() {
         let (directory, marker) = with_format(FORMAT_WITHOUT_CONFIGURATION);
-        for format in [FORMAT_WITHOUT_CONFIGURATION, FORMAT] {
-            marker.set_format(format).expect("written");
+        for (rules, format) in [(1, 3), (2, 4), (3, 5), (2, 5)] {
+            marker.raise_format(Rules(rules)).expect("written");
             let mut again = Marker::open(directory.path(), 7).expect("opened");
             assert_eq!(again.read().expect("read"), Some(5));
             let bytes = std::fs::read(directory.path().join(NAME)).expect("read");

@@ -122,8 +122,8 @@ impl Disk {
         {
             return Err(DiskError::Cluster { mine, other });
         }
-        if image.state.configuration().is_some() {
-            self.raise_format()?;
+        if let Some(configuration) = image.state.configuration() {
+            self.raise_format(configuration.rules)?;
         }
 
         let current = self.snapshot();

@@ -59,6 +59,7 @@ impl NodeMetrics {
             Err(AppendError::NotLeader { .. }) => "NotLeader",
             Err(AppendError::Unavailable { .. }) => "Unavailable",
             Err(AppendError::TooLarge { .. }) => "TooLarge",
+            Err(AppendError::Refused { .. }) => "Refused",
             Err(AppendError::Closed { .. }) => "Closed",
         };
 

@@ -44,7 +44,10 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
             Some(&publisher.endpoint)
         }
         Command::EndpointRemoved { endpoint, .. } => Some(endpoint),
-        Command::RouteRecorded(_) | Command::Expire { .. } | Command::Configure { .. } => None,
+        Command::RouteRecorded(_)
+        | Command::Expire { .. }
+        | Command::Configure { .. }
+        | Command::ChangeDrains(_) => None,
     })
 }
 
@@ -124,9 +127,10 @@ impl<'a> Judge<'a> {
                 }
                 Ok((Outcome::default(), None))
             }
-            Command::RouteRecorded(_) | Command::Expire { .. } | Command::Configure { .. } => {
-                Ok((Outcome::default(), None))
-            }
+            Command::RouteRecorded(_)
+            | Command::Expire { .. }
+            | Command::Configure { .. }
+            | Command::ChangeDrains(_) => Ok((Outcome::default(), None)),
         }
     }
 

@@ -4,6 +4,9 @@
 use std::fs;
 use std::time::Duration;
 
+use indexer_store::conformance::drains;
+use indexer_store_redis::FORMAT;
+
 use crate::make::{append, batch, events, message, publisher};
 use crate::negotiation::found;
 use crate::reader::Reader;
@@ -20,7 +23,7 @@ fn golden(name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
-    for format in [2, 3] {
+    for format in 2..=FORMAT {
         let server = Server::start().await;
         let client = redis::Client::open(format!("redis://{}", server.address())).expect("valid");
         let mut connection = client.get_connection().expect("connects");
@@ -34,43 +37,50 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
             command.exec(&mut connection).expect("taken");
         }
         let mut settings = server.options();
-        // Format 3 has its own limit.
-        settings.history.limits.blocks = if format == 3 { 1 } else { 1000 };
+        // Later formats have their own limit.
+        settings.history.limits.blocks = if format == 2 { 1000 } else { 1 };
         let store = connect(settings).await;
         let last = append(&store, &batch(Vec::new())).await.revision;
         let (held, fingerprint) = found(&store, last).await;
-        assert_eq!((held, fingerprint.is_some()), (60, format == 3));
+        assert_eq!((held, fingerprint.is_some()), (60, format >= 3));
+
+        let mut reader = Reader::new(&store);
+        reader.follow(&store, last).await;
+        let expected: &[u64] = if format >= 4 { &[2, 3] } else { &[] };
+        assert_eq!(reader.index.drains, expected, "format {format}");
     }
 }
 
+/// Both the checkpoint and the stream get drains. Drain 1 has ended, and stays so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "writes testdata; for a new format only"]
-async fn write_formats() {
-    for format in [2, 3] {
-        let server = Server::start().await;
-        let mut settings = server.options();
-        settings.history.keep_format = format == 2;
-        settings.checkpoint.stream_bytes_min = 280;
-        let store = connect(settings).await;
-        let mut reader = Reader::new(&store);
-        for sequence in 0..6 {
-            let command = events(&publisher(1, 0), vec![message(sequence, 10)]);
-            let revision = append(&store, &batch(vec![command])).await.revision;
-            reader.follow(&store, revision).await;
-            tokio::time::sleep(Duration::from_millis(300)).await;
-        }
-        let lines = dump(&server).await.into_iter().map(|words| {
-            let hex = |word: &Vec<u8>| {
-                word.iter()
-                    .map(|it| format!("{it:02x}"))
-                    .collect::<Vec<_>>()
-                    .concat()
-            };
-            words.iter().map(hex).collect::<Vec<_>>().join(" ") + "\n"
-        });
-        let path = golden(&format!("format-{format}.txt"));
-        fs::write(path, lines.collect::<String>()).expect("written");
+#[ignore = "writes testdata; for a format that has not been released"]
+async fn write_newest_format() {
+    let server = Server::start().await;
+    let mut settings = server.options();
+    settings.checkpoint.stream_bytes_min = 280;
+    let store = connect(settings).await;
+    let mut reader = Reader::new(&store);
+
+    append(&store, &drains(&[1], &[2])).await;
+    for sequence in 0..6 {
+        let command = events(&publisher(1, 0), vec![message(sequence, 10)]);
+        let revision = append(&store, &batch(vec![command])).await.revision;
+        reader.follow(&store, revision).await;
+        tokio::time::sleep(Duration::from_millis(300)).await;
     }
+    append(&store, &drains(&[], &[1, 3])).await;
+
+    let mut text = String::new();
+    for words in dump(&server).await {
+        let words: Vec<String> = words.iter().map(|word| hexadecimal(word)).collect();
+        text += &(words.join(" ") + "\n");
+    }
+    fs::write(golden(&format!("format-{FORMAT}.txt")), text).expect("written");
+}
+
+fn hexadecimal(word: &[u8]) -> String {
+    let digits: Vec<String> = word.iter().map(|byte| format!("{byte:02x}")).collect();
+    digits.concat()
 }
 
 /// The commands that make the lasting keys again.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use indexer_store::{IndexWriter, WatchItem};
+use indexer_store::conformance::drains;
+use indexer_store::{AppendError, IndexWriter, WatchItem};
 use indexer_store_redis::{RedisSettings, RedisStore};
 use proto_model::{Fingerprint, Revision};
 use tokio::time::{Instant, sleep};
@@ -78,10 +79,10 @@ async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
     let _low = connect(settings(&server, 4, false)).await;
     assert_eq!(
         meta(&server, "configuration").await.as_deref(),
-        Some("2 10")
+        Some("3 10")
     );
     drop(high);
-    until(&server, "configuration", |it| it == Some("2 4")).await;
+    until(&server, "configuration", |it| it == Some("3 4")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,5 +149,46 @@ async fn a_writer_learns_that_redis_may_have_lost_batches() {
     let second = append(&store, &batch(Vec::new())).await;
     assert_eq!(store.losses(), 1);
     assert_ne!(first.history, second.history);
-    until(&server, "configuration", |it| it == Some("2 10")).await;
+    until(&server, "configuration", |it| it == Some("3 10")).await;
+}
+
+/// Registers as a process of release 4c3813dc does.
+async fn register_with_second_rules(server: &Server) {
+    let (seconds, _): (u64, u64) = server.ask(&["TIME"]).await;
+    let offer = format!("2 10 {} 60000", seconds * 1000);
+    let _: u64 = server
+        .ask(&["HSET", "{test}:readers", "older", &offer])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_with_the_second_rules_keeps_them_even_if_redis_loses_its_offer() {
+    let mut server = Server::start().await;
+    register_with_second_rules(&server).await;
+    let mut lasting = settings(&server, 10, false);
+    lasting.registration = Duration::from_secs(30);
+    let store = connect(lasting).await;
+
+    for is_restarted in [false, true] {
+        if is_restarted {
+            server.start_again().await;
+        }
+        append(&store, &batch(Vec::new())).await;
+        until(&server, "configuration", |text| text.is_some()).await;
+
+        let configuration = meta(&server, "configuration").await;
+        assert_eq!(configuration.as_deref(), Some("2 10"));
+        let refused = store.append(&drains(&[], &[1])).await;
+        assert!(matches!(refused, Err(AppendError::Refused { .. })));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_newest_rules_begin_when_the_last_older_offer_has_expired() {
+    let server = Server::start().await;
+    register_with_second_rules(&server).await;
+    let store = connect(settings(&server, 10, false)).await;
+
+    until(&server, "configuration", |text| text == Some("3 10")).await;
+    append(&store, &drains(&[], &[1])).await;
 }

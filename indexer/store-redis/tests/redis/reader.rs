@@ -23,6 +23,8 @@ pub(crate) struct Reader {
 pub(crate) struct Index {
     holders: BTreeMap<Holder, (Publisher, BTreeSet<(u8, BlockKey)>)>,
     cursors: BTreeMap<Publisher, Cursor>,
+    /// The ids of the drains in force.
+    pub(crate) drains: Vec<u64>,
 }
 
 impl Index {
@@ -67,6 +69,8 @@ impl Index {
                 self.cursors.insert(publisher, status.cursor);
             }
             Delta::PublisherRemoved { publisher } => drop(self.cursors.remove(publisher)),
+            Delta::DrainBegan(record) => self.drains.push(record.id.0),
+            Delta::DrainEnded { id } => self.drains.retain(|drain| *drain != id.0),
             Delta::Space(_) => {}
         }
     }

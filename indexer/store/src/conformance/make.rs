@@ -1,9 +1,9 @@
 //! Constructors of small batches.
 
 use proto_model::{
-    Batch, BlockKey, Change, Command, ContentChain, Endpoint, EngineHash, EventsCommand, Extras,
-    KeySpace, LocalHash, Medium, Message, Profile, Publisher, Rank, RouteKind, RouteRecorded,
-    StoredBlock, Timestamp,
+    Batch, BlockKey, Change, Command, ContentChain, DrainChange, DrainId, DrainRecord,
+    DrainedEndpoint, Endpoint, EngineHash, EventsCommand, Extras, KeySpace, LocalHash, Medium,
+    Message, Profile, Publisher, Rank, RouteKind, RouteRecorded, StoredBlock, Timestamp,
 };
 
 pub(super) fn publisher(number: u32) -> Publisher {
@@ -97,4 +97,31 @@ pub(super) fn removed(hashes: &[u64]) -> Change {
         group: 0,
         hashes,
     }
+}
+
+/// A drain of the pod `id`, whose time the store sets.
+pub(super) fn drain_record(id: u64) -> DrainRecord {
+    DrainRecord {
+        id: DrainId(id),
+        began_at: RouteRecorded::BY_STORE,
+        cluster: "east".to_owned(),
+        pool: "default/pool".to_owned(),
+        endpoint: DrainedEndpoint {
+            name: format!("default/pod-{id}"),
+            url: "http://10.0.0.1:8000".to_owned(),
+            address: "10.0.0.1:8000".to_owned(),
+            pod_uid: format!("uid-{id}"),
+            listed_by: "pool".to_owned(),
+        },
+    }
+}
+
+/// Ends the drains with the ids `ended`, and begins those with the ids `begun`.
+#[must_use]
+pub fn drains(ended: &[u64], begun: &[u64]) -> Batch {
+    let change = DrainChange {
+        ended: ended.iter().copied().map(DrainId).collect(),
+        begun: begun.iter().copied().map(drain_record).collect(),
+    };
+    batch(vec![Command::ChangeDrains(change)])
 }

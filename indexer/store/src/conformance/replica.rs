@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use indexer_state::State;
-use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, Publisher, PublisherStatus, Source};
+use proto_model::{
+    BlockKey, Delta, DrainId, DrainRecord, Holder, KeySpace, Medium, Publisher, PublisherStatus,
+    Source,
+};
 
 /// What a publisher holds.
 pub(super) type Held = BTreeSet<(Medium, BlockKey)>;
@@ -19,11 +22,15 @@ pub(super) struct Replica {
     held: BTreeMap<(Publisher, Source), Arc<Held>>,
     status: BTreeMap<Publisher, PublisherStatus>,
     spaces: BTreeMap<Publisher, BTreeSet<KeySpace>>,
+    drains: BTreeMap<DrainId, DrainRecord>,
 }
 
 impl PartialEq for Replica {
     fn eq(&self, other: &Self) -> bool {
-        self.held == other.held && self.status == other.status && self.spaces == other.spaces
+        self.held == other.held
+            && self.status == other.status
+            && self.spaces == other.spaces
+            && self.drains == other.drains
     }
 }
 
@@ -56,6 +63,10 @@ impl Replica {
 
     pub(super) fn publishers(&self) -> impl Iterator<Item = &PublisherStatus> {
         self.status.values()
+    }
+
+    pub(super) fn drains(&self) -> impl Iterator<Item = &DrainRecord> {
+        self.drains.values()
     }
 
     /// Panics if the delta breaks a guarantee.
@@ -116,6 +127,13 @@ impl Replica {
                 );
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
+            }
+            Delta::DrainBegan(record) => {
+                let before = self.drains.insert(record.id, DrainRecord::clone(record));
+                assert_eq!(before, None, "a drain began twice");
+            }
+            Delta::DrainEnded { id } => {
+                assert!(self.drains.remove(id).is_some(), "{id:?} ended unknown");
             }
         }
     }

@@ -11,17 +11,21 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use proto_model::Revision;
+use proto_model::{Configuration, Revision, Rules};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{OpenError, files, io_error};
 
-/// The newest format. Format 2 is the same without a configuration, and format 1 also lacks routes.
-pub const FORMAT: u32 = 3;
+/// The newest format. Format 3 lacks drains, format 2 also a configuration, and format 1 also routes.
+pub const FORMAT: u32 = 4;
 
-/// The format of a new file. Older releases read it until the history has a configuration.
-pub(super) fn format(is_configured: bool) -> u32 {
-    if is_configured { FORMAT } else { 2 }
+/// The format of a new file: the oldest that has the rules in force, so that older releases read it.
+pub(super) fn format_of(configuration: Option<Configuration>) -> u32 {
+    match Rules::of(configuration) {
+        Rules::FIRST => 2,
+        Rules::SECOND => 3,
+        _ => FORMAT,
+    }
 }
 
 /// The oldest format that is read.

@@ -8,7 +8,7 @@ use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
 
 use super::files::{self, FileKind};
-use super::frame::{Frame, FrameReader, file_header, format, header_revision, write_frame};
+use super::frame::{Frame, FrameReader, file_header, format_of, header_revision, write_frame};
 use super::{OpenError, io_error};
 use crate::{History, LoadProgress};
 
@@ -36,7 +36,7 @@ pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::
 
 /// The bytes of a snapshot file, about [`BUFFER`] at a time. Discard all of them after an error.
 fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<Vec<u8>>> {
-    let mut buffer = file_header(MAGIC, format(state.configuration().is_some()), revision);
+    let mut buffer = file_header(MAGIC, format_of(state.configuration()), revision);
     let mut pieces = state.image();
 
     std::iter::from_fn(move || {

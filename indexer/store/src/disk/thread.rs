@@ -195,7 +195,7 @@ impl JournalWriter {
         }
 
         let (revision, state) = self.history.state();
-        let format = frame::format(state.configuration().is_some());
+        let format = frame::format_of(state.configuration());
         self.journal = Journal::create(&self.directory, format, revision).map_err(|error| {
             format!(
                 "beginning a journal in {} failed: {error}",

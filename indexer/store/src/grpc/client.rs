@@ -6,6 +6,7 @@ mod connect;
 mod diagnosis;
 mod nodes;
 mod position;
+mod request;
 mod settings;
 mod watch;
 
@@ -39,7 +40,7 @@ use crate::{
 /// - **Revisions never go back**, neither before `after` nor before what was
 ///   delivered since.
 ///
-/// Only a batch that is too large or malformed fails permanently.
+/// Only a batch that is too large, malformed or [refused](AppendError::Refused) fails permanently.
 ///
 /// Connections are made when they are needed. Use within a Tokio runtime.
 #[derive(Debug, Clone)]

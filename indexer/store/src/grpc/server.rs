@@ -198,6 +198,7 @@ impl From<AppendError> for StoreFailure {
                 limit: limit as u64,
             },
             AppendError::NotLeader { leader } => Self::NotLeader { leader },
+            AppendError::Refused { reason } => Self::Refused { message: reason },
             AppendError::Unavailable { reason } => Self::Unavailable { message: reason },
             AppendError::Closed { reason } => Self::Closed { message: reason },
         }

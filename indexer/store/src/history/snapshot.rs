@@ -28,11 +28,18 @@ pub(crate) struct Pieces {
 
 impl PinnedSnapshot {
     /// The pieces that follow `after`: those of one large publisher, or one piece
-    /// with many small ones.
+    /// with many small ones. The drains come before the first publisher.
     pub(crate) fn pieces(&self, after: Option<&Publisher>) -> Pieces {
         let mut piece = PieceBuilder::default();
+        if after.is_none() {
+            for delta in self.state.view_of_drains() {
+                piece.push(delta);
+            }
+        }
+
+        // `None` as the last publisher would say that the snapshot is complete.
         let mut last = after;
-        while piece.done.is_empty() {
+        while piece.done.is_empty() || last.is_none() {
             let Some(publisher) = self.state.next_publisher(last) else {
                 return Pieces {
                     pieces: piece.finish(),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use indexer_store::{EmbeddedStore, IndexWriter};
+use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
 use proto_model::{HistoryId, Trust};
 
 use crate::golden::golden;
@@ -41,12 +41,53 @@ async fn a_raised_limit_applies_to_later_batches_only() {
 async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(2), directory.path());
-    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 3]), (true, &[2, 2, 3])] {
+    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 4]), (true, &[2, 2, 4])] {
         let store = open_set(directory.path(), |it| it.keep_format = keep_format);
         let history = append(&store, 3, 0).await;
         store.close().await;
         assert_eq!(formats(directory.path()), expected);
-        assert_eq!(history.is_some(), expected.contains(&3));
+        assert_eq!(history.is_some(), expected.contains(&4));
+    }
+}
+
+#[tokio::test]
+async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
+    for format in [2, 3] {
+        let directory = tempfile::tempdir().expect("a directory");
+        copy(&golden(format), directory.path());
+
+        let store = open_set(directory.path(), |history| history.keep_format = true);
+        append(&store, 3, 0).await;
+        let refused = store.append(&drains(&[], &[1])).await;
+        assert!(matches!(refused, Err(AppendError::Refused { .. })));
+        let backup = store.backup().bytes().next().expect("a header");
+        store.close().await;
+
+        assert_eq!(formats(directory.path()), [format as u8; 2]);
+        assert_eq!(backup.expect("encoded")[8], format as u8);
+    }
+}
+
+/// The drains fill more than one piece of a reader's snapshot.
+#[tokio::test]
+async fn drains_outlive_a_restart_and_are_in_a_backup() {
+    let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let store = open(live.path()).expect("opens");
+    append(&store, 1, 0).await;
+    let ids: Vec<u64> = (0..600).collect();
+    store.append(&drains(&[], &ids)).await.expect("appended");
+
+    let backup = store.backup();
+    let pieces = backup.bytes().map(|bytes| bytes.expect("encoded"));
+    let bytes: Vec<u8> = pieces.flatten().collect();
+    fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+    store.close().await;
+
+    for directory in [live, copy] {
+        let lines = content(&open(directory.path()).expect("opens")).await;
+        let count = |kind| lines.iter().filter(|line| line.starts_with(kind)).count();
+        assert_eq!(count("DrainBegan"), 600);
+        assert_eq!(count("Status"), 1);
     }
 }
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use indexer_store::{HistorySettings, IndexWriter, read_directory};
+use indexer_store::{FORMAT, HistorySettings, IndexWriter, read_directory};
 use proto_model::Batch;
 
 use crate::support::*;
@@ -31,16 +31,24 @@ async fn format_3_with_a_configuration_is_read() {
     is_read(3).await;
 }
 
+#[tokio::test]
+async fn format_4_with_drains_is_read() {
+    is_read(4).await;
+}
+
 /// The hash is stored and compared between releases, so the same log must always give the same one.
 #[test]
-fn the_journal_of_format_3_gives_the_hash_that_it_gave() {
-    let read = read_directory(&golden(3), &HistorySettings::default()).expect("read");
+fn a_journal_gives_the_hash_that_it_gave() {
+    for format in 3..=FORMAT {
+        let expected = fs::read_to_string(golden(format).join("fingerprint.txt")).expect("read");
+        assert_eq!(fingerprint(format), expected.trim(), "format {format}");
+    }
+}
+
+fn fingerprint(format: u32) -> String {
+    let read = read_directory(&golden(format), &HistorySettings::default()).expect("read");
     let fingerprint = read.expect("a store").position().fingerprint;
-    let expected = fs::read_to_string(golden(3).join("fingerprint.txt")).expect("read");
-    assert_eq!(
-        fingerprint.expect("configured").to_string(),
-        expected.trim()
-    );
+    fingerprint.expect("configured").to_string()
 }
 
 async fn is_read(format: u32) {
@@ -80,12 +88,15 @@ async fn routes_are_not_added_to_a_journal_of_format_1() {
     }
 }
 
-/// Writes the golden directory of the current format; run by hand, once.
+/// Both the snapshot and the journal get every kind of command.
 #[tokio::test]
-#[ignore = "writes testdata; for a new format only"]
-async fn write_format_3() {
+#[ignore = "writes testdata; for a format that has not been released"]
+async fn write_newest_format() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open_with(directory.path(), 900).expect("opens");
+    for change in [drains(&[], &[1, 2, 3]), drains(&[1], &[])] {
+        store.append(&change).await.expect("appended");
+    }
     for sequence in 0..12 {
         let mut batch = batch(sequence as u32 % 2, sequence / 2);
         batch.commands.extend(routes(sequence));
@@ -93,18 +104,21 @@ async fn write_format_3() {
     }
     store.close().await;
     drop(store);
-    // The journal gets another limit, and messages after it.
+
+    // The journal gets another limit, and commands after it. Drain 1 has ended, and stays so.
     let store = open_set(directory.path(), |history| history.limits.blocks = 5000);
-    for number in 0..2 {
-        store.append(&batch(number, 6)).await.expect("appended");
+    for batch in [batch(0, 6), batch(1, 6), drains(&[2], &[1, 4])] {
+        store.append(&batch).await.expect("appended");
     }
     let lines = content(&store).await;
     store.close().await;
-    copy(directory.path(), &golden(3));
-    fs::remove_file(golden(3).join("LOCK")).expect("removed");
-    fs::write(golden(3).join("content.txt"), lines.join("\n") + "\n").expect("written");
-    let read = read_directory(&golden(3), &HistorySettings::default()).expect("read");
-    let fingerprint = read.expect("a store").position().fingerprint;
-    let text = format!("{}\n", fingerprint.expect("configured"));
-    fs::write(golden(3).join("fingerprint.txt"), text).expect("written");
+
+    let golden = golden(FORMAT);
+    if golden.exists() {
+        fs::remove_dir_all(&golden).expect("removed");
+    }
+    copy(directory.path(), &golden);
+    fs::remove_file(golden.join("LOCK")).expect("removed");
+    fs::write(golden.join("content.txt"), lines.join("\n") + "\n").expect("written");
+    fs::write(golden.join("fingerprint.txt"), fingerprint(FORMAT) + "\n").expect("written");
 }

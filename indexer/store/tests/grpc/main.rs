@@ -6,6 +6,7 @@ mod batch;
 mod catching_up;
 mod conformance;
 mod delays;
+mod drains;
 mod failover;
 mod flood;
 mod hostile;

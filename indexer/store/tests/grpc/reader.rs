@@ -130,6 +130,10 @@ fn apply(held: &mut Held, delta: &Delta) {
             }
             held.insert(*holder, blocks);
         }
-        Delta::Status(_) | Delta::Space(_) | Delta::PublisherRemoved { .. } => {}
+        Delta::Status(_)
+        | Delta::Space(_)
+        | Delta::PublisherRemoved { .. }
+        | Delta::DrainBegan(_)
+        | Delta::DrainEnded { .. } => {}
     }
 }

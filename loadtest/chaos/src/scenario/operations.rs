@@ -16,8 +16,8 @@ use crate::world::World;
 /// Longer than a Raft leader takes to notice that all nodes are upgraded.
 const NEGOTIATION: Duration = Duration::from_secs(5);
 
-/// Longer than processes on Redis take to challenge older ones.
-const CHALLENGE: Duration = Duration::from_secs(25);
+/// Longer than processes on Redis take to challenge older ones, and than their offers last.
+const CHALLENGE: Duration = Duration::from_secs(35);
 
 /// How long nodes may take to read a certificate again.
 const RELOAD: Duration = Duration::from_secs(12);
@@ -135,7 +135,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
 
 async fn has_new_format(world: &World) -> Result<bool> {
     for scorer in &world.cluster.scorers {
-        if Client::new(scorer.grpc)?.has_fingerprint().await? {
+        if Client::new(scorer.grpc)?.takes_drains().await? {
             return Ok(true);
         }
     }

@@ -1,8 +1,8 @@
 //! Deltas of the index, to the wire and back.
 
 use proto_model::{
-    BlockKey, Cursor, Delta, Fingerprint, HistoryId, Holder, Incarnation, Medium, Publisher,
-    PublisherStatus, Source, SpaceAnnounced, Timestamp,
+    BlockKey, Cursor, Delta, DrainId, Fingerprint, HistoryId, Holder, Incarnation, Medium,
+    Publisher, PublisherStatus, Source, SpaceAnnounced, Timestamp,
 };
 
 use crate::v1::delta::Change;
@@ -39,6 +39,8 @@ impl From<&Delta> for v1::Delta {
                 space: Some((&announced.space).into()),
             }),
             Delta::PublisherRemoved { publisher } => Change::PublisherRemoved(publisher.into()),
+            Delta::DrainBegan(record) => Change::DrainBegan(Box::new(record.as_ref().into())),
+            Delta::DrainEnded { id } => Change::DrainEnded(id.0),
         };
 
         Self {
@@ -107,6 +109,8 @@ impl TryFrom<v1::Delta> for Delta {
             Change::PublisherRemoved(name) => Self::PublisherRemoved {
                 publisher: publisher(Some(&name))?,
             },
+            Change::DrainBegan(record) => Self::DrainBegan(Box::new((*record).into())),
+            Change::DrainEnded(id) => Self::DrainEnded { id: DrainId(id) },
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Failures of the store's two calls, to a status and back.
+//! Failures of the store's calls, to a status and back.
 //!
 //! | failure | code | metadata |
 //! |---|---|---|
@@ -6,6 +6,7 @@
 //! | `TooLarge` | `RESOURCE_EXHAUSTED` | `kvatlas-reason: too-large`, `kvatlas-bytes`, `kvatlas-limit` |
 //! | `Busy` | `RESOURCE_EXHAUSTED` | |
 //! | `NotLeader` | `FAILED_PRECONDITION` | `kvatlas-reason: not-leader`, `kvatlas-leader` if known |
+//! | `Refused` | `FAILED_PRECONDITION` | `kvatlas-reason: refused` |
 //! | `Lagged` | `ABORTED` | `kvatlas-reason: lagged`, `kvatlas-revision` |
 //! | `Diverged` | `FAILED_PRECONDITION` | `kvatlas-reason: diverged`, `kvatlas-revision` |
 //! | `Unavailable` | `UNAVAILABLE` | |
@@ -45,6 +46,9 @@ pub enum StoreFailure {
         /// The leader's `host:port`, if it is known.
         leader: Option<String>,
     },
+    /// The store takes other batches, but not this one.
+    #[error("{message}")]
+    Refused { message: String },
     #[error("fell behind at revision {}; watch again", at.0)]
     Lagged { at: Revision },
     #[error("the store has another fingerprint at revision {}; watch again from a snapshot", at.0)]
@@ -68,6 +72,7 @@ impl StoreFailure {
             Self::TooLarge { .. } => "too_large",
             Self::Busy { .. } => "busy",
             Self::NotLeader { .. } => "not_leader",
+            Self::Refused { .. } => "refused",
             Self::Lagged { .. } => "lagged",
             Self::Diverged { .. } => "diverged",
             Self::Unavailable { .. } => "unavailable",
@@ -79,7 +84,9 @@ impl StoreFailure {
         match self {
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::TooLarge { .. } | Self::Busy { .. } => Code::ResourceExhausted,
-            Self::NotLeader { .. } | Self::Diverged { .. } => Code::FailedPrecondition,
+            Self::NotLeader { .. } | Self::Refused { .. } | Self::Diverged { .. } => {
+                Code::FailedPrecondition
+            }
             Self::Lagged { .. } => Code::Aborted,
             Self::Unavailable { .. } | Self::Closed { .. } => Code::Unavailable,
         }
@@ -131,6 +138,7 @@ impl From<StoreFailure> for Status {
                 put(metadata, REASON, "diverged");
                 put(metadata, REVISION, &at.0.to_string());
             }
+            StoreFailure::Refused { .. } => put(metadata, REASON, "refused"),
             StoreFailure::Closed { .. } => put(metadata, REASON, "closed"),
             StoreFailure::Busy { .. } | StoreFailure::Unavailable { .. } => {}
         }
@@ -158,6 +166,7 @@ impl From<&Status> for StoreFailure {
                     .filter(|text| is_address(text))
                     .map(str::to_owned),
             },
+            (Code::FailedPrecondition, Some("refused")) => Self::Refused { message: message() },
             (Code::ResourceExhausted, Some("too-large")) => Self::TooLarge {
                 bytes: number(BYTES).unwrap_or_default(),
                 limit: number(LIMIT).unwrap_or_default(),
@@ -208,6 +217,7 @@ mod tests {
         for failure in [
             StoreFailure::TooLarge { bytes: 9, limit: 7 },
             StoreFailure::Busy { message: text() },
+            StoreFailure::Refused { message: text() },
             StoreFailure::NotLeader { leader: None },
             StoreFailure::NotLeader {
                 leader: Some("node-1.store:7400".to_owned()),

@@ -3,14 +3,23 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Configuration, Endpoint, EngineHash, Incarnation, KeySpace, LocalHash, Medium, Publisher, Rank,
-    RouteRecorded, StreamId, Timestamp, Trust,
+    Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace, LocalHash, Medium,
+    Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp, Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     pub commands: Vec<Command>,
+}
+
+impl Batch {
+    /// The oldest rules whose processes can read and apply the batch.
+    #[must_use]
+    pub fn rules_needed(&self) -> Rules {
+        let needed = self.commands.iter().map(Command::rules_needed);
+        needed.max().unwrap_or(Rules::FIRST)
+    }
 }
 
 /// One step of the replicated state. Commands are stored, so the position and the fields of a
@@ -59,6 +68,26 @@ pub enum Command {
         /// its position.
         is_restored: bool,
     },
+    /// Begins and ends operators' drains. It must be alone in its batch, because it needs another
+    /// right than the other commands.
+    ChangeDrains(DrainChange),
+}
+
+impl Command {
+    /// The oldest rules whose processes can read and apply the command.
+    #[must_use]
+    pub fn rules_needed(&self) -> Rules {
+        match self {
+            Self::Events(_)
+            | Self::Gap { .. }
+            | Self::Reset { .. }
+            | Self::EndpointRemoved { .. }
+            | Self::RouteRecorded(_)
+            | Self::Expire { .. } => Rules::FIRST,
+            Self::Configure { configuration, .. } => configuration.rules,
+            Self::ChangeDrains(_) => Rules::THIRD,
+        }
+    }
 }
 
 /// Messages of one publisher, not necessarily consecutive. The state decides which are new, late,
@@ -88,7 +117,7 @@ pub struct Message {
 /// One change to an engine's cache. Groups that need not hold whole prefixes appear only as
 /// markers, in [`StoredByHash`](Self::StoredByHash).
 ///
-/// A new field needs a version of [`Rules`](crate::Rules), and passes these files:
+/// A new field needs a version of [`Rules`], and passes these files:
 ///
 /// | step | files |
 /// |---|---|

@@ -11,18 +11,21 @@ use crate::{BlockKey, Delta, Holder, Medium, Publisher};
 ///
 /// To change a rule or a stored format:
 ///
-/// 1. Add a version. Apply or write the new thing only where `StateLimits::rules` has reached it,
-///    so that old logs replay as they did. A store puts the version in its log once all its
-///    processes offer it (`indexer/store/src/agreement.rs`). Until then it must leave new kinds of
-///    commands out, because older processes cannot read them.
-/// 2. Keep old data readable: `git grep -l postcard:: indexer` lists the readers. Raft's entries and
+/// 1. Add a version, unless the newest one has not been released. Apply or write the new thing only
+///    where `StateLimits::rules` has reached it, so that old logs replay as they did. A store puts
+///    the version in its log once all its processes offer it (`indexer/store/src/agreement.rs`).
+/// 2. Name the version in `rules_needed` of a new kind of [`Command`](crate::Command) or [`Delta`].
+///    Stores then refuse the command under older rules, and keep the delta from older readers.
+/// 3. Keep old data readable: `git grep -l postcard:: indexer` lists the readers. Raft's entries and
 ///    snapshots carry no format number, so add variants at the end of an enum, and never change the
 ///    fields of a stored variant.
-/// 3. Raise `FORMAT` in `indexer/store/src/disk/frame.rs`, `indexer/store-raft/src/disk/marker.rs`
-///    and `indexer/store-redis/src/stored.rs`, and write it from that version on only. Raising
+/// 4. Give a new version its format in `format_of` of `indexer/store/src/disk/frame.rs`,
+///    `indexer/store-raft/src/disk/marker.rs` and `indexer/store-redis/src/stored.rs`. Raising
 ///    `VERSION` in `indexer/store-raft/src/rpc/wire.rs` forces all nodes to be upgraded at once.
-/// 4. Add golden files to `testdata/store`, and run the failure suite's `upgrade` with the previous
-///    release.
+/// 5. Add the new thing to `indexer/store-raft/src/golden.rs`, and to both tests that this command
+///    runs. It rewrites the newest format's files in `testdata/store`:
+///    `cargo test -p indexer-store -p indexer-store-redis write_newest_format -- --ignored`.
+/// 6. Run the failure suite's `upgrade` with the previous release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Rules(pub u32);
@@ -32,8 +35,16 @@ impl Rules {
     pub const FIRST: Self = Self(1);
     /// Adds the configuration, the fingerprint, and each publisher's share of a full state.
     pub const SECOND: Self = Self(2);
+    /// Adds operators' drains.
+    pub const THIRD: Self = Self(3);
     /// The highest version that this program can apply.
-    pub const NEWEST: Self = Self::SECOND;
+    pub const NEWEST: Self = Self::THIRD;
+
+    /// The rules in force under `configuration`.
+    #[must_use]
+    pub fn of(configuration: Option<Configuration>) -> Self {
+        configuration.map_or(Self::FIRST, |configuration| configuration.rules)
+    }
 }
 
 /// The identity of a history. A store that is restored from a backup gets another one.
@@ -69,7 +80,7 @@ pub struct Fingerprint {
 const WORDS_AT_ONCE: usize = 30;
 
 impl Fingerprint {
-    /// Continues the hash with a delta. The numbers 0 to 6 tell the kinds of deltas apart.
+    /// Continues the hash with a delta. The numbers 0 to 8 tell the kinds of deltas apart.
     pub fn add(&mut self, delta: &Delta) {
         match delta {
             Delta::Stored {
@@ -105,6 +116,13 @@ impl Fingerprint {
                 self.add_about(&announced.publisher, [5, announced.space.scope().0]);
             }
             Delta::PublisherRemoved { publisher } => self.add_about(publisher, [6]),
+            Delta::DrainBegan(record) => {
+                self.add_words([7, record.id.0, record.began_at.0]);
+                for text in record.texts() {
+                    self.add_bytes(text.as_bytes());
+                }
+            }
+            Delta::DrainEnded { id } => self.add_words([8, id.0]),
         }
     }
 

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BlockKey, Cursor, Holder, KeySpace, Medium, Publisher, Source};
+use crate::{
+    BlockKey, Cursor, DrainId, DrainRecord, Holder, KeySpace, Medium, Publisher, Rules, Source,
+};
 
 /// One change that a reader applies to its replica, in order.
 ///
@@ -44,6 +46,27 @@ pub enum Delta {
     Space(SpaceAnnounced),
     /// The publisher has neither events nor routes left. Its holders were ended by earlier deltas.
     PublisherRemoved { publisher: Publisher },
+    /// An operator has drained an endpoint.
+    DrainBegan(Box<DrainRecord>),
+    /// A drain that was in force has ended.
+    DrainEnded { id: DrainId },
+}
+
+impl Delta {
+    /// The oldest rules whose readers know this kind of delta.
+    #[must_use]
+    pub fn rules_needed(&self) -> Rules {
+        match self {
+            Self::HolderBegan { .. }
+            | Self::HolderEnded { .. }
+            | Self::Stored { .. }
+            | Self::Removed { .. }
+            | Self::Status(_)
+            | Self::Space(_)
+            | Self::PublisherRemoved { .. } => Rules::FIRST,
+            Self::DrainBegan(_) | Self::DrainEnded { .. } => Rules::THIRD,
+        }
+    }
 }
 
 /// A publisher's status, for answers and operators.

@@ -3,7 +3,8 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
-use indexer_store::{IndexWatch, Position, WatchError};
+use indexer_store::grpc::requested_watch;
+use indexer_store::{IndexWatch, WatchError};
 use proto_api::v1::index_server::Index;
 use proto_api::v1::{
     KeySample, ListEndpointsRequest, ListEndpointsResponse, SampleKeysRequest, StatsRequest,
@@ -82,7 +83,7 @@ impl Index for GrpcService {
         let store = self.store(request.cluster.as_deref())?;
         let permit = self.scorer.open_stream().map_err(Failure::from)?;
 
-        let items = store.watch_from(Position::requested(&request));
+        let items = requested_watch(store, &request);
         let responses = items.map(move |item| {
             // The closure owns the permit, so dropping the stream releases it.
             let _ = &permit;

@@ -1,14 +1,16 @@
 //! The index and its directory, and the only way to change them.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use proto_model::{Delta, Revision};
+use proto_model::{Delta, DrainRecord, Revision};
 use scorer_index::{IndexLimits, PrefixIndex};
 use tokio_util::sync::CancellationToken;
 
 use super::directory::Directory;
+use super::drains::ReplicatedDrains;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +42,7 @@ pub(crate) trait DeltaObserver: fmt::Debug + Send {
 pub struct Content {
     index: PrefixIndex,
     directory: RwLock<Directory>,
+    drains: Mutex<ReplicatedDrains>,
     revision: AtomicU64,
     observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
@@ -50,6 +53,7 @@ impl Content {
         Self {
             index: PrefixIndex::new(limits),
             directory: RwLock::new(Directory::new(label)),
+            drains: Mutex::default(),
             revision: AtomicU64::new(0),
             observer: Mutex::default(),
             replaced: CancellationToken::new(),
@@ -74,6 +78,11 @@ impl Content {
     /// Hold the lock briefly: the follower waits for it.
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
+    }
+
+    /// A revision, and the store's drains at exactly that revision.
+    pub(crate) fn drains(&self) -> (Revision, Arc<[DrainRecord]>) {
+        self.drains.lock().read()
     }
 
     /// Replaces the observer. When this returns, the earlier observer gets no further call.
@@ -125,11 +134,14 @@ impl Content {
                 Delta::Status(_) | Delta::Space(_) | Delta::PublisherRemoved { .. } => {
                     self.directory.write().apply(delta);
                 }
+                Delta::DrainBegan(record) => self.drains.lock().begin(record),
+                Delta::DrainEnded { id } => self.drains.lock().end(*id),
             }
         }
     }
 
     pub(super) fn reached(&self, revision: Revision) {
+        self.drains.lock().reached(revision);
         self.revision.fetch_max(revision.0, Ordering::Release);
     }
 }

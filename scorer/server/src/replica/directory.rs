@@ -204,7 +204,10 @@ impl Directory {
             Delta::Status(status) => self.set_status(status),
             Delta::Space(announced) => self.announce(announced),
             Delta::PublisherRemoved { publisher } => self.remove(publisher),
-            Delta::Stored { .. } | Delta::Removed { .. } => {}
+            Delta::Stored { .. }
+            | Delta::Removed { .. }
+            | Delta::DrainBegan(_)
+            | Delta::DrainEnded { .. } => {}
         }
     }
 

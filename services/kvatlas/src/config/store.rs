@@ -40,7 +40,7 @@ pub(crate) struct StoreSection {
     /// among the nodes of a store, or the processes on one Redis, [applies to all](store.md#limits).
     /// A standalone allows more if they fit into a quarter of its memory. Default: 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
-    /// Keeps the store at the format of the previous release, so that an
+    /// Keeps the store at the format that it has, so that an
     /// [upgrade](store.md#restart-and-upgrade) can be rolled back. Set it in all upgraded
     /// processes.
     pub(crate) keep_format: bool,

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use common_server::telemetry::inject_current;
+use proto_api::StoreFailure;
 use proto_api::v1::store_client::StoreClient;
-use proto_api::{AppendRequest, StoreFailure};
 use proto_model::{Batch, HistoryId, Revision};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
 use super::ClientState;
-use super::diagnosis::{SLOW, failure, unavailable};
+use super::diagnosis::{SLOW, unavailable};
+use super::request::BatchRequest;
 use crate::{AppendError, Appended};
 
 /// Most leader hints followed in a row, because nodes without a leader may name each other.
@@ -54,7 +55,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
     let begun = Instant::now();
     let attempts = Attempts {
         client,
-        request: AppendRequest::of(batch),
+        request: BatchRequest::of(batch),
         commands: batch.commands.len(),
         begun,
         target: client.nodes.leader(),
@@ -73,7 +74,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
         Err(AppendError::TooLarge { .. }) => "too_large",
         Err(AppendError::NotLeader { .. }) => "not_leader",
         Err(AppendError::Unavailable { .. }) => "unavailable",
-        Err(AppendError::Closed { .. }) => "refused",
+        Err(AppendError::Closed { .. } | AppendError::Refused { .. }) => "refused",
     });
     let seconds = begun.elapsed().as_secs_f64();
     client.metrics.append_seconds.observe(seconds);
@@ -82,7 +83,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
 
 struct Attempts<'a> {
     client: &'a ClientState,
-    request: AppendRequest,
+    request: BatchRequest,
     commands: usize,
     begun: Instant,
     /// The node that is tried next.
@@ -113,6 +114,9 @@ impl Attempts<'_> {
                 Ok(appended) => {
                     nodes.set_leader(&self.target);
                     return Ok(appended);
+                }
+                Err(StoreFailure::Refused { message }) => {
+                    return Err(AppendError::Refused { reason: message });
                 }
                 Err(failure) => failure,
             };
@@ -165,19 +169,21 @@ impl Attempts<'_> {
             .append_attempt
             .min(self.time_left())
             .max(ATTEMPT_MIN);
-        let mut request = Request::new(self.request.clone());
-        request.set_timeout(limit);
-        inject_current(request.metadata_mut().as_mut());
+        let mut head = Request::new(());
+        head.set_timeout(limit);
+        inject_current(head.metadata_mut().as_mut());
+        let (metadata, ..) = head.into_parts();
 
         let mut store = StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let Ok(answer) = timeout(limit, store.append(request)).await else {
+        let Ok(answer) = timeout(limit, self.request.send(&mut store, metadata)).await else {
             nodes.disconnect(&self.target);
             return Err(unavailable(format!("no answer within {limit:?}")));
         };
-        let answer = answer.map_err(|status| failure(&status, settings.tls.is_some()))?;
+        let answer =
+            answer.map_err(|status| self.request.failure(&status, settings.tls.is_some()))?;
 
-        let history = answer.get_ref().history.map(HistoryId);
-        let read = answer.into_inner().read(self.commands);
+        let history = answer.history.map(HistoryId);
+        let read = answer.read(self.commands);
         let (revision, outcomes) = read.map_err(unavailable)?;
         Ok(Appended {
             revision,
@@ -192,9 +198,11 @@ impl Attempts<'_> {
                 leader: Some(leader),
             } if *leader != self.target && self.hints < HINTS_MAX => Next::Hint(leader.clone()),
             StoreFailure::TooLarge { bytes, limit } => Next::GiveUp(self.too_large(*bytes, *limit)),
-            StoreFailure::Invalid { message, .. } => Next::GiveUp(AppendError::Closed {
-                reason: format!("the batch was refused: {message}"),
-            }),
+            StoreFailure::Invalid { message, .. } | StoreFailure::Refused { message } => {
+                Next::GiveUp(AppendError::Closed {
+                    reason: format!("the batch was refused: {message}"),
+                })
+            }
             StoreFailure::Busy { .. } => Next::SameNode,
             StoreFailure::NotLeader { .. }
             | StoreFailure::Unavailable { .. }
@@ -207,7 +215,7 @@ impl Attempts<'_> {
     /// The server may omit the sizes; then the limit is taken to be just below the batch's size.
     fn too_large(&self, bytes: u64, limit: u64) -> AppendError {
         let known = |value| usize::try_from(value).ok().filter(|value| *value > 0);
-        let bytes = known(bytes).unwrap_or_else(|| self.request.len());
+        let bytes = known(bytes).unwrap_or_else(|| self.request.bytes());
         let limit = known(limit).unwrap_or_else(|| bytes.saturating_sub(1));
         AppendError::TooLarge { bytes, limit }
     }

@@ -3,6 +3,7 @@
 use proto_api::v1::store_client::StoreClient;
 use proto_api::v1::watch_response::Item;
 use proto_api::{StoreFailure, v1};
+use proto_model::Rules;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
@@ -101,6 +102,7 @@ async fn open_at(
         fingerprint: after
             .and_then(|position| position.fingerprint)
             .map(Into::into),
+        rules: Rules::NEWEST.0,
         ..Default::default()
     });
 

@@ -1,4 +1,4 @@
-//! The two calls of `kvatlas.v1.Store`.
+//! The calls of `kvatlas.v1.Store`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::Stream;
 use proto_api::v1::store_server::Store;
 use proto_api::{AppendRequest, StoreFailure, v1};
-use proto_model::Batch;
+use proto_model::{Batch, Command};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,8 @@ use tonic::{Request, Response, Status};
 use super::watch::WatchMessages;
 use super::{AppendPermit, StoreServiceSettings, draining};
 use crate::grpc::metrics::ServerMetrics;
-use crate::{Appended, IndexWatch, IndexWriter, Position};
+use crate::grpc::requested_watch;
+use crate::{Appended, IndexWatch, IndexWriter};
 
 /// A batch in memory takes less than this times its size on the wire, unless it was
 /// crafted to take more.
@@ -40,7 +41,14 @@ impl Calls {
         let memory_max = self.settings.batch_bytes_max.saturating_mul(MEMORY_FACTOR);
         let batch = request.batch(memory_max)?;
         self.metrics.append_bytes.inc_by(request.len() as u64);
+        self.append_in_time(batch, permit).await
+    }
 
+    async fn append_in_time(
+        &self,
+        batch: Batch,
+        permit: Option<AppendPermit>,
+    ) -> Result<Appended, StoreFailure> {
         let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit));
         let limit = self.settings.append_deadline;
         match timeout(limit, work).await {
@@ -66,6 +74,11 @@ async fn append(
     Ok(appended?)
 }
 
+fn response(appended: &Appended) -> Response<v1::AppendResponse> {
+    let message = v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes);
+    Response::new(message)
+}
+
 #[tonic::async_trait]
 impl Store for Calls {
     async fn append(
@@ -81,10 +94,18 @@ impl Store for Calls {
         let seconds = since.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
 
-        let appended = result?;
-        let response =
-            v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes);
-        Ok(Response::new(response))
+        Ok(response(&result?))
+    }
+
+    async fn change_drains(
+        &self,
+        request: Request<v1::DrainChange>,
+    ) -> Result<Response<v1::AppendResponse>, Status> {
+        let change = request.into_inner().try_into();
+        let commands = vec![Command::ChangeDrains(change.map_err(StoreFailure::from)?)];
+
+        let appended = self.append_in_time(Batch { commands }, None).await?;
+        Ok(response(&appended))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
@@ -102,9 +123,7 @@ impl Store for Calls {
             return Err(StoreFailure::Busy { message }.into());
         };
 
-        let items = self
-            .watch
-            .watch_from(Position::requested(request.get_ref()));
+        let items = requested_watch(&*self.watch, request.get_ref());
         Ok(Response::new(Box::pin(WatchMessages::new(
             items,
             permit,

@@ -184,8 +184,7 @@ impl From<WatchItem> for v1::WatchResponse {
 
 impl Position {
     /// Where the caller of a watch resumes.
-    #[must_use]
-    pub fn requested(request: &v1::WatchRequest) -> Option<Self> {
+    pub(crate) fn requested(request: &v1::WatchRequest) -> Option<Self> {
         Some(Self {
             revision: Revision(request.after?),
             fingerprint: request.fingerprint.map(Into::into),

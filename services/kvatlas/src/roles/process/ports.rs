@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use axum::Router;
 use axum::http::Method;
 use axum::middleware::map_response;
-use common_server::access::{AccountOfToken, AllowedClients, Boundary, Right};
+use common_server::access::{AccountOfToken, AllowedClients, Boundary, OperatorCalls, Right};
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
 use common_server::http::with_json_errors;
@@ -19,6 +19,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::dashboard;
+
+/// The steps of a drain after the picker's HTTP port. Each admits whom that port admits.
+const DRAIN_CALLS: [&str; 2] = [
+    "/kvatlas.v1.Drains/Change",
+    "/kvatlas.v1.Store/ChangeDrains",
+];
 
 pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
     bind(config, address, "http/1.1").await
@@ -43,6 +49,10 @@ pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
             .context("access.clients")?,
     };
 
+    let clients = clients.with_operator_calls(OperatorCalls {
+        paths: &DRAIN_CALLS,
+        networks: config.epp.operator_networks.as_slice().into(),
+    });
     Ok(clients.within(Boundary {
         needed: needed_right,
         is_private: config.access.is_private(),
@@ -107,10 +117,14 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
         "/unregister",
     ];
 
+    // A gRPC server runs a call whatever its HTTP method is.
+    let is_grpc = path.starts_with("/kvatlas.v1.");
+    let is_http_read = !is_grpc && (method == Method::GET || method == Method::HEAD);
+
     let is_one_of = |paths: &[&str]| paths.iter().any(|known| path.starts_with(known));
     if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || dashboard::is_file(path) {
         None
-    } else if method == Method::GET || method == Method::HEAD || is_one_of(&READS) {
+    } else if is_http_read || is_one_of(&READS) {
         Some(Right::Ask)
     } else if is_one_of(&WRITES) {
         Some(Right::Write)
@@ -137,6 +151,9 @@ mod tests {
         for (method, path) in [
             (Method::DELETE, "/v1/endpoints"),
             (Method::POST, "/v1/pool/add"),
+            (Method::POST, DRAIN_CALLS[0]),
+            (Method::POST, DRAIN_CALLS[1]),
+            (Method::GET, DRAIN_CALLS[0]),
             (Method::POST, "/kvatlas.v1.StoreAdmin/Remove"),
             (Method::POST, "/kvatlas.v1.StoreRaft/Vote"),
         ] {

@@ -1,0 +1,66 @@
+//! A batch as one of the two calls that append.
+
+use proto_api::v1::store_client::StoreClient;
+use proto_api::{AppendRequest, StoreFailure, v1};
+use proto_model::{Batch, Command};
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+use tonic::{Code, Extensions, Request, Status};
+
+use super::diagnosis::failure;
+use crate::AppendError;
+
+/// A change of drains has a call of its own, because it needs more than the right to write.
+pub(super) enum BatchRequest {
+    Append(AppendRequest),
+    ChangeDrains(v1::DrainChange),
+}
+
+impl BatchRequest {
+    pub(super) fn of(batch: &Batch) -> Self {
+        match &batch.commands[..] {
+            [Command::ChangeDrains(change)] => Self::ChangeDrains(change.into()),
+            _ => Self::Append(AppendRequest::of(batch)),
+        }
+    }
+
+    pub(super) async fn send(
+        &self,
+        store: &mut StoreClient<Channel>,
+        metadata: MetadataMap,
+    ) -> Result<v1::AppendResponse, Status> {
+        let extensions = Extensions::new();
+        let response = match self {
+            Self::Append(batch) => {
+                let request = Request::from_parts(metadata, extensions, batch.clone());
+                store.append(request).await
+            }
+            Self::ChangeDrains(change) => {
+                let request = Request::from_parts(metadata, extensions, change.clone());
+                store.change_drains(request).await
+            }
+        };
+        Ok(response?.into_inner())
+    }
+
+    /// An ingestor waits until it is given its right. An operator's command must hear the refusal.
+    pub(super) fn failure(&self, status: &Status, tls: bool) -> StoreFailure {
+        let message = match (self, status.code()) {
+            // A node of an older release keeps the whole store at its format.
+            (Self::ChangeDrains(_), Code::Unimplemented) => AppendError::older_format().to_string(),
+            (Self::ChangeDrains(_), Code::PermissionDenied | Code::Unauthenticated) => {
+                format!("the store refuses the scorer: {}", status.message())
+            }
+            _ => return failure(status, tls),
+        };
+        StoreFailure::Refused { message }
+    }
+
+    /// The encoded size in bytes. A change of drains is far below every limit, and counts as 0.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Append(batch) => batch.len(),
+            Self::ChangeDrains(_) => 0,
+        }
+    }
+}
