@@ -169,6 +169,7 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .type_attribute(".kvatlas.v1.ConsideredEndpoint", JSON)
         .type_attribute(".kvatlas.v1.ConsideredPeer", JSON)
         .type_attribute(".kvatlas.v1.Causes", JSON)
+        .type_attribute(".kvatlas.v1.RequestTokens", JSON)
         .field_attribute(".kvatlas.v1.Decision.marks", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.token_seconds", "#[serde(skip)]")

@@ -1,5 +1,8 @@
 //! Decisions of pickers, as they are reported to scorers.
 
+pub(crate) mod conversation;
+mod tokens;
+
 use bytes::Bytes;
 use prost::Message;
 

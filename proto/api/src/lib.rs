@@ -19,6 +19,9 @@ mod score;
 mod store;
 
 pub use decision::DecisionCounter;
+pub use decision::conversation::{
+    conversation_label, label_of_conversation_id, label_of_conversation_opening,
+};
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
 pub use marks::{PromptCheckpoint, PromptPart};

@@ -2,13 +2,14 @@
 //!
 //! | file | tells |
 //! |---|---|
-//! | `report.rs`, `log.rs` | operators, through `kvatlas why` and the log |
+//! | `report.rs`, `requester.rs`, `log.rs` | operators, through `kvatlas why` and the log |
 //! | `routes.rs` | other pickers, through the index |
 //! | `engine_request.rs` | the engine, through headers and the body |
 
 mod engine_request;
 mod log;
 mod report;
+mod requester;
 mod routes;
 
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::{
 };
 
 pub(crate) use report::RequestSummary;
+pub(crate) use requester::Requester;
 
 pub(crate) struct Committer {
     scorers: Arc<Scorers>,
@@ -72,10 +74,11 @@ impl Committer {
     pub(crate) fn commit(
         &self,
         mut request: Admitted<'_>,
+        requester: Requester,
         mut matched: Matched,
         mut choice: Choice,
     ) -> Routed {
-        let report = self.explain(&request, &matched, &choice);
+        let report = self.explain(&request, requester, &matched, &choice);
         self.routes.record(&mut matched.prompt, &mut choice);
 
         let Matched { prompt, eligible } = matched;
@@ -147,17 +150,18 @@ impl Committer {
     pub(crate) fn report_refusal(&self, request: RequestSummary, kind: RefusedKind) {
         // These answer a query of llm-d's coordinator, and the request itself follows.
         if !matches!(kind, RefusedKind::Reserved | RefusedKind::NotCached) {
-            self.scorers.report(|| report::refusal(request, kind));
+            self.scorers.report(report::refusal(request, kind));
         }
     }
 
-    /// Counts, logs and reports the decision. `None` if no scorer takes reports.
+    /// Counts, logs and reports the decision.
     fn explain(
         &self,
         request: &Admitted<'_>,
+        requester: Requester,
         matched: &Matched,
         choice: &Choice,
-    ) -> Option<Arc<DecisionReport>> {
+    ) -> Arc<DecisionReport> {
         let decision = Decision {
             request,
             prompt: &matched.prompt,
@@ -169,7 +173,7 @@ impl Committer {
         self.count(&decision);
         log::decision(&decision);
         self.scorers
-            .report(|| report::decision(&decision, &self.policy))
+            .report(report::decision(&decision, requester, &self.policy))
     }
 
     fn count(&self, decision: &Decision<'_>) {

@@ -32,7 +32,7 @@ pub trait Decide: Send + Sync + 'static {
     async fn decide(&self, request: RouteRequest) -> Result<Routed, Refused>;
 
     /// Reports a request that the front end has refused without asking.
-    fn refused(&self, _request_id: &str, _kind: RefusedKind) {}
+    fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, _kind: RefusedKind) {}
 
     /// [`Scorers::sample_keys`](crate::Scorers::sample_keys), for a gateway's peers.
     async fn sample_keys(&self, _after: u64) -> Result<Bytes, ScoreError> {

@@ -14,13 +14,14 @@ use tracing::{Instrument, info_span};
 
 use crate::admit::Admitter;
 use crate::choose::{Chooser, shared_p2p_port};
-use crate::commit::{Committer, RequestSummary};
+use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
 use crate::history::{History, Placement, saved_prompts};
 use crate::prefix::PrefixMatcher;
 use crate::request::Requirements;
 use crate::{
-    Decide, DecisionStats, EngineUse, PickerSettings, RouteRequest, Routed, ScoreError, Scorers,
+    Decide, DecisionStats, EngineUse, KnownClient, PickerSettings, RouteRequest, Routed,
+    ScoreError, Scorers,
 };
 
 /// Picks endpoints among the engines of one or several pools. The pools share scorers, in-flight
@@ -52,7 +53,7 @@ impl Decider {
 
         // Parse the request, and queue it while its engines are saturated.
         let request = self.admitter.admit(pool, route, parsing, &capacity).await?;
-        summary.set_model(request.model());
+        summary.note_admitted(&request);
 
         // Find the engines and peers that may serve it.
         let shortlist = self.filter.shortlist(&request)?;
@@ -64,7 +65,8 @@ impl Decider {
         let choice = self.chooser.choose(&request, &matched)?;
 
         // Record and report the choice, and tell the front end what to send.
-        Ok(self.committer.commit(request, matched, choice))
+        let requester = summary.take_requester();
+        Ok(self.committer.commit(request, requester, matched, choice))
     }
 
     /// Runs the steps in a span, and reports a refusal. Without a `pool`, all engines count.
@@ -72,7 +74,8 @@ impl Decider {
         let span = info_span!(target: SPANS, "pick");
         adopt_parent(&span, |name| route.headers.get(name));
 
-        let mut summary = RequestSummary::new(&route.request_id, route.arrived);
+        let requester = Requester::of_route(&route);
+        let mut summary = RequestSummary::new(&route.request_id, requester, route.arrived);
         let steps = self.run_steps(pool, route, &mut summary);
         let decision = steps.instrument(span).await;
 
@@ -159,8 +162,9 @@ impl Decide for Decider {
         self.decide_in(None, route).await
     }
 
-    fn refused(&self, request_id: &str, kind: RefusedKind) {
-        let summary = RequestSummary::new(request_id, Instant::now());
+    fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {
+        let requester = client.map(Requester::of_client).unwrap_or_default();
+        let summary = RequestSummary::new(request_id, requester, Instant::now());
         self.committer.report_refusal(summary, kind);
     }
 
@@ -180,7 +184,7 @@ impl Decide for PoolDecider {
         self.decider.decide_in(Some(self.pool), route).await
     }
 
-    fn refused(&self, request_id: &str, kind: RefusedKind) {
-        self.decider.refused(request_id, kind);
+    fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {
+        self.decider.refused(request_id, client, kind);
     }
 }

@@ -61,8 +61,7 @@ pub(crate) struct Committed {
 
     pub(crate) stats: Arc<DecisionStats>,
     pub(crate) scorers: Arc<Scorers>,
-    /// `None` if no scorer is known.
-    pub(crate) report: Option<Arc<DecisionReport>>,
+    pub(crate) report: Arc<DecisionReport>,
 }
 
 /// Starts to follow a request. The observer holds the request's guards until it is dropped.

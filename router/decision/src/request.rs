@@ -103,7 +103,7 @@ impl<'a> ParsedRequest<'a> {
             None => Some(""),
         };
         let mut model = resolve(view, &route.headers, named_model, &route.request_id);
-        if let Some(priority) = route.client.and_then(|client| client.priority) {
+        if let Some(priority) = route.client.as_ref().and_then(|client| client.priority) {
             model.priority = priority;
         }
 

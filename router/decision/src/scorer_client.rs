@@ -217,14 +217,9 @@ impl Scorers {
         }
     }
 
-    /// Queues a decision report for every scorer. Never waits. `None` if nobody would read it.
-    pub(crate) fn report(
-        &self,
-        decision: impl FnOnce() -> v1::Decision,
-    ) -> Option<Arc<DecisionReport>> {
-        let reports = &self.shared.reports;
-        let is_read = !self.shared.pool.nodes().is_empty() || reports.counter.get().is_some();
-        is_read.then(|| reports.begin(decision()))
+    /// Queues a decision report for every scorer. Never waits.
+    pub(crate) fn report(&self, decision: v1::Decision) -> Arc<DecisionReport> {
+        self.shared.reports.begin(decision)
     }
 
     /// Shows every report to `counter`, unless the scorer of this process gets them.

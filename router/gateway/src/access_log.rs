@@ -203,7 +203,7 @@ impl Drop for AccessLine {
         tracing::info!(
             "x-request-id" = self.request_id.to_str().ok().map(truncated),
             client = %self.client,
-            key = self.owner.as_ref().and_then(|owner| owner.attributes.name.as_deref()),
+            key = self.owner.as_ref().and_then(|owner| owner.attributes.name()),
             method = self.method.as_str(),
             path = self.path,
             status = self.status.map(|status| status.as_u16()),

@@ -187,7 +187,9 @@ impl Gateway {
             Box::pin(self.allow_origin(origin, response.headers_mut())).await;
         }
         if ending == Ending::Refused(RefusedKind::Crowded) {
-            self.decide.refused(line.request_id(), RefusedKind::Crowded);
+            let client = line.owner.as_ref().map(|owner| &owner.attributes.client);
+            self.decide
+                .refused(line.request_id(), client, RefusedKind::Crowded);
         }
 
         line.end = ending;

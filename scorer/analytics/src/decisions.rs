@@ -2,6 +2,7 @@
 //!
 //! A picker reports a decision when it is made, and again with its result when the request has ended.
 
+mod filter;
 mod ring;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,8 @@ use proto_api::v1::Decision;
 use crate::compat;
 use crate::savings::{PromptHistory, Tally};
 use ring::DecisionRing;
+
+pub use filter::DecisionFilter;
 
 /// The most decisions that are kept whole.
 const CAPACITY: usize = 8192;
@@ -68,7 +71,7 @@ impl Decisions {
         }
     }
 
-    /// Stores reported decisions, with the causes of those that have ended. A decision with a known
+    /// Stores reported decisions, with the tokens and causes of those that have ended. A known
     /// number replaces the earlier report. Causes are summed by the base models that `bases` gives.
     pub fn keep(&self, reported: Vec<Decision>, bases: &BTreeMap<String, String>) {
         let State { ring, prompts } = &mut *self.state.lock();
@@ -78,11 +81,13 @@ impl Decisions {
             let checkpoints = std::mem::take(&mut decision.marks);
             let model = bases.get(&decision.model).unwrap_or(&decision.model);
 
+            decision.tokens = decision.count_tokens();
+
             // An end that is reported twice must be counted once.
-            let earlier = ring.summary(decision.number);
-            decision.causes = earlier
-                .and_then(|earlier| earlier.causes.clone())
-                .or_else(|| prompts.explain(&decision, &checkpoints, model, &self.tally, now));
+            decision.causes = match ring.summary(decision.number) {
+                Some(earlier) if earlier.has_ended => earlier.causes.clone(),
+                _ => prompts.explain(&decision, &checkpoints, model, &self.tally, now),
+            };
 
             ring.insert(decision, now);
         }
@@ -93,10 +98,10 @@ impl Decisions {
         self.state.lock().prompts.remembered(now)
     }
 
-    /// At most `limit` decisions, newest first; only those of `request_id` if that is given.
-    pub fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Decision> {
+    /// At most `limit` of the decisions that match `filter`, newest first.
+    pub fn latest(&self, filter: &DecisionFilter<'_>, limit: usize) -> Vec<Decision> {
         // Reports do not wait for the decoding.
-        let found = self.state.lock().ring.find(request_id, limit);
+        let found = self.state.lock().ring.find(filter, limit);
         found.decode()
     }
 
@@ -157,11 +162,11 @@ mod tests {
             ..decision(3)
         };
         decisions.keep(vec![ended.clone()], &BTreeMap::new());
-        let all = decisions.latest(None, usize::MAX);
+        let all = decisions.latest(&DecisionFilter::default(), usize::MAX);
         assert_eq!(all.len(), CAPACITY);
         assert_eq!(all[0].number, CAPACITY as u64 + 1);
         assert_eq!(all[CAPACITY - 2], ended);
-        let of_one = decisions.latest(Some("r1"), 2);
+        let of_one = decisions.latest(&DecisionFilter::of_request("r1"), 2);
         assert!(of_one.len() == 2 && of_one.iter().all(|found| found.request_id == "r1"));
     }
 
@@ -178,14 +183,17 @@ mod tests {
             let reported = long(result);
             decisions.keep(vec![reported.clone()], &BTreeMap::new());
             assert_eq!(
-                decisions.latest(Some("long"), 9),
+                decisions.latest(&DecisionFilter::of_request("long"), 9),
                 std::slice::from_ref(&reported)
             );
             decisions.keep(
                 (round * many..(round + 1) * many).map(decision).collect(),
                 &BTreeMap::new(),
             );
-            assert_eq!(decisions.latest(Some("long"), 9), [reported]);
+            assert_eq!(
+                decisions.latest(&DecisionFilter::of_request("long"), 9),
+                [reported]
+            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! The last hour of engines and requests, for the fleet and by model.
 //!
-//! Requests are counted from pickers' decisions. While none come, the engines' own counters stand in.
+//! Requests are counted from pickers' decisions. While no picker routes any, the engines' own counters
+//! stand in.
 //! A model takes at most 170 kB, so all of them take at most 11 MB.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,6 +29,8 @@ pub struct History {
     fleet: Series,
     models: BTreeMap<String, Series>,
     last_decision: Option<u64>,
+    /// The last decision that was no refusal.
+    last_routed: Option<u64>,
 }
 
 /// Steps, oldest first. A step in which nothing was noted is missing.
@@ -91,13 +94,10 @@ pub struct Figures {
 impl History {
     /// Counts one report of a decision. `is_new` is true for the first report.
     pub fn count(&mut self, now: u64, decision: &Decision, is_new: bool) {
-        if !self.has_decisions(now) {
-            // The engines' counters have the same requests, which would count twice.
-            for series in self.models.values_mut().chain([&mut self.fleet]) {
-                series.clear_traffic();
-            }
-        }
         self.last_decision = Some(now);
+        if !decision.endpoints.is_empty() {
+            self.last_routed = Some(now);
+        }
 
         let count = |step: &mut Step| step.traffic.count(decision, is_new);
         self.fleet.change(now, count);
@@ -117,7 +117,8 @@ impl History {
 
     /// Adds what an engine's counters have gained. `prefill_rate` is in tokens per second.
     pub fn add_served(&mut self, now: u64, model: &str, served: EngineCounters, prefill_rate: f64) {
-        if self.has_decisions(now) {
+        // The counters also have the requests that pickers route, which would count twice.
+        if self.last_routed.is_some_and(|last| now < last + HOUR_S) {
             return;
         }
 
@@ -232,12 +233,6 @@ impl Series {
             }
         }
     }
-
-    fn clear_traffic(&mut self) {
-        for step in self.fine.iter_mut().chain(&mut self.coarse) {
-            step.traffic = Traffic::default();
-        }
-    }
 }
 
 impl Traffic {
@@ -249,34 +244,35 @@ impl Traffic {
         let Some(result) = &decision.result else {
             return;
         };
+        self.count_tokens(decision);
+
         match result.status {
             Some(429 | 500..) => self.failed += 1,
             Some(400..) => self.rejected += 1,
             _ if result.refusal.is_some() => self.failed += 1,
-            Some(200) => {
-                self.count_tokens(decision, result);
-                self.count_latency(result);
-            }
+            Some(200) => self.count_latency(result),
             _ => {}
         }
     }
 
-    fn count_tokens(&mut self, decision: &Decision, result: &DecisionResult) {
-        let reported = result.prompt_tokens.zip(result.cached_tokens);
-        let (prompt, cached) = reported.unwrap_or_else(|| predicted_tokens(decision, result));
+    fn count_tokens(&mut self, decision: &Decision) {
+        // A request whose cached tokens nobody knows is no miss.
+        let Some(tokens) = decision.count_tokens() else {
+            return;
+        };
+        let Some(cached) = tokens.cached else {
+            return;
+        };
 
-        // An engine may report any number.
-        let prompt = prompt.min(u32::MAX.into());
-        let cached = cached.min(prompt);
-        self.prompt_tokens += prompt;
-        self.cached_tokens += cached;
-        if reported.is_none() {
-            self.unreported_tokens += prompt;
+        self.prompt_tokens += u64::from(tokens.prompt);
+        self.cached_tokens += u64::from(cached);
+        if !tokens.reported {
+            self.unreported_tokens += u64::from(tokens.prompt);
         }
 
         let token_seconds = f64::from(decision.token_seconds);
         if token_seconds.is_normal() {
-            self.saved_seconds += cached as f64 * token_seconds;
+            self.saved_seconds += f64::from(cached) * token_seconds;
         }
     }
 
@@ -299,20 +295,6 @@ impl Traffic {
         self.first_token.add(&other.first_token);
         self.answer.add(&other.answer);
     }
-}
-
-/// The prompt tokens and the cached tokens that the picker expected.
-fn predicted_tokens(decision: &Decision, result: &DecisionResult) -> (u64, u64) {
-    // A pick by load predicts nothing. Its request may only count tokens, or embed a text.
-    if decision.mode == "load" {
-        return (0, 0);
-    }
-
-    let chosen = decision.endpoints.first();
-    let cached = result
-        .predicted_tokens
-        .or_else(|| chosen.map(|endpoint| endpoint.cached_tokens));
-    (decision.prompt_tokens.into(), cached.unwrap_or(0).into())
 }
 
 /// A histogram of durations.
@@ -352,7 +334,10 @@ impl Latency {
     }
 
     fn quantile(&self, share: f64) -> Option<f32> {
-        let mut left = share * self.count as f64;
+        // Engines' counters add to the count and to no bucket.
+        let in_buckets: f64 = self.buckets.iter().copied().map(f64::from).sum();
+
+        let mut left = share * in_buckets;
         for (bucket, count) in (0..).zip(self.buckets.iter().copied().map(f64::from)) {
             if count >= left && count > 0.0 {
                 let position = f64::from(bucket) + left / count;

@@ -12,9 +12,9 @@ pub mod history;
 mod observed_index;
 mod savings;
 
-pub use decisions::Decisions;
+pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
-    Cause, EventSums, ModelSavings, MoreCache, Savings, SavingsCollector, StoredBlocks, Tally,
-    causes_in_words, span,
+    Cause, EventSums, ModelSavings, MoreCache, RequesterShare, Savings, SavingsCollector,
+    StoredBlocks, Tally, causes_in_words, span,
 };

@@ -10,6 +10,7 @@ mod causes;
 mod decode_engines;
 mod evicted;
 mod replay;
+mod requesters;
 mod stored_blocks;
 mod tally;
 
@@ -25,7 +26,11 @@ use proto_api::v1::Causes;
 use serde::{Deserialize, Serialize};
 
 use crate::Decisions;
+use requesters::Attribute;
 use tally::{Sum, Sums};
+
+/// The keys, tenants or conversations that a cause lists.
+const LISTED_MAX: usize = 5;
 
 /// The multiples of today's caches that are predicted.
 const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
@@ -86,6 +91,12 @@ pub struct ModelSavings {
     pub requests: u64,
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
+    /// The part of `prompt_tokens` whose cached tokens are predicted, because no engine reported them.
+    #[serde(default)]
+    pub unreported_tokens: u64,
+    /// Computed tokens without a cause, because their prompts were not compared with earlier ones.
+    #[serde(default)]
+    pub unexplained_tokens: u64,
     pub hit_rate: Option<f64>,
     /// The largest first.
     pub causes: Vec<Cause>,
@@ -105,6 +116,23 @@ pub struct Cause {
     pub remedy: String,
     /// The id of a recent request of which this was the largest cause.
     pub example: Option<String>,
+    /// Those with the most of these tokens, the largest first.
+    #[serde(default)]
+    pub keys: Vec<RequesterShare>,
+    #[serde(default)]
+    pub tenants: Vec<RequesterShare>,
+    #[serde(default)]
+    pub conversations: Vec<RequesterShare>,
+}
+
+/// The part of a cause that belongs to one key, tenant or conversation.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RequesterShare {
+    pub name: String,
+    /// A lower bound where there are many names.
+    pub tokens: u64,
+    /// The share of the cause's tokens.
+    pub share: f64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -171,6 +199,8 @@ impl ModelSavings {
             requests: sums[Sum::Requests],
             prompt_tokens: sums[Sum::Prompt],
             cached_tokens: sums[Sum::Cached],
+            unreported_tokens: sums[Sum::Unreported],
+            unexplained_tokens: sums[Sum::Prompt] - sums[Sum::Cached] - sums.explained(),
             hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]),
             causes: Cause::all(sums, remembered),
             more_cache: MoreCache::all(sums),
@@ -184,7 +214,7 @@ impl Cause {
     fn all(sums: &Sums, remembered: Duration) -> Vec<Self> {
         let computed = sums[Sum::Prompt] - sums[Sum::Cached];
         let mut causes = Vec::new();
-        for (name, label, sum) in CAUSES {
+        for (index, (name, label, sum)) in CAUSES.into_iter().enumerate() {
             if sums[sum] == 0 {
                 continue;
             }
@@ -194,6 +224,7 @@ impl Cause {
                 _ => &sums.examples[sum as usize],
             };
             let (detail, remedy) = advice(sum, sums, remembered);
+            let largest = |attribute| RequesterShare::largest(sums, index, attribute);
             causes.push(Self {
                 cause: name.to_owned(),
                 label: label.to_owned(),
@@ -202,11 +233,29 @@ impl Cause {
                 detail,
                 remedy: remedy.to_owned(),
                 example: (!example.is_empty()).then(|| example.clone()),
+                keys: largest(Attribute::Key),
+                tenants: largest(Attribute::Tenant),
+                conversations: largest(Attribute::Conversation),
             });
         }
 
         causes.sort_by_key(|cause| Reverse(cause.tokens));
         causes
+    }
+}
+
+impl RequesterShare {
+    /// `cause` is an index of [`CAUSES`].
+    fn largest(sums: &Sums, cause: usize, attribute: Attribute) -> Vec<Self> {
+        let (_, _, sum) = CAUSES[cause];
+        let largest = sums.requesters.largest(cause, attribute, LISTED_MAX);
+
+        let with_share = |(name, tokens): (&str, u64)| Self {
+            name: name.to_owned(),
+            tokens,
+            share: share(tokens, sums[sum]).unwrap_or(0.0),
+        };
+        largest.into_iter().map(with_share).collect()
     }
 }
 
@@ -238,7 +287,7 @@ impl EventSums {
     fn of(sums: &Sums) -> Option<Self> {
         let elsewhere = sums[Sum::StoredElsewhere];
         let evicted = sums[Sum::Within8];
-        let has_other_router = sums[Sum::Prompt] == 0 || !is_routed_here(sums);
+        let has_other_router = sums.explained() == 0 || !is_routed_here(sums);
 
         Some(Self {
             computed_tokens: sums[Sum::Stored],
@@ -255,7 +304,7 @@ impl EventSums {
 /// may err a little, so only twice as many tokens prove another router.
 fn is_routed_here(sums: &Sums) -> bool {
     let avoidable = sums[Sum::Within8] + sums[Sum::StoredElsewhere];
-    avoidable / 2 <= sums[Sum::Prompt] - sums[Sum::Cached]
+    avoidable / 2 <= sums.explained()
 }
 
 fn share(part: u64, whole: u64) -> Option<f64> {

@@ -144,7 +144,7 @@ impl Scorer {
     fn base_models(&self, decisions: &[Decision]) -> BTreeMap<String, String> {
         let names: BTreeSet<_> = decisions
             .iter()
-            .filter(|decision| decision.result.is_some() && !decision.marks.is_empty())
+            .filter(|decision| decision.count_tokens().is_some())
             .map(|decision| &decision.model)
             .collect();
 

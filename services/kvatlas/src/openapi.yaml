@@ -203,6 +203,9 @@ paths:
       description: 100 unless `limit` says otherwise, and 1,000 at most. `requests_per_second` covers the last 10 s
       parameters:
         - {in: query, name: request_id, schema: *text}
+        - {in: query, name: key, schema: *text, description: The name of an API key}
+        - {in: query, name: tenant, schema: *text}
+        - {in: query, name: conversation, schema: *text, description: "A decision's `conversation`, or the client's id for it"}
         - {in: query, name: limit, schema: *count}
       responses:
         "200":
@@ -219,6 +222,8 @@ paths:
                       type: object
                       properties: {request_id: *text, picker: *text, decided_at_ms: *count, model: *text, mode: *text, fallback: *textOrNull, reason: *text, prompt_tokens: *count,
                         decision_us: *count, scoring_us: *countOrNull, queue_us: *countOrNull, eligible: *count, prefill: *textOrNull, source: *textOrNull, fetched_tokens: *count,
+                        key: *textOrNull, tenant: *textOrNull, conversation: *textOrNull,
+                        tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag}},
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
                         causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, unused_ms: *countOrNull, changed_at: *textOrNull}},
@@ -248,9 +253,13 @@ paths:
                       requests: *count
                       prompt_tokens: *count
                       cached_tokens: *count
+                      unreported_tokens: *count
+                      unexplained_tokens: *count
                       hit_rate: &hitRate {type: [number, "null"], minimum: 0, maximum: 1}
                       causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed]}, label: *text, tokens: *count, share: *number,
-                        detail: *textOrNull, remedy: *text, example: *textOrNull}}}
+                        detail: *textOrNull, remedy: *text, example: *textOrNull,
+                        keys: &requesters {type: array, description: The five with the most of these tokens, items: {type: object, properties: {name: *text, tokens: *count, share: *number}}},
+                        tenants: *requesters, conversations: *requesters}}}
                       more_cache: {type: array, items: {type: object, properties: {times: *count, saved_tokens: *count, hit_rate: *hitRate}}}
                       events: {type: [object, "null"], properties: {computed_tokens: *count, held_elsewhere_tokens: *count, share: *number, evicted_tokens: *count,
                         evicted_seconds_before: *countOrNull, remedy: *textOrNull}}

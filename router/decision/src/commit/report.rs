@@ -1,5 +1,5 @@
 //! A decision as scorers get it, for `kvatlas why` and `kvatlas report`. It contains no prompt, and no
-//! header but the request's id.
+//! header but the request's id and tenant.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -7,7 +7,8 @@ use proto_api::v1;
 use router_cost::Policy;
 use router_openai::{ApiPath, RefusedKind, truncated};
 
-use super::Decision;
+use super::{Decision, Requester};
+use crate::admit::Admitted;
 use crate::choose::Considered;
 
 /// What is reported of a request that is refused.
@@ -15,20 +16,28 @@ pub(crate) struct RequestSummary {
     request_id: String,
     /// Empty until the request has been admitted.
     model: String,
+    requester: Requester,
     arrived: Instant,
 }
 
 impl RequestSummary {
-    pub(crate) fn new(request_id: &str, arrived: Instant) -> Self {
+    pub(crate) fn new(request_id: &str, requester: Requester, arrived: Instant) -> Self {
         Self {
             request_id: truncated(request_id).to_owned(),
             model: String::new(),
+            requester,
             arrived,
         }
     }
 
-    pub(crate) fn set_model(&mut self, model: &str) {
-        truncated(model).clone_into(&mut self.model);
+    pub(crate) fn note_admitted(&mut self, request: &Admitted<'_>) {
+        truncated(request.model()).clone_into(&mut self.model);
+        self.requester.read_body(request);
+    }
+
+    /// For the report of a request that no step has refused.
+    pub(crate) fn take_requester(&mut self) -> Requester {
+        std::mem::take(&mut self.requester)
     }
 }
 
@@ -45,13 +54,20 @@ pub(super) fn refusal(request: RequestSummary, kind: RefusedKind) -> v1::Decisio
         request_id: request.request_id,
         decided_at_ms: now_ms(),
         model: request.model,
+        key: request.requester.key,
+        tenant: request.requester.tenant,
+        conversation: request.requester.conversation,
         reason: "refused".to_owned(),
         result: Some(result),
         ..Default::default()
     }
 }
 
-pub(super) fn decision(decision: &Decision<'_>, policy: &Policy) -> v1::Decision {
+pub(super) fn decision(
+    decision: &Decision<'_>,
+    requester: Requester,
+    policy: &Policy,
+) -> v1::Decision {
     let Decision {
         request,
         prompt,
@@ -68,6 +84,9 @@ pub(super) fn decision(decision: &Decision<'_>, policy: &Policy) -> v1::Decision
         request_id: truncated(&request.route.request_id).to_owned(),
         decided_at_ms: now_ms(),
         model: truncated(request.model()).to_owned(),
+        key: requester.key,
+        tenant: requester.tenant,
+        conversation: requester.conversation,
         mode: prompt.mode.as_str().to_owned(),
         fallback: prompt.fallback.map(|reason| reason.as_str().to_owned()),
         reason: choice.decode.reason.as_str().to_owned(),

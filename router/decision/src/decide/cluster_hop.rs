@@ -45,13 +45,16 @@ impl ClusterHop {
 }
 
 impl KnownClient {
-    /// Reads the value of [`CLIENT_HEADER`].
+    /// The client that a peer with this key names in [`CLIENT_HEADER`]. The tenant's name stays in the
+    /// cluster where the request entered.
     #[must_use]
-    pub fn of_peer(value: &str) -> Option<Self> {
+    pub fn behind_peer(&self, value: &str) -> Option<Self> {
         let (tenant, priority) = value.split_once(' ')?;
         Some(Self {
             tenant: u64::from_str_radix(tenant, 16).ok()?,
             priority: Some(priority.parse().ok()?),
+            key_name: self.key_name.clone(),
+            tenant_name: None,
         })
     }
 }

@@ -1,5 +1,6 @@
 //! A request as a front end hands it over.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -38,10 +39,16 @@ pub struct RouteRequest {
 impl RouteRequest {
     /// All requests that name no tenant share one.
     pub(crate) fn tenant(&self) -> u64 {
-        match self.client {
+        match &self.client {
             Some(client) => client.tenant,
-            None => stable_hash(&self.headers.first_of(&FAIRNESS_ID).unwrap_or_default()),
+            None => stable_hash(&self.tenant_header().unwrap_or_default()),
         }
+    }
+
+    /// The tenant that the client claims. It counts only without a [`KnownClient`].
+    pub(crate) fn tenant_header(&self) -> Option<&str> {
+        let name = self.headers.first_of(&FAIRNESS_ID)?;
+        (!name.is_empty()).then_some(name)
     }
 
     /// When decoding the body and scoring must have ended.
@@ -58,10 +65,13 @@ pub struct TokenPrompt {
 }
 
 /// What the front end knows of a client from its key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KnownClient {
     /// Equal for the clients that share a tenant's turn and limit in flow control.
     pub tenant: u64,
     /// `None`: that of the model.
     pub priority: Option<i32>,
+    /// The names that decisions show. Never the key itself.
+    pub key_name: Option<Arc<str>>,
+    pub tenant_name: Option<Arc<str>>,
 }

@@ -88,7 +88,7 @@ pub enum RequestEvent<'a> {
 
     /// Ends the request, which is then counted, reported to scorers and logged.
     Finished(End, Option<Usage>),
-    /// Ends a request that the client or the front end has given up. It is only reported.
+    /// Ends a request that the client or the front end has given up. It is reported, and not logged.
     Abandoned,
     /// Ends a request whose result is unknown, so nothing is reported. The outcome is that of its
     /// attempt.

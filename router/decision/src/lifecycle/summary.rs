@@ -24,8 +24,7 @@ pub(super) struct Summary {
     /// Why the front end has ended the request.
     pub(super) failure: Option<RefusedKind>,
     pub(super) stats: Arc<DecisionStats>,
-    /// `None` if no scorer is known.
-    pub(super) report: Option<Arc<DecisionReport>>,
+    pub(super) report: Arc<DecisionReport>,
 }
 
 impl Summary {
@@ -37,22 +36,14 @@ impl Summary {
         of_model.first_token.observe(took.as_secs_f64());
     }
 
-    /// Updates the metrics, and writes the log line.
+    /// Compares the predictions with the engine's figures, and writes the log line.
     pub(super) fn count(&self, ending: Ending, engine: &Arc<Engine>, prediction: &Prediction) {
         let Ending { end, status, usage } = ending;
         let predicted = prediction.exact_at(engine);
         let cached = prediction.cached(usage);
 
-        if status == Some(200) {
-            if let (Some(predicted), Some(cached)) = (predicted, cached) {
-                self.stats.predictions.compare(u64::from(predicted), cached);
-            }
-            if let Some(usage) = usage {
-                let of_model = self.stats.by_model.of(&self.model);
-                of_model.prompt_tokens.inc_by(usage.prompt_tokens);
-                of_model.cached_tokens.inc_by(cached.unwrap_or(0));
-                of_model.completion_tokens.inc_by(usage.completion_tokens);
-            }
+        if let (Some(200), Some(predicted), Some(cached)) = (status, predicted, cached) {
+            self.stats.predictions.compare(u64::from(predicted), cached);
         }
 
         if let (Some(fetch), Some(fetched)) = (prediction.fetch, prediction.fetched(usage)) {
@@ -81,6 +72,7 @@ impl Summary {
         );
     }
 
+    /// Reports the request's end, and counts its tokens as the scorers will.
     pub(super) fn report(
         &self,
         ending: Ending,
@@ -88,10 +80,6 @@ impl Summary {
         prediction: &Prediction,
         scorers: &Scorers,
     ) {
-        let Some(report) = &self.report else {
-            return;
-        };
-
         let Ending { end, status, usage } = ending;
         let status = status.or_else(|| self.failure.map(RefusedKind::status));
         let result = v1::DecisionResult {
@@ -107,7 +95,11 @@ impl Summary {
             first_token_us: self.first_token.map(|took| took.as_micros() as u64),
             refusal: self.failure.map(|kind| kind.label().to_owned()),
         };
-        scorers.report_end(report, result);
+        scorers.report_end(&self.report, result);
+
+        if let Some(tokens) = self.report.tokens() {
+            self.stats.by_model.of(&self.model).count(tokens);
+        }
     }
 }
 

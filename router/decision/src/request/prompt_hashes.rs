@@ -108,16 +108,31 @@ impl PromptHashes {
     }
 }
 
+/// The client's name for the conversation, if a header has one.
+pub(crate) fn conversation_header(route: &RouteRequest) -> Option<&str> {
+    ID_HEADERS
+        .into_iter()
+        .find_map(|name| id_in_header(route, name))
+}
+
+/// The client's name for the conversation, from a header or else from the body.
+pub(crate) fn conversation_name<'a>(
+    route: &'a RouteRequest,
+    request: &'a ParsedRequest<'_>,
+) -> Option<&'a str> {
+    conversation_header(route).or_else(|| request.member(Member::CacheKey))
+}
+
+fn id_in_header<'a>(route: &'a RouteRequest, name: &str) -> Option<&'a str> {
+    route.headers.get(name).filter(|id| !id.is_empty())
+}
+
 /// The hash of the client's name for the conversation, if it gives one.
 fn conversation_id(route: &RouteRequest, request: &ParsedRequest<'_>, scope: u64) -> Option<u64> {
-    let header = |name| route.headers.get(name).filter(|id| !id.is_empty());
-    let name = ID_HEADERS
-        .into_iter()
-        .find_map(header)
-        .or_else(|| request.member(Member::CacheKey))?;
+    let name = conversation_name(route, request)?;
 
     let session = xxh3_64_with_seed(name.as_bytes(), scope);
-    match header(AGENT_HEADER) {
+    match id_in_header(route, AGENT_HEADER) {
         Some(agent) => Some(xxh3_64_with_seed(agent.as_bytes(), session)),
         None => Some(session),
     }

@@ -50,6 +50,11 @@ impl DecisionReport {
         self.decision.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// `None` until the request has ended after status 200.
+    pub(crate) fn tokens(&self) -> Option<v1::RequestTokens> {
+        self.decision().count_tokens()
+    }
+
     /// Also marks the decision as sent, so that a scorer does not count its second report as a
     /// second request.
     fn encode_for_sending(&self) -> Bytes {

@@ -5,18 +5,31 @@ use std::sync::Arc;
 
 use common_server::metrics::{Counter, Declare, Family, Histogram, Registry, seconds_histogram};
 use parking_lot::Mutex;
+use proto_api::v1::RequestTokens;
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;
 const OTHER: &str = "other";
 
-/// Counts only responses with status 200, and tokens only of those with `usage`.
+/// Counts only responses with status 200.
 #[derive(Debug)]
 pub struct ModelStats {
     pub first_token: Histogram,
     pub prompt_tokens: Counter,
     pub cached_tokens: Counter,
+    pub unreported_tokens: Counter,
     pub completion_tokens: Counter,
+}
+
+impl ModelStats {
+    pub(crate) fn count(&self, tokens: RequestTokens) {
+        self.prompt_tokens.inc_by(tokens.prompt.into());
+        self.cached_tokens.inc_by(tokens.cached.unwrap_or(0).into());
+        self.completion_tokens.inc_by(tokens.completion.into());
+        if !tokens.reported {
+            self.unreported_tokens.inc_by(tokens.prompt.into());
+        }
+    }
 }
 
 type ByModel<M> = Family<[(&'static str, String); 1], M>;
@@ -25,6 +38,7 @@ type ByModel<M> = Family<[(&'static str, String); 1], M>;
 pub struct StatsByModel {
     prompt_tokens: ByModel<Counter>,
     cached_tokens: ByModel<Counter>,
+    unreported_tokens: ByModel<Counter>,
     completion_tokens: ByModel<Counter>,
     first_token: ByModel<Histogram>,
     known: Mutex<BTreeMap<String, Arc<ModelStats>>>,
@@ -35,11 +49,15 @@ impl StatsByModel {
         Self {
             prompt_tokens: all.declare(
                 "kvatlas_epp_prompt_tokens",
-                "Tokens of prompts, as engines report them",
+                "Tokens of prompts, as engines report them or else as the picker counted them",
             ),
             cached_tokens: all.declare(
                 "kvatlas_epp_prompt_cached_tokens",
-                "Of those, the ones that were not computed again",
+                "Of those, the ones that were not computed again, as reported or else as predicted",
+            ),
+            unreported_tokens: all.declare(
+                "kvatlas_epp_prompt_unreported_tokens",
+                "Tokens of prompts whose engine did not report its cached tokens",
             ),
             completion_tokens: all.declare(
                 "kvatlas_epp_completion_tokens",
@@ -67,6 +85,7 @@ impl StatsByModel {
             first_token: self.first_token.get_or_create_owned(&label),
             prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
             cached_tokens: self.cached_tokens.get_or_create_owned(&label),
+            unreported_tokens: self.unreported_tokens.get_or_create_owned(&label),
             completion_tokens: self.completion_tokens.get_or_create_owned(&label),
         });
         known.insert(name.to_owned(), Arc::clone(&stats));

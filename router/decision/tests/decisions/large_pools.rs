@@ -219,8 +219,8 @@ async fn holders_of_the_other_role_cause_no_second_question() {
 async fn the_last_engine_with_room_is_found_before_a_request_is_shed_or_held() {
     let sheddable = || RouteRequest {
         client: Some(router_decision::KnownClient {
-            tenant: 0,
             priority: Some(-1),
+            ..Default::default()
         }),
         ..chat()
     };

@@ -12,6 +12,7 @@ mod pools;
 mod prefill;
 mod ranks;
 mod remembered;
+mod requesters;
 mod requests;
 mod scorer_double;
 mod scorers;

@@ -101,8 +101,8 @@ async fn priority_replaces_the_clients_own_if_the_setting_says_so() {
         picker.lists(A, &format!(r#"{{"id": "m", "owned_by": "{owner}"}}"#));
         let mut request = post(path, r#"{"priority":99}"#);
         request.client = Some(KnownClient {
-            tenant: 0,
             priority: Some(5),
+            ..KnownClient::default()
         });
         let routed = picker.route(request).await.ok().unwrap();
         assert_eq!(routed.body, body.map(Into::into), "{kind} {path}");

@@ -240,7 +240,7 @@ impl StreamDriver {
     /// Gives the event to the state machine, and performs its actions. Breaks at the stream's end.
     async fn apply(&mut self, event: Event) -> ControlFlow<()> {
         if let Event::Refused(refused) = &event {
-            self.context.decide.refused("", refused.kind);
+            self.context.decide.refused("", None, refused.kind);
         }
 
         let actions = self.stream.on(event);

@@ -91,7 +91,7 @@ impl Service<Request<Body>> for Processor {
                 tokio::spawn(drive(context, permit, request.into_body(), answers));
             }
             None => {
-                self.context.decide.refused("", RefusedKind::Crowded);
+                self.context.decide.refused("", None, RefusedKind::Crowded);
                 let refusal = wire::write(PickerMessage::Immediate(crowded(&self.context)));
                 // The channel is new, so it cannot be full.
                 let _ = answers.try_send(WaitingAnswer {

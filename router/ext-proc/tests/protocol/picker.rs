@@ -9,7 +9,9 @@ use bytes::Bytes;
 use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_client::ExternalProcessorClient;
 use envoy_types::pb::envoy::service::ext_proc::v3::{ProcessingRequest, ProcessingResponse};
 use futures::future::BoxFuture;
-use router_decision::{Decide, End, RequestEvent, ResponseObserver, RouteRequest, Routed, Subset};
+use router_decision::{
+    Decide, End, KnownClient, RequestEvent, ResponseObserver, RouteRequest, Routed, Subset,
+};
 use router_ext_proc::{Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};
 use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
@@ -107,7 +109,7 @@ impl Decide for Scripted {
         (self.script)(asked, Arc::clone(&self.books)).await
     }
 
-    fn refused(&self, _request_id: &str, kind: RefusedKind) {
+    fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, kind: RefusedKind) {
         self.books.refused.lock().unwrap().push(kind);
     }
 }

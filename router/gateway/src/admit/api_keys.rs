@@ -100,7 +100,7 @@ impl KeyTable {
         }
 
         let owner = attributes.map(|attributes| {
-            let stats = attributes.name.clone().map(|name| {
+            let stats = attributes.name().map(str::to_owned).map(|name| {
                 let kept = before.by_name.get(&name).cloned().unwrap_or_default();
                 Arc::clone(self.by_name.entry(name).or_insert(kept))
             });

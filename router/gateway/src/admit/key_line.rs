@@ -7,6 +7,7 @@
 //! ```
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use router_decision::KnownClient;
 use router_discovery::is_region;
@@ -16,8 +17,6 @@ const NAME_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyAttributes {
-    /// For logs and metrics.
-    pub(crate) name: Option<String>,
     pub(crate) client: KnownClient,
     /// `None`: all.
     pub(crate) models: Option<AllowedModels>,
@@ -25,6 +24,13 @@ pub(crate) struct KeyAttributes {
     pub(crate) regions: Option<String>,
     /// Another cluster's key: it names the tenant and the priority of each request.
     pub(crate) is_peer: bool,
+}
+
+impl KeyAttributes {
+    /// For logs, metrics and decisions.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.client.key_name.as_deref()
+    }
 }
 
 /// Names, and beginnings of names that end in `*`.
@@ -84,10 +90,11 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
     };
 
     let attributes = KeyAttributes {
-        name: name.or(tenant).map(str::to_owned),
         client: KnownClient {
             tenant: tenant_hash(tenant.or(name), key),
             priority,
+            key_name: name.or(tenant).map(Arc::from),
+            tenant_name: tenant.or(name).map(Arc::from),
         },
         models: models.map(AllowedModels::of),
         regions: regions.map(str::to_owned),
@@ -153,10 +160,7 @@ mod tests {
     #[test]
     fn a_key_says_who_it_is() {
         let ann = owner("k==\tname=ann  priority=-2 models=\"q, Qwen/*,smol:latest\" tenant=lab");
-        assert_eq!(
-            (ann.name.as_deref(), ann.client.priority),
-            (Some("ann"), Some(-2))
-        );
+        assert_eq!((ann.name(), ann.client.priority), (Some("ann"), Some(-2)));
         let models = ann.models.unwrap();
         let asked = ["q", "q:latest", "Qwen/3", "smol", "q:sql", "Q", "Qwen"];
         assert_eq!(

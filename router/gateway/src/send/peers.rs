@@ -58,15 +58,19 @@ impl EngineRequest {
         }
         self.clusters = clusters;
 
-        self.client = match key {
-            Some(key) if key.is_peer => self.client_named_by_peer().or(Some(key.client)),
-            Some(key) => Some(key.client),
-            None => None,
-        };
+        self.client = key.map(|key| {
+            let named = self.client_named_by_peer(key);
+            named.unwrap_or_else(|| key.client.clone())
+        });
     }
 
-    fn client_named_by_peer(&self) -> Option<KnownClient> {
-        KnownClient::of_peer(self.headers.get(CLIENT_HEADER)?.to_str().ok()?)
+    fn client_named_by_peer(&self, key: &KeyAttributes) -> Option<KnownClient> {
+        if !key.is_peer {
+            return None;
+        }
+
+        let value = self.headers.get(CLIENT_HEADER)?.to_str().ok()?;
+        key.client.behind_peer(value)
     }
 
     /// The number of engines that the request has reached in the cluster where it entered.

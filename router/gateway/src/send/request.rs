@@ -82,7 +82,7 @@ impl EngineRequest {
             body: (!self.body.is_empty()).then(|| self.body.clone()),
             tokens: None,
             subset,
-            client: self.client,
+            client: self.client.clone(),
             arrived,
             deadline: arrived + timeout,
         }

@@ -121,7 +121,7 @@ impl Gateway {
         } else if let Some(remembered) = stored.remembered(&query, roster) {
             location = remembered;
         } else {
-            let tenant = request.client.map(|client| client.tenant);
+            let tenant = request.client.as_ref().map(|client| client.tenant);
             let client = stored.hasher.hash_one((tenant, &query.key));
             location = self.searches.search(query, client).await?;
         }

@@ -1,15 +1,18 @@
 //! One ring of encoded decisions, in the order of their arrival.
 //!
 //! ```text
-//!  dropped ◀── │ shortened: found only by a request's id │ whole: also listed │ ◀── reports
+//!  dropped ◀── │ shortened: found only by a filter │ whole: also listed │ ◀── reports
 //! ```
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, RandomState};
+use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use proto_api::v1::{Causes, Decision};
+
+use super::filter::{DecisionFilter, Names, has_all, names_of};
 
 /// How long a decision is kept after it was shortened.
 const TTL: Duration = Duration::from_secs(10 * 60);
@@ -17,10 +20,13 @@ const TTL: Duration = Duration::from_secs(10 * 60);
 /// The limits on shortened decisions: ten minutes at 500 requests a second. The bytes suffice unless
 /// names are very long.
 const ENTRIES_MAX: usize = 300_000;
-const BYTES_MAX: usize = 107 << 20;
+const BYTES_MAX: usize = 128 << 20;
 
 /// Counts entries from the first one ever.
 type Position = u64;
+
+/// The hashes of a decision's [`Names`], so that a search decodes only the likely entries.
+type NameHashes = [Option<NonZeroU32>; 4];
 
 #[derive(Debug)]
 pub(super) struct DecisionRing {
@@ -34,11 +40,13 @@ pub(super) struct DecisionRing {
     /// The shortened entries without a result, by their decisions' numbers.
     running: HashMap<u64, Position>,
     shortened_bytes: usize,
+    /// Has random keys, because clients choose the names.
+    hasher: RandomState,
 }
 
 #[derive(Debug)]
 struct Entry {
-    request_hash: u64,
+    names: NameHashes,
     number: u64,
     /// `None` while the entry is whole.
     shortened_at: Option<Instant>,
@@ -49,7 +57,7 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct Summary {
     position: Position,
-    request_hash: u64,
+    names: NameHashes,
     pub(super) decided_at_ms: u64,
     pub(super) has_ended: bool,
     /// The address of the chosen endpoint.
@@ -58,7 +66,8 @@ pub(super) struct Summary {
 }
 
 /// Copies of the entries that a search has found.
-pub(super) struct Found {
+pub(super) struct Found<'a> {
+    wanted: Names<'a>,
     /// Of two entries with one number, the later report comes first.
     encoded: Vec<Box<[u8]>>,
     limit: usize,
@@ -74,6 +83,7 @@ impl DecisionRing {
             summaries: HashMap::new(),
             running: HashMap::new(),
             shortened_bytes: 0,
+            hasher: RandomState::new(),
         }
     }
 
@@ -99,9 +109,9 @@ impl DecisionRing {
             Some(earlier) => earlier.position,
             None => self.first_whole + self.summaries.len() as Position,
         };
-        let request_hash = hash(&decision.request_id);
+        let names = self.hashes(names_of(&decision));
         let entry = Entry {
-            request_hash,
+            names,
             number,
             shortened_at: None,
             encoded: encode(&decision),
@@ -109,7 +119,7 @@ impl DecisionRing {
         let chosen = decision.endpoints.into_iter().next();
         let summary = Summary {
             position,
-            request_hash,
+            names,
             decided_at_ms: decision.decided_at_ms,
             has_ended: decision.result.is_some(),
             chosen: chosen.map(|endpoint| endpoint.address),
@@ -124,13 +134,15 @@ impl DecisionRing {
         }
     }
 
-    /// The newest `limit` whole decisions, or those of one request, whether whole or shortened.
-    pub(super) fn find(&self, request_id: Option<&str>, limit: usize) -> Found {
-        let request_hash = request_id.map(hash);
+    /// The newest `limit` decisions that match. Only a filter that names something also finds
+    /// shortened ones.
+    pub(super) fn find<'a>(&self, filter: &DecisionFilter<'a>, limit: usize) -> Found<'a> {
+        let wanted = filter.names();
+        let hashes = self.hashes(wanted);
 
         let mut whole: Vec<_> = self
             .summaries()
-            .filter(|summary| request_hash.is_none_or(|wanted| summary.request_hash == wanted))
+            .filter(|summary| has_all(&summary.names, &hashes))
             .collect();
         whole.sort_unstable_by_key(|summary| Reverse(summary.decided_at_ms));
         whole.truncate(limit);
@@ -139,15 +151,23 @@ impl DecisionRing {
             .map(|summary| self.entries[&summary.position].encoded.clone())
             .collect();
 
-        if let Some(wanted) = request_hash {
+        if wanted.iter().any(Option::is_some) {
             let shortened = self.entries.range(..self.first_whole).rev();
-            let of_request = shortened
-                .filter(|(_, entry)| entry.request_hash == wanted)
+            let matching = shortened
+                .filter(|(_, entry)| has_all(&entry.names, &hashes))
                 // An end that was reported twice, far apart, has two entries.
                 .take(limit.saturating_mul(2));
-            encoded.extend(of_request.map(|(_, entry)| entry.encoded.clone()));
+            encoded.extend(matching.map(|(_, entry)| entry.encoded.clone()));
         }
-        Found { encoded, limit }
+        Found {
+            wanted,
+            encoded,
+            limit,
+        }
+    }
+
+    fn hashes(&self, names: Names<'_>) -> NameHashes {
+        names.map(|name| NonZeroU32::new(self.hasher.hash_one(name?) as u32 | 1))
     }
 
     fn shorten_oldest_whole(&mut self, now: Instant) {
@@ -198,7 +218,7 @@ impl Entry {
     }
 }
 
-impl Found {
+impl Found<'_> {
     /// Each decision as it was last reported, newest first.
     pub(super) fn decode(self) -> Vec<Decision> {
         let mut numbers = HashSet::new();
@@ -206,6 +226,7 @@ impl Found {
             .encoded
             .iter()
             .filter_map(|encoded| Decision::decoded(encoded))
+            .filter(|decision| has_all(&names_of(decision), &self.wanted))
             .filter(|decision| numbers.insert(decision.number))
             .collect();
 
@@ -235,15 +256,9 @@ fn encode(decision: &Decision) -> Box<[u8]> {
     Vec::from(decision.encoded()).into()
 }
 
-fn hash(request_id: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    request_id.hash(&mut hasher);
-    hasher.finish()
-}
-
 #[cfg(test)]
 mod tests {
-    use proto_api::v1::{ConsideredEndpoint, DecisionResult};
+    use proto_api::v1::{ConsideredEndpoint, DecisionResult, RequestTokens};
 
     use super::*;
 
@@ -267,6 +282,15 @@ mod tests {
             picker: "kvatlas-gateway-7d9c6b5f4d-x2x7k".to_owned(),
             decided_at_ms: 1_800_000_000_000,
             model: "deepseek-ai/DeepSeek-V3.1".to_owned(),
+            key: Some(format!("reports-app-{}", number % 2)),
+            tenant: Some("research".to_owned()),
+            conversation: Some(format!("prompt-{:012x}", number % 3)),
+            tokens: Some(RequestTokens {
+                prompt: 8_600,
+                cached: Some(4_000),
+                completion: 500,
+                reported: true,
+            }),
             mode: "tracking".to_owned(),
             reason: "spill".to_owned(),
             prompt_tokens: 8_600,
@@ -297,7 +321,39 @@ mod tests {
     }
 
     fn of_request(ring: &DecisionRing, number: u64) -> Option<Decision> {
-        ring.find(Some(&format!("{number:036}")), 1).decode().pop()
+        let id = format!("{number:036}");
+        ring.find(&DecisionFilter::of_request(&id), 1)
+            .decode()
+            .pop()
+    }
+
+    #[test]
+    fn a_filter_finds_whole_and_shortened_decisions_that_match_all_its_names() {
+        let mut ring = DecisionRing::new(4);
+        for number in 0..12 {
+            let report = Decision {
+                decided_at_ms: number,
+                ..decision(number)
+            };
+            ring.insert(report, Instant::now());
+        }
+        let found = |key, tenant, conversation, limit| -> Vec<u64> {
+            let filter = DecisionFilter {
+                request_id: None,
+                key,
+                tenant,
+                conversation,
+            };
+            let decisions = ring.find(&filter, limit).decode();
+            decisions.iter().map(|decision| !decision.number).collect()
+        };
+
+        let key = Some("reports-app-1");
+        let conversation = Some("prompt-000000000000");
+        assert_eq!(found(key, None, None, 9), [11, 9, 7, 5, 3, 1]);
+        assert_eq!(found(key, None, None, 3), [11, 9, 7]);
+        assert_eq!(found(key, Some("research"), conversation, 9), [9, 3]);
+        assert!(found(None, key, None, 9).is_empty());
     }
 
     #[test]
@@ -313,7 +369,7 @@ mod tests {
         }
         assert_eq!(of_request(&ring, 0).unwrap().endpoints.len(), 2);
         assert_eq!(of_request(&ring, 1), Some(decision(1)));
-        assert_eq!(ring.find(None, 9).decode().len(), 2);
+        assert_eq!(ring.find(&DecisionFilter::default(), 9).decode().len(), 2);
 
         ring.insert(decision(0), now);
         assert_eq!(of_request(&ring, 0), Some(decision(0)));

@@ -7,6 +7,7 @@ fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
         model: model.to_owned(),
         prompt_tokens: 900,
         token_seconds: 0.5,
+        endpoints: vec![Default::default()],
         result: Some(DecisionResult {
             status: Some(status),
             predicted_tokens: Some(100),
@@ -45,7 +46,7 @@ fn requests_are_counted_once_by_how_they_end() {
     assert!(history.models().eq(["a"]));
     let all = hour(&history, None, 50);
     let tokens = (all.prompt_tokens, all.cached_tokens, all.unreported_tokens);
-    assert_eq!((tokens, all.saved_seconds), ((1900, 900, 900), 450.0));
+    assert_eq!((tokens, all.saved_seconds), ((2000, 900, 1000), 450.0));
     assert_eq!(history.sum(None, FINE_S, 0, 5.0).traffic.requests, 2);
     assert_eq!(hour(&history, None, HOUR_S + 30).requests, 3);
 }
@@ -75,7 +76,7 @@ fn quantiles_are_within_a_few_percent() {
 }
 
 #[test]
-fn engines_counters_stand_in_until_a_decision_comes() {
+fn engines_counters_stand_in_until_a_request_is_routed_and_their_history_stays() {
     let mut history = History::default();
     let served = EngineCounters {
         requests: 4.0,
@@ -84,9 +85,22 @@ fn engines_counters_stand_in_until_a_decision_comes() {
     };
     history.add_served(1, "a", served, 100.0);
     assert_eq!(hour(&history, Some("a"), 9).saved_seconds, 0.5);
-    history.count(2, &ended("a", 200, 1), true);
+
+    let refused = Decision {
+        endpoints: Vec::new(),
+        ..ended("a", 400, 0)
+    };
+    history.count(2, &refused, true);
     history.add_served(3, "a", served, 100.0);
-    assert_eq!(hour(&history, None, 9).requests, 1);
+    assert_eq!(hour(&history, None, 9).requests, 4 + 1 + 4);
+
+    history.count(4, &ended("a", 200, 100), true);
+    history.add_served(5, "a", served, 100.0);
+    for model in [None, Some("a")] {
+        let all = hour(&history, model, 9);
+        assert_eq!((all.requests, all.cached_tokens), (10, 50 + 50 + 800));
+        assert!(all.first_token.quantile(0.95).is_some());
+    }
 }
 
 #[test]

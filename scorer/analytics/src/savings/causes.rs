@@ -13,7 +13,7 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
-use proto_api::v1::{Causes, ConsideredEndpoint, Decision, DecisionResult};
+use proto_api::v1::{Causes, ConsideredEndpoint, Decision, DecisionResult, RequestTokens};
 use proto_api::{PromptCheckpoint, PromptPart};
 
 use super::CAUSES;
@@ -97,8 +97,8 @@ pub(super) fn tokens(causes: &Causes) -> [u32; CAUSES.len()] {
 }
 
 impl PromptHistory {
-    /// Explains a request that has ended, counts it, and remembers its packed `checkpoints`. `None`
-    /// without checkpoints, and if no engine of this cluster has computed the prompt.
+    /// Counts a request that an engine of this cluster has answered, explains it, and remembers its
+    /// packed `checkpoints`. Without checkpoints it is counted, and has no causes.
     pub(crate) fn explain(
         &mut self,
         decision: &Decision,
@@ -108,20 +108,36 @@ impl PromptHistory {
         now: Instant,
     ) -> Option<Causes> {
         let result = decision.result.as_ref()?;
-        let checkpoints = PromptCheckpoint::unpack(checkpoints);
-        let request = Answered::of(decision, result, &checkpoints)?;
+        let tokens = decision.count_tokens()?;
+        let cached = tokens.cached?;
+        let serving = decision.serving_endpoint()?;
+        if serving.peer.is_some() {
+            return None;
+        }
 
-        let rest = self.rest_of(&request);
-        let causes = self.causes(&request, &rest, decision.eligible > 1);
-        self.remember(&request, &rest, now);
+        let checkpoints = PromptCheckpoint::unpack(checkpoints);
+        let request = Answered::of(decision, result, serving, tokens, &checkpoints);
+        let explained = request.map(|request| {
+            let rest = self.rest_of(&request);
+            let causes = self.causes(&request, &rest, decision.eligible > 1);
+            self.remember(&request, &rest, now);
+            (causes, rest.changed_part())
+        });
 
         tally.add(model, now, |sums| {
             sums[Sum::Requests] += 1;
-            sums[Sum::Prompt] += u64::from(request.prompt);
-            sums[Sum::Cached] += u64::from(request.cached);
-            add_causes(sums, &causes, rest.changed_part(), &decision.request_id);
+            sums[Sum::Prompt] += u64::from(tokens.prompt);
+            sums[Sum::Cached] += u64::from(cached);
+            if !tokens.reported {
+                sums[Sum::Unreported] += u64::from(tokens.prompt);
+            }
+
+            if let Some((causes, changed_part)) = &explained {
+                add_causes(sums, causes, *changed_part, &decision.request_id);
+                sums.requesters.add_request(decision, causes);
+            }
         });
-        Some(causes)
+        explained.map(|(causes, _)| causes)
     }
 
     /// How far back prompts are known. An older one counts as new.
@@ -321,55 +337,40 @@ impl<'a> Answered<'a> {
     fn of(
         decision: &Decision,
         result: &DecisionResult,
+        serving: &ConsideredEndpoint,
+        tokens: RequestTokens,
         checkpoints: &'a [PromptCheckpoint],
     ) -> Option<Self> {
-        let endpoints = &decision.endpoints;
-        let served = endpoints
-            .iter()
-            .find(|endpoint| endpoint.address == result.served_by)
-            .or_else(|| endpoints.first())?;
-        let is_computed_here = result.status == Some(200) && served.peer.is_none();
         let is_sorted = checkpoints.is_sorted_by_key(|checkpoint| checkpoint.end);
-        if !is_computed_here || checkpoints.is_empty() || !is_sorted {
+        if checkpoints.is_empty() || !is_sorted {
             return None;
         }
 
-        // A picker without tokens has guessed its numbers from the text, so they are scaled.
-        let guessed = decision.prompt_tokens;
-        let prompt = bounded(result.prompt_tokens.unwrap_or_else(|| guessed.into()));
-        let by_tokens = decision.mode == "tracking" && decision.fallback.is_none();
-        let held_by = |endpoint: &ConsideredEndpoint| {
-            if by_tokens {
-                endpoint.cached_tokens.min(prompt)
-            } else {
-                scaled(prompt, endpoint.cached_tokens.min(guessed), guessed)
-            }
-        };
+        let prompt = tokens.prompt;
+        let held_by = |endpoint: &ConsideredEndpoint| decision.tokens_held_by(endpoint, prompt);
 
         // A P2P source may be drained, and so not among the endpoints.
-        let expected = held_by(served);
+        let expected = held_by(serving);
         let with_fetched = expected.saturating_add(decision.fetched_tokens).min(prompt);
-        let most = endpoints.iter().map(held_by).fold(with_fetched, u32::max);
+        let held = decision.endpoints.iter().map(held_by);
+        let most = held.fold(with_fetched, u32::max);
 
-        let cached = result
-            .cached_tokens
-            .map(bounded)
-            .or(result.predicted_tokens);
+        let is_counted = tokens.reported || result.predicted_tokens.is_some();
         let prediction = decision.prediction.as_ref();
         Some(Self {
             checkpoints,
             prompt,
-            cached: cached.unwrap_or(expected).min(prompt),
+            cached: tokens.cached?,
             elsewhere: if most > expected { most } else { 0 },
             block: prediction.map_or(BLOCK_TOKENS, |prediction| prediction.block_size.max(1)),
-            is_exact: by_tokens || (cached.is_some() && most == expected),
-            own: Use::of_request(decision, result, prompt),
+            is_exact: decision.is_by_tokens() || (is_counted && most == expected),
+            own: Use::of_request(decision, result, tokens),
         })
     }
 }
 
 impl Use {
-    fn of_request(decision: &Decision, result: &DecisionResult, prompt_tokens: u32) -> Self {
+    fn of_request(decision: &Decision, result: &DecisionResult, tokens: RequestTokens) -> Self {
         let began = decision.decided_at_ms as Time;
         let duration_us = result.duration_us.unwrap_or(0);
         let running_us = duration_us.saturating_sub(decision.queue_us.unwrap_or(0));
@@ -377,17 +378,12 @@ impl Use {
             first: began,
             began,
             ended: began.wrapping_add((running_us / 1000) as Time),
-            tokens: prompt_tokens,
+            tokens: tokens.prompt,
             is_counted: result.prompt_tokens.is_some(),
             is_open: true,
-            reply_tokens: bounded(result.completion_tokens.unwrap_or(0)),
+            reply_tokens: tokens.completion,
         }
     }
-}
-
-/// Limits an engine's count to far beyond any context, so that sums cannot overflow.
-fn bounded(tokens: u64) -> u32 {
-    tokens.min(1 << 26) as u32
 }
 
 impl Rest<'_> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{array, fmt};
+use std::{array, fmt, mem};
 
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -12,18 +12,24 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
+use super::requesters::{Requesters, StoredRequester};
 use super::{CAUSES, StoredBlocks, TIMES};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
 const OTHERS: &str = "(others)";
 
-/// An hour takes 55 kB for each model.
+/// An hour of sums takes 70 kB for each model.
 const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 361;
 
 /// No report covers a step of this age.
 const STEP_TTL: Duration = STEP.saturating_mul(STEPS as u32);
+
+/// The names that a finished step keeps for each cause and attribute. The models share them, which
+/// bounds an hour of names to 560,000 entries.
+const STORED_NAMES: usize = 64;
+const STORED_NAMES_OF_MODEL_MIN: usize = 2;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sum {
@@ -37,6 +43,8 @@ pub(super) enum Sum {
     ChangedInTools,
     ChangedInSystem,
     ChangedInMessages,
+    /// Prompt tokens of which no engine said how much it reused.
+    Unreported,
     /// Evicted tokens whose last use is known.
     UnusedTokens,
     /// The sum of those tokens' times since their last use.
@@ -59,6 +67,7 @@ pub(super) struct Sums {
     /// The id of a recent request, by the [`Sum`] of its largest cause or of the part that changed.
     /// Empty where there is none.
     pub(super) examples: [String; Sum::ChangedInMessages as usize + 1],
+    pub(super) requesters: Requesters,
 }
 
 impl Index<Sum> for Sums {
@@ -76,14 +85,24 @@ impl IndexMut<Sum> for Sums {
 }
 
 impl Sums {
+    /// The computed tokens that have a cause.
+    pub(super) fn explained(&self) -> u64 {
+        CAUSES.into_iter().map(|(_, _, sum)| self[sum]).sum()
+    }
+
     pub(super) fn merge(&mut self, other: &Self) {
-        for (own, other) in self.values.iter_mut().zip(other.values) {
-            *own += other;
-        }
+        self.add_values(other);
+        self.requesters.merge(&other.requesters);
         for (own, other) in self.examples.iter_mut().zip(&other.examples) {
             if own.is_empty() {
                 own.clone_from(other);
             }
+        }
+    }
+
+    fn add_values(&mut self, other: &Self) {
+        for (own, other) in self.values.iter_mut().zip(other.values) {
+            *own += other;
         }
     }
 }
@@ -104,9 +123,18 @@ struct Models {
 
 #[derive(Debug, Default)]
 struct ModelTally {
+    /// Its requesters are only those of the latest step.
     total: Sums,
-    /// The totals at the start of each step in which something was added.
-    steps: VecDeque<(Instant, Values)>,
+    /// The steps in which something was added.
+    steps: VecDeque<Step>,
+}
+
+#[derive(Debug)]
+struct Step {
+    began: Instant,
+    totals_before: Values,
+    /// Empty until the next step begins.
+    requesters: Box<[StoredRequester]>,
 }
 
 impl Default for Tally {
@@ -121,12 +149,13 @@ impl Default for Tally {
 impl Tally {
     pub(super) fn add(&self, model: &str, now: Instant, add: impl FnOnce(&mut Sums)) {
         let mut models = self.models.lock();
+        let share_of_names = STORED_NAMES / models.by_name.len().max(1);
         let tally = match models.by_name.get_mut(model) {
             Some(tally) => tally,
             None => models.insert(model, now),
         };
 
-        tally.begin_step_if_due(now);
+        tally.begin_step_if_due(now, share_of_names.max(STORED_NAMES_OF_MODEL_MIN));
         add(&mut tally.total);
     }
 
@@ -144,9 +173,9 @@ impl Tally {
     pub(super) fn total(&self) -> Sums {
         let models = self.models.lock();
         let mut total = Sums::default();
-        total.merge(&models.removed);
+        total.add_values(&models.removed);
         for tally in models.by_name.values() {
-            total.merge(&tally.total);
+            total.add_values(&tally.total);
         }
         total
     }
@@ -174,9 +203,9 @@ impl Models {
     fn remove_idle(&mut self, now: Instant) {
         self.by_name.retain(|_, tally| {
             let last_step = tally.steps.back();
-            let is_used = last_step.is_some_and(|(began, _)| now - *began < STEP_TTL);
+            let is_used = last_step.is_some_and(|step| now - step.began < STEP_TTL);
             if !is_used {
-                self.removed.merge(&tally.total);
+                self.removed.add_values(&tally.total);
             }
             is_used
         });
@@ -184,22 +213,38 @@ impl Models {
 }
 
 impl ModelTally {
-    fn begin_step_if_due(&mut self, now: Instant) {
-        let last_step = self.steps.back();
-        if last_step.is_some_and(|(began, _)| now - *began < STEP) {
-            return;
+    /// The step that ends keeps `stored_names` names for each cause and attribute.
+    fn begin_step_if_due(&mut self, now: Instant, stored_names: usize) {
+        if let Some(last) = self.steps.back_mut() {
+            if now - last.began < STEP {
+                return;
+            }
+            last.requesters = mem::take(&mut self.total.requesters).into_stored(stored_names);
         }
 
         if self.steps.len() == STEPS {
             self.steps.pop_front();
         }
-        self.steps.push_back((now, self.total.values));
+        self.steps.push_back(Step {
+            began: now,
+            totals_before: self.total.values,
+            requesters: Box::default(),
+        });
     }
 
     fn last(&self, period: Duration, now: Instant) -> Option<Sums> {
-        let mut steps = self.steps.iter();
-        let (_, before) = steps.find(|(began, _)| now - *began < period + STEP)?;
+        let is_within = |step: &Step| now - step.began < period + STEP;
+        let first = self.steps.iter().position(is_within)?;
+        let before = &self.steps[first].totals_before;
+
+        let mut requesters = Requesters::default();
+        requesters.merge(&self.total.requesters);
+        for step in self.steps.range(first..) {
+            requesters.merge_stored(&step.requesters);
+        }
+
         Some(Sums {
+            requesters,
             values: array::from_fn(|sum| self.total.values[sum] - before[sum]),
             examples: self.total.examples.clone(),
         })

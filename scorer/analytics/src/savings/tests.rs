@@ -13,7 +13,7 @@ use scorer_index::PrefixIndex;
 
 use super::evicted::EvictedBlocks;
 use super::*;
-use crate::{IndexView, ObservedIndex};
+use crate::{DecisionFilter, IndexView, ObservedIndex};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -77,7 +77,7 @@ fn explained(reports: Vec<Decision>) -> String {
         reports.last().unwrap().request_id.clone(),
     );
     decisions.keep(reports, &BTreeMap::new());
-    let found = &decisions.latest(Some(&id), 1)[0];
+    let found = &decisions.latest(&DecisionFilter::of_request(&id), 1)[0];
     assert!(found.marks.is_empty());
     let lines = Vec::from_iter(found.causes.iter().flat_map(causes_in_words));
     lines.join("; ").replace(" tokens computed:", "")
@@ -171,6 +171,62 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
         fleet.prompt_tokens - fleet.cached_tokens
     );
     assert!(tokens.iter().rev().is_sorted(), "{tokens:?}");
+}
+
+#[test]
+fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period() {
+    let mut history = PromptHistory::default();
+    let tally = Tally::default();
+    let began = Instant::now();
+    for (minute, words, key, conversation) in [
+        (0, "s1 u1 a1", "ann", "id-1"),
+        (20, "s2 u1 a1", "bob", "id-2"),
+        (40, "s3 u1 a1", "bob", "id-3"),
+        (41, "s4 u1 a1", "eve", "id-3"),
+    ] {
+        let request = Decision {
+            key: Some(key.to_owned()),
+            tenant: Some("lab".to_owned()),
+            conversation: Some(conversation.to_owned()),
+            ..decision(words, 60_000 * u64::from(minute), [0, 0])
+        };
+        let now = began + HOUR / 60 * minute;
+        history.explain(&request, &request.marks, "m", &tally, now);
+    }
+
+    let causes_of_last = |period| {
+        let (_, sums) = &tally.last(period, began + HOUR / 60 * 45)[0];
+        ModelSavings::new(None, sums, HOUR).causes
+    };
+    let listed = |requesters: &[RequesterShare]| -> Vec<String> {
+        let in_words = |part: &RequesterShare| format!("{} {}", part.name, part.tokens);
+        requesters.iter().map(in_words).collect()
+    };
+
+    let causes = causes_of_last(HOUR);
+    assert_eq!((&*causes[0].cause, &*causes[1].cause), ("changed", "new"));
+    assert_eq!(listed(&causes[0].keys), ["bob 1536", "eve 768"]);
+    assert_eq!(listed(&causes[0].conversations), ["id-3 1536", "id-2 768"]);
+    assert_eq!(causes[0].tenants[0].share, 1.0);
+    assert_eq!(listed(&causes[1].keys), ["ann 768"]);
+
+    let causes = causes_of_last(HOUR / 6);
+    assert_eq!(listed(&causes[0].keys), ["bob 768", "eve 768"]);
+}
+
+#[test]
+fn a_request_without_checkpoints_counts_once_and_has_no_cause() {
+    let decisions = Decisions::default();
+    let by_load = Decision {
+        mode: "load".to_owned(),
+        marks: Default::default(),
+        ..decision("s1 u1 a1", 0, [1, 0])
+    };
+    decisions.keep(vec![by_load.clone(), by_load], &BTreeMap::new());
+
+    let fleet = Savings::of(&decisions, std::iter::empty(), HOUR, |_| None).fleet;
+    assert_eq!((fleet.prompt_tokens, fleet.cached_tokens), (768, 256));
+    assert_eq!((fleet.unexplained_tokens, fleet.causes.len()), (512, 0));
 }
 
 #[test]

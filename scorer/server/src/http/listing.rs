@@ -6,7 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use proto_api::{Failure, FailureKind};
+use proto_api::{Failure, FailureKind, conversation_label};
+use scorer_analytics::DecisionFilter;
 use scorer_index::SharedBlocks;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -93,6 +94,10 @@ fn group_json(group: &SharedBlocks, directory: &Directory) -> Value {
 #[serde(deny_unknown_fields)]
 pub(super) struct DecisionParameters {
     request_id: Option<String>,
+    key: Option<String>,
+    tenant: Option<String>,
+    /// A label, or a client's id.
+    conversation: Option<String>,
     limit: Option<usize>,
 }
 
@@ -103,8 +108,16 @@ pub(super) async fn decisions(
     let wanted = json::parameters(parameters)?;
     let limit = wanted.limit.unwrap_or(DECISIONS_DEFAULT).min(DECISIONS_MAX);
 
+    let conversation = wanted.conversation.as_deref().map(conversation_label);
+    let filter = DecisionFilter {
+        request_id: wanted.request_id.as_deref(),
+        key: wanted.key.as_deref(),
+        tenant: wanted.tenant.as_deref(),
+        conversation: conversation.as_deref(),
+    };
+
     let decisions = http.scorer.decisions();
-    let latest = decisions.latest(wanted.request_id.as_deref(), limit);
+    let latest = decisions.latest(&filter, limit);
     let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
     json::ok_response(&json!({
         "decisions": latest,

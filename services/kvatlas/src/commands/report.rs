@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_analytics::{Cause, ModelSavings, Savings, span};
+use scorer_analytics::{Cause, ModelSavings, RequesterShare, Savings, span};
 
 use crate::commands::table::{Table, escaped, or_dash};
 use crate::config::cli::ReportArgs;
@@ -78,8 +78,21 @@ fn of_requests(sums: &ModelSavings) -> String {
         sums.prompt_tokens,
         percent(hit_rate)
     );
+    if sums.unreported_tokens > 0 {
+        text += &format!(
+            "For {} prompt tokens that share is predicted, because engines reported none.\n",
+            sums.unreported_tokens
+        );
+    }
+
     for line in sums.causes.iter().flat_map(lines_of_cause) {
         text += &format!("{}\n", escaped(&line));
+    }
+    if sums.unexplained_tokens > 0 {
+        text += &format!(
+            "{} tokens computed have no known cause, because their requests were routed by load.\n",
+            sums.unexplained_tokens
+        );
     }
     text
 }
@@ -95,12 +108,30 @@ fn lines_of_cause(cause: &Cause) -> Vec<String> {
     }
 
     let mut lines = vec![headline, format!("        {}", cause.remedy)];
+    for (attribute, requesters) in [
+        ("key", &cause.keys),
+        ("tenant", &cause.tenants),
+        ("conversation", &cause.conversations),
+    ] {
+        if !requesters.is_empty() {
+            lines.push(format!("        By {attribute}: {}", shares(requesters)));
+        }
+    }
+
     if let Some(id) = &cause.example
         && is_shell_word(id)
     {
         lines.push(format!("        For example: kvatlas why {id}"));
     }
     lines
+}
+
+fn shares(requesters: &[RequesterShare]) -> String {
+    let parts: Vec<_> = requesters
+        .iter()
+        .map(|requester| format!("{} {}", requester.name, percent(requester.share)))
+        .collect();
+    parts.join(", ")
 }
 
 /// Clients choose the ids, and operators paste the example's command.
@@ -157,7 +188,10 @@ mod tests {
         let sums = json!({
             "model": "a\nb", "requests": 2, "prompt_tokens": 1000, "cached_tokens": 400, "hit_rate": 0.4,
             "causes": [{"cause": "evicted", "label": "evicted", "tokens": 600, "share": 1.0,
-                "detail": "long ago", "remedy": "Add cache.", "example": "r-1"},
+                "detail": "long ago", "remedy": "Add cache.", "example": "r-1",
+                "keys": [{"name": "ann", "tokens": 450, "share": 0.75},
+                    {"name": "bob", "tokens": 150, "share": 0.25}],
+                "tenants": [{"name": "x\ny", "tokens": 600, "share": 1.0}]},
                 {"cause": "new", "label": "new", "tokens": 0, "share": 0.0,
                 "remedy": "\u{1b}[2J", "example": "r;date"}],
             "more_cache": [{"times": 2, "saved_tokens": 100, "hit_rate": 0.5}],
@@ -170,6 +204,8 @@ mod tests {
 2 requests, 1000 prompt tokens, 40.0% from caches.
 100.0%  600 tokens computed: evicted, long ago
         Add cache.
+        By key: ann 75.0%, bob 25.0%
+        By tenant: x\ny 100.0%
         For example: kvatlas why r-1
   0.0%  0 tokens computed: new
         \u{1b}[2J

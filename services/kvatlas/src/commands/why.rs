@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use proto_api::conversation_label;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
+use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::table::{Table, ago, escaped, or_dash};
@@ -59,7 +61,7 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
     {
         eprintln!(
             "kvatlas: no decision for request {}: its picker does not ask this scorer, \
-             or it is more than ten minutes old",
+             it is more than ten minutes old, or a filter leaves it out",
             escaped(id)
         );
         return Ok(ExitCode::FAILURE);
@@ -69,10 +71,20 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
 
 async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
     let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.ask.http_url());
-    if let Some(id) = &args.request_id {
-        url += "&request_id=";
-        // Pickers report only the beginning of a long id.
-        url.extend(router_openai::truncated(id).bytes().map(percent_encoded));
+
+    // A client's id for its conversation may be a secret, so only its label goes into the URL.
+    let conversation = args.conversation.as_deref().map(conversation_label);
+    for (parameter, value) in [
+        ("request_id", &args.request_id),
+        ("key", &args.key),
+        ("tenant", &args.tenant),
+        ("conversation", &conversation),
+    ] {
+        if let Some(value) = value {
+            url += &format!("&{parameter}=");
+            // Pickers report only the beginning of a long name.
+            url.extend(truncated(value).bytes().map(percent_encoded));
+        }
     }
 
     match args.ask.get(&url).await? {
@@ -108,6 +120,12 @@ fn name(endpoint: &ConsideredEndpoint) -> String {
     }
 }
 
+/// As the report counts them once the request has been answered, and until then as the picker does.
+fn prompt_tokens(decision: &Decision) -> u32 {
+    let counted = decision.tokens.map(|tokens| tokens.prompt);
+    counted.unwrap_or(decision.prompt_tokens)
+}
+
 /// The prompt tokens that were predicted to be cached at the endpoint that got the request.
 fn predicted(decision: &Decision) -> Option<u32> {
     if let Some(result) = &decision.result
@@ -131,6 +149,9 @@ fn as_table(decisions: &[Decision]) -> String {
         "predicted",
         "reported",
         "status",
+        "key",
+        "tenant",
+        "conversation",
     ]);
 
     for decision in decisions {
@@ -142,10 +163,13 @@ fn as_table(decisions: &[Decision]) -> String {
             decision.model.clone(),
             or_dash(choice(decision).map(name)),
             decision.reason.clone(),
-            decision.prompt_tokens.to_string(),
+            prompt_tokens(decision).to_string(),
             or_dash(predicted(decision)),
             or_dash(result.and_then(|result| result.cached_tokens)),
             or_dash(result.and_then(|result| result.status)),
+            or_dash(decision.key.as_ref()),
+            or_dash(decision.tenant.as_ref()),
+            or_dash(decision.conversation.as_ref()),
         ]);
     }
     table.render()
@@ -165,10 +189,11 @@ fn explained(decision: &Decision) -> String {
     if let Some(refusal) = &refusal
         && choice(decision).is_none()
     {
-        return format!("{text}\n{refusal}");
+        return format!("{text}\n{}{refusal}", explain_requester(decision));
     }
 
-    text += &format!(", {} tokens\n", decision.prompt_tokens);
+    text += &format!(", {} tokens\n", prompt_tokens(decision));
+    text += &explain_requester(decision);
     text += &explain_choice(decision);
     text += &explain_candidates(decision);
 
@@ -190,6 +215,25 @@ fn explained(decision: &Decision) -> String {
         text += &format!("{}\n", escaped(&line));
     }
     text
+}
+
+/// One line with what is known of the request's origin, or nothing.
+fn explain_requester(decision: &Decision) -> String {
+    let mut parts = Vec::new();
+    for (attribute, name) in [
+        ("key", &decision.key),
+        ("tenant", &decision.tenant),
+        ("conversation", &decision.conversation),
+    ] {
+        if let Some(name) = name {
+            parts.push(format!("{attribute} {}", escaped(name)));
+        }
+    }
+
+    if parts.is_empty() {
+        return String::new();
+    }
+    format!("from {}\n", parts.join(", "))
 }
 
 fn explain_choice(decision: &Decision) -> String {
@@ -375,6 +419,7 @@ mod tests {
         let decision = Decision {
             request_id: "\u{1b}[2J".to_owned(),
             model: "a\nb".to_owned(),
+            tenant: Some("\u{1b}[2J".to_owned()),
             endpoints: vec![ConsideredEndpoint {
                 address: "10.0.0.1:8000".to_owned(),
                 cached_tokens: 64,

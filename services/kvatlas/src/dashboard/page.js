@@ -134,8 +134,11 @@ async function showSharing() {
 
 const filterRequests = async () => (await import('./requests.js')).showRequests();
 
+// The query whose answer the list shows. Another filter replaces even a paused list.
+let listedQuery;
+
 async function followRequests() {
-  const { explain, listed: listedRequest, showRequests } = await import('./requests.js');
+  const { decisionsQuery, explain, listed: listedRequest, showRequests } = await import('./requests.js');
   const { wanted } = place();
   const id = wanted.get('id');
   if (id !== null) {
@@ -146,8 +149,12 @@ async function followRequests() {
   // If the list changed under the pointer or the focus, a click would open the wrong request.
   const isInList = matchMedia('(hover)').matches && find('#requests tbody').matches(':hover') || find('#requests tbody').matches(':has(:focus-visible)');
   find('#paused').hidden = !isInList;
-  if (isInList || (id !== null && find('#requests tbody tr'))) return;
-  const latest = await get(`v1/decisions?limit=${wanted.has('q') || wanted.has('status') ? 1000 : 200}`);
+  const query = decisionsQuery();
+  const isPaused = isInList || (id !== null && find('#requests tbody tr'));
+  if (isPaused && query === listedQuery) return;
+  const latest = await get(`v1/decisions?${query}`);
+  if (query !== decisionsQuery()) return;
+  listedQuery = query;
   showRequests(latest?.decisions ?? []);
 }
 
@@ -311,6 +318,7 @@ for (const field of document.querySelectorAll('.tools [name]')) {
   field.addEventListener('input', () => {
     history.replaceState(null, '', changed({ [field.name]: field.value }));
     (shown() === 'requests' ? filterRequests : filter)();
+    fetchedAt.delete(followRequests);
   });
 }
 addEventListener('hashchange', go);

@@ -1,7 +1,7 @@
 // @ts-check
 // Requests, one row each, and why one of them went where it went.
 
-import { address, box, changed, clock, duration, percent, place, redraw, sized } from './draw.js';
+import { address, box, changed, clock, duration, link, percent, place, redraw, sized } from './draw.js';
 import { count, find, plain, Table } from './table.js';
 
 /**
@@ -13,7 +13,8 @@ import { count, find, plain, Table } from './table.js';
  * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, unused_ms: number | null, changed_at: string | null}} Causes
  * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, reason: string, fallback: string | null, prompt_tokens: number,
  *   decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
- *   endpoints: Candidate[], result: Result | null, causes: Causes | null}} Decision
+ *   endpoints: Candidate[], result: Result | null, causes: Causes | null, tokens: {prompt: number, cached: number | null} | null,
+ *   key: string | null, tenant: string | null, conversation: string | null}} Decision
  */
 
 /**
@@ -29,6 +30,9 @@ const REASONS = {
   spill: 'another has more of the prompt, but costs more',
   only: 'there is no other',
 };
+
+/** The fields that say whose request it was. The server filters by them. */
+const REQUESTER = /** @type {const} */ (['key', 'tenant', 'conversation']);
 
 /** @type {Decision[]} */
 let latest = [];
@@ -52,11 +56,19 @@ const engineOf = (row) => row.result?.served_by || row.endpoints[0]?.address;
 /** @param {Decision} row */
 const predictedOf = (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
 /** @param {Decision} row */
-const promptOf = (row) => row.result?.prompt_tokens ?? row.prompt_tokens;
-/** @param {Decision} row */
-const shareOf = (row) => (promptOf(row) && statusOf(row).kind !== 'failed' ? Math.min(1, (row.result?.cached_tokens ?? predictedOf(row) ?? 0) / promptOf(row)) : undefined);
+const promptOf = (row) => row.tokens?.prompt ?? row.prompt_tokens;
+
+/** The server counts the tokens of an answered request. An open one has only its prediction. @param {Decision} row */
+function shareOf(row) {
+  const cached = row.result ? row.tokens?.cached : predictedOf(row);
+  return promptOf(row) && typeof cached === 'number' ? Math.min(1, cached / promptOf(row)) : undefined;
+}
+
 /** @param {Candidate} row */
 const costOf = (row) => row.wait + row.compute + row.decode + row.displace;
+
+/** @param {typeof REQUESTER[number]} name @returns {Column<Decision>} */
+const requesterColumn = (name) => ({ name, of: (row) => row[name], link: (row) => changed({ [name]: row[name] ?? '' }) });
 
 /** @type {Column<Decision>[]} */
 const columns = [
@@ -76,6 +88,7 @@ const columns = [
   { name: 'engine', of: engineOf },
   { name: 'reason', of: (row) => row.reason },
   { name: 'model', of: (row) => row.model },
+  ...REQUESTER.map(requesterColumn),
   { name: 'picker', of: (row) => row.picker },
 ];
 const requests = new Table(find('#requests .rows'), columns, 4);
@@ -97,6 +110,17 @@ const costs = [
 ];
 const candidates = new Table(find('#why .rows'), costs, 2, true);
 
+/** The query of `GET /v1/decisions` for the filters in the page's address. */
+export function decisionsQuery() {
+  const { wanted } = place();
+  const query = new URLSearchParams({ limit: wanted.has('q') || wanted.has('status') ? '1000' : '200' });
+  for (const name of REQUESTER) {
+    const value = wanted.get(name)?.trim();
+    if (value) query.set(name, value);
+  }
+  return String(query);
+}
+
 /** @param {Decision[]} decisions The newest first. */
 export function showRequests(decisions = latest) {
   latest = decisions;
@@ -104,7 +128,8 @@ export function showRequests(decisions = latest) {
   const words = (wanted.get('q') ?? '').toLowerCase().split(/\s+/);
   const rows = latest.filter((row) => {
     const { kind, text } = statusOf(row);
-    const all = `${row.request_id} ${text} ${engineOf(row)} ${row.reason} ${row.model} ${row.picker}`.toLowerCase();
+    const requester = REQUESTER.map((name) => row[name]).join(' ');
+    const all = `${row.request_id} ${text} ${engineOf(row)} ${row.reason} ${row.model} ${row.picker} ${requester}`.toLowerCase();
     return kind === (wanted.get('status') ?? kind) && words.every((word) => all.includes(word));
   });
   longest = Math.max(1, ...rows.map((row) => row.result?.duration_us ?? 0));
@@ -112,7 +137,8 @@ export function showRequests(decisions = latest) {
   const compared = rows.filter(({ result }) => typeof result?.predicted_tokens === 'number' && result.cached_tokens !== null);
   const right = compared.filter(({ result }) => result?.predicted_tokens === result?.cached_tokens);
   const exact = compared.length ? ` · cached tokens exactly as predicted in ${count(right.length)} of ${count(compared.length)}` : '';
-  redraw(find('#requests .tools .faint'), latest.length ? `${count(rows.length)} of the latest ${count(latest.length)}${exact}` : 'No picker has reported a request here.');
+  const none = REQUESTER.some((name) => wanted.has(name)) ? 'No recent request has this key, tenant and conversation.' : 'No picker has reported a request here.';
+  redraw(find('#requests .tools .faint'), latest.length ? `${count(rows.length)} of the latest ${count(latest.length)}${exact}` : none);
 }
 
 /** A request without an id is named by its time. @param {string} id */
@@ -134,8 +160,13 @@ function facts(row) {
   const { tone, text } = statusOf(row);
   /** @param {(string | number | null | undefined | false)[]} parts */
   const joined = (...parts) => parts.filter(Boolean).join(', ');
+  /** @param {typeof REQUESTER[number]} name */
+  const filterLink = (name) => row[name] && link(address('requests', { [name]: row[name] }), row[name]);
   return [
     ['Status', box('span', `state ${tone}`, text)],
+    ['Key', filterLink('key')],
+    ['Tenant', filterLink('tenant')],
+    ['Conversation', filterLink('conversation')],
     ['Time', joined(clock(row.decided_at_ms), row.queue_us && `${time(row.queue_us)} in the queue`, choice && `decided in ${time(row.decision_us)}`,
       result?.first_token_us && `first token after ${time(result.first_token_us)}`, result?.duration_us && `ended after ${time(result.duration_us)}`)],
     ['Model', plain(row.model)],

@@ -6,7 +6,9 @@ import { find, plain } from './table.js';
 
 /**
  * The answer of `GET /v1/savings`; `openapi.yaml` describes it.
- * @typedef {{label: string, tokens: number, share: number, detail: string | null, remedy: string, example: string | null}} Cause
+ * @typedef {{name: string, share: number}} Requester
+ * @typedef {{label: string, tokens: number, share: number, detail: string | null, remedy: string, example: string | null,
+ *   keys?: Requester[], tenants?: Requester[], conversations?: Requester[]}} Cause
  * @typedef {{computed_tokens: number, held_elsewhere_tokens: number, share: number, evicted_tokens: number,
  *   evicted_seconds_before: number | null, remedy: string | null}} Events
  * @typedef {{model: string | null, hit_rate: number | null, causes: Cause[], events: Events | null,
@@ -19,10 +21,23 @@ function row(name, share, figure, ...more) {
   return box('li', '', box('h3', '', name), sized(box('div', 'meter'), { share }), box('b', '', figure), ...(more.length ? [box('p', '', ...more)] : []));
 }
 
+/** The keys, tenants or conversations that a cause names. `kvatlas report` lists more. */
+const REQUESTERS_SHOWN = 3;
+
+/** Each name links to its requests. @param {string} attribute @param {Requester[]} requesters */
+function requesterLine(attribute, requesters = []) {
+  if (requesters.length === 0) return '';
+
+  const parts = requesters.slice(0, REQUESTERS_SHOWN).flatMap(({ name, share }, index) =>
+    [index ? ', ' : `By ${attribute}: `, link(address('requests', { [attribute]: name }), name), ` ${percent(share)}`]);
+  return box('span', 'faint requesters', ...parts);
+}
+
 /** @param {Cause} cause */
-function causeRow({ label, share, tokens, detail, remedy, example }) {
+function causeRow({ label, share, tokens, detail, remedy, example, keys, tenants, conversations }) {
+  const requesters = [requesterLine('key', keys), requesterLine('tenant', tenants), requesterLine('conversation', conversations)].filter(Boolean);
   const facts = box('span', 'faint', `${short(tokens)} tokens${detail ? `, ${plain(detail, 300)}` : ''}. `);
-  return row(plain(label), share, percent(share), facts, `${plain(remedy, 600)} `, example ? link(address('requests', { id: example }), 'Example') : '');
+  return row(plain(label), share, percent(share), facts, `${plain(remedy, 600)} `, example ? link(address('requests', { id: example }), 'Example') : '', ...requesters);
 }
 
 /** What events alone show, beside another router. @param {Events} events */

@@ -20,6 +20,7 @@ mod pick;
 mod pickers;
 mod pool;
 mod replicated;
+mod requesters;
 mod rollout;
 mod running;
 mod traces;

@@ -38,6 +38,7 @@ async fn a_known_clients_priority_and_tenant_count_and_its_headers_do_not() {
         client: Some(KnownClient {
             tenant: 7,
             priority,
+            ..KnownClient::default()
         }),
         ..request
     };

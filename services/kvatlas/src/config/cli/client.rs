@@ -100,6 +100,15 @@ pub(crate) struct WhyArgs {
     pub(crate) ask: AskArgs,
     /// The request's id; none: the latest requests are listed.
     pub(crate) request_id: Option<String>,
+    /// Only requests whose API key has this name.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) key: Option<String>,
+    /// Only requests of this tenant.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
+    /// Only requests of this conversation: the client's id for it, or the label that `why` shows.
+    #[arg(long, value_name = "ID")]
+    pub(crate) conversation: Option<String>,
 }
 
 #[derive(Debug, Args)]
