@@ -410,6 +410,11 @@ impl Health {
         self.heard_at.is_some() && self.unanswered_since.is_none() && !self.is_unreachable
     }
 
+    /// When the engine last answered this picker. `None` unless it [is heard](Self::is_heard).
+    pub(crate) fn answered_at(&self) -> Option<Instant> {
+        self.heard_at.filter(|_| self.is_heard())
+    }
+
     /// Whether the engine is awake and has nothing to do.
     pub(crate) fn is_idle(&self) -> bool {
         self.idle_samples >= SEVERAL && self.waiting.is_empty() && self.is_heard() && !self.sleeps

@@ -15,6 +15,7 @@
 
 mod check;
 mod p2p_ports;
+mod reach;
 mod relist;
 mod scrape;
 mod sharing;
@@ -51,6 +52,7 @@ impl Engines {
             self.judge_periodically(),
             self.publish_changes(),
             self.serve_relists(),
+            self.keep_verifying_reach(),
         );
     }
 

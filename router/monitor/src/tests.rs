@@ -5,6 +5,7 @@ mod health;
 mod hostile;
 mod polls;
 mod pools;
+mod reach;
 mod relist;
 mod sharing;
 mod texts;

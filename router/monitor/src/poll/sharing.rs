@@ -6,7 +6,8 @@
 //! is a hash of picker and engine, so the work is spread evenly and nobody keeps a list of pickers.
 //!
 //! A shared sample does not show that this picker reaches the engine. Only its own queries and
-//! requests do, and a picker whose last query failed takes no shared samples.
+//! requests do, and a picker whose last query failed takes no shared samples. [`reach`](super::reach)
+//! makes sure that every picker has such queries.
 //!
 //! The reader also checks models and health. Another picker repeats that check when the results
 //! differ, or when one of its requests fails or waits long. A picker believes only the engine itself

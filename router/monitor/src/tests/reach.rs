@@ -1,0 +1,64 @@
+//! A picker that reads no engine, and so must find out whether it reaches any.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::engine::{Answer, Engine};
+use super::polls::{quick, view};
+use crate::health::Health;
+use crate::{Cause, Engines};
+
+const LONG: Duration = Duration::from_secs(3_600);
+
+/// Polls nothing, and every engine has just answered.
+fn picker(addresses: &[std::net::SocketAddr]) -> Engines {
+    let (_, pool) = watch::channel(Arc::new(view(addresses)));
+    let engines = Engines::new(quick(), pool).unwrap();
+    for engine in engines.current().all() {
+        engine.observe(Health::heard);
+    }
+    engines
+}
+
+#[tokio::test]
+async fn a_picker_without_a_recent_answer_asks_one_engine_after_the_other() {
+    let began = Instant::now();
+    let servers = join_all((0..3).map(|_| Engine::new(Answer::Silence))).await;
+    let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
+    let picker = picker(&addresses);
+    let queries = || -> Vec<_> {
+        let of_server = |server: &Engine| server.heads_of("/v1/models").len();
+        servers.iter().map(of_server).collect()
+    };
+
+    picker.verify_reach(began).await;
+    assert_eq!(queries(), [0, 0, 0]);
+
+    for round in 1..=3 {
+        picker.verify_reach(began + LONG).await;
+        assert_eq!(queries().iter().sum::<usize>(), round);
+    }
+    assert_eq!(queries(), [1, 1, 1]);
+}
+
+#[tokio::test]
+async fn one_failure_makes_a_picker_ask_all_engines() {
+    let mut listeners = Vec::new();
+    for _ in 0..3 {
+        listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    }
+    let closed_ports: Vec<_> = listeners
+        .into_iter()
+        .map(|listener| listener.local_addr().unwrap())
+        .collect();
+    let picker = picker(&closed_ports);
+
+    picker.verify_reach(Instant::now() + LONG).await;
+    for engine in picker.current().all() {
+        assert_eq!(engine.cause(), Some(Cause::Unreachable));
+    }
+}
