@@ -8,8 +8,11 @@ use std::time::{Duration, Instant};
 use common_engine::Descriptions;
 use common_live::Hub;
 use common_server::telemetry::SPANS;
-use proto_api::v1::Decision;
-use proto_api::{DecisionCounter, Failure, Input, InvalidQuery, PromptExtent, ScoreQuery};
+use proto_api::v1::{Decision, KeySample};
+use proto_api::{
+    DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
+    ScoreQuery,
+};
 use scorer_analytics::{Decisions, Savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -92,6 +95,22 @@ impl Scorer {
 
     pub(crate) fn decisions(&self) -> &Decisions {
         &self.decisions
+    }
+
+    /// The sample of keys for peers, or its changes after a position.
+    ///
+    /// # Errors
+    /// If no store is live. The gateway then asks its next scorer, and without one the peer has a
+    /// finding instead of a sample that only seems current.
+    pub fn sample_keys(&self, after: u64) -> Result<KeySample, Failure> {
+        let mut replicas = self.scoring.replicas().iter();
+        if !replicas.any(|replica| replica.state() == ReplicaState::Live) {
+            let text = "the scorer does not hear its store, so its sample of keys would be old: \
+                        run kvatlas doctor in its cluster";
+            return Err(Failure::new(FailureKind::Unavailable, text));
+        }
+
+        Ok(self.key_sampler.read(after))
     }
 
     /// What caches have saved in the last `period`.

@@ -12,9 +12,17 @@ impl Scorers {
     /// An encoded `KeySample`. Every gateway asks the same scorer while that works, because only
     /// that scorer knows the position `after`.
     pub async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {
-        let nodes = self.shared.pool.nodes();
+        let mut nodes = self.shared.pool.nodes().to_vec();
+        nodes.retain(|node| node.is_available());
+
+        // A scorer refuses if it has lost all its stores. One that has lost only some comes last.
+        nodes.sort_by_cached_key(|node| {
+            let (is_stale, _requests) = node.burden();
+            is_stale
+        });
+
         let mut last = ScoreError::NoScorer;
-        for node in nodes.iter().filter(|node| node.is_available()) {
+        for node in nodes {
             let call = node.api.sample_keys(after, TIMEOUT);
             last = match tokio::time::timeout(TIMEOUT, call).await {
                 Ok(Ok(sample)) => return Ok(sample.encoded()),

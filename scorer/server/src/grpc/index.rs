@@ -70,7 +70,7 @@ impl Index for GrpcService {
         request: Request<SampleKeysRequest>,
     ) -> Result<Response<KeySample>, Status> {
         let after = request.into_inner().after;
-        Ok(Response::new(self.scorer.key_sampler.read(after)))
+        Ok(Response::new(self.scorer.sample_keys(after)?))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;

@@ -9,6 +9,7 @@ use futures::channel::mpsc::{Receiver, Sender, channel};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream};
 use parking_lot::Mutex;
 use proto_api::v1::KeySample;
+use proto_api::{FailureKind, ReplicaState};
 use proto_model::{BlockKey, Delta, Holder, Medium, Revision, Source, SpaceAnnounced};
 use scorer_server::{ModelsSettings, Replica, ScorerSettings};
 
@@ -91,6 +92,22 @@ impl Cluster {
         self.sample_until(|sample| expected == sample.stored.iter().copied().collect())
             .await;
     }
+}
+
+#[tokio::test]
+async fn a_scorer_gives_its_sample_only_while_it_hears_a_store() {
+    let starting = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
+    assert!(starting.scorer.sample_keys(0).is_err());
+
+    let world = World::new().await;
+    assert!(world.scorer.sample_keys(0).is_ok());
+
+    world.store.close().await;
+    while world.scorer.scoring().replicas().first().state() != ReplicaState::Stale {
+        tokio::task::yield_now().await;
+    }
+    let refusal = world.scorer.sample_keys(0).unwrap_err();
+    assert_eq!(refusal.kind, FailureKind::Unavailable);
 }
 
 fn began(holder: u32, source: Source) -> Delta {

@@ -62,7 +62,7 @@ impl ScorerApi for InProcess {
     }
 
     async fn sample_keys(&self, after: u64, _: Duration) -> Result<v1::KeySample, Failure> {
-        Ok(self.scorer.key_sampler.read(after))
+        self.scorer.sample_keys(after)
     }
 
     fn hub(&self) -> Option<Arc<Hub>> {
