@@ -21,6 +21,13 @@ use process::ProcessCollector;
 /// The content type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// A name from a client or a file as the value of a label. The encoder escapes nothing, and one broken
+/// line would make Prometheus drop the whole scrape.
+#[must_use]
+pub fn label_value(name: &str) -> String {
+    name.replace(['"', '\\', '\n'], "_")
+}
+
 /// The metrics of one process. Clones share them.
 #[derive(Clone)]
 pub struct Metrics {

@@ -1,18 +1,46 @@
 # OURS becomes the labels of this release's Services.
+#
+# Every picker sees the whole pool, and only its own requests. So a rule takes the worst picker: a sum
+# would count an engine once for each picker, and a mean would let a healthy picker hide a broken one.
 - alert: KVAtlasPodDown
   expr: up{OURS} == 0
   for: 5m
   summary: A pod does not answer Prometheus. See its log and events, and networkPolicy.operators.
 - alert: KVAtlasNoEndpoints
-  expr: max(kvatlas_epp_endpoints{OURS}) == 0
+  expr: min by (name) (inference_pool_ready_pods{OURS}) == 0
   for: 2m
-  summary: No engine is ready. Every request gets 503.
+  summary: A picker has no engine that is up, so its requests fail unless a peer takes them. `kvatlas pool` says why.
+- alert: KVAtlasEnginesDown
+  expr: max(sum without (state) (kvatlas_epp_engines{OURS,state=~"failing|stalled|silent"})) > 0
+  for: 5m
+  summary: Engines are failing, stalled or silent. `kvatlas doctor` names them, and says what to do.
+- alert: KVAtlasEnginesNotStarting
+  expr: max(kvatlas_epp_engines{OURS,state="starting"}) > 0
+  for: 30m
+  summary: Engines of the pool have not come up. `kvatlas doctor` names them, and says what to do.
+- alert: KVAtlasServerErrors
+  expr: >-
+    max(sum without (status) (rate(kvatlas_epp_responses_total{OURS,status="5xx"}[5m]))
+    / sum without (status) (rate(kvatlas_epp_responses_total{OURS}[5m])) > 0.05)
+  for: 5m
+  summary: More than 5 % of a picker's requests end with status 5xx. `kvatlas why` lists them.
+- alert: KVAtlasPeerDown
+  expr: min by (peer) (kvatlas_epp_peer_ranks{OURS}) == 0
+  for: 5m
+  summary: A peer does not answer a picker, or has no engine. `kvatlas doctor` says which, and what to do.
+- alert: KVAtlasRequestsWait
+  expr: max(kvatlas_epp_queue_requests{OURS}) > 0
+  for: 10m
+  summary: Requests keep waiting in the queue of flow control. Add engines, or see whether a tenant is at its limit.
+- alert: KVAtlasQueueRefuses
+  expr: sum(increase(kvatlas_epp_queued_total{OURS,outcome=~"full|expired"}[5m])) > 0
+  summary: Requests are refused because the queue is full or they waited too long. Add engines, or raise the limits of epp.flow_control.
 - alert: KVAtlasRoutedByLoad
   expr: >-
-    sum(rate(kvatlas_epp_decisions_total{OURS,mode=~"load|fallback"}[10m]))
-    / sum(rate(kvatlas_epp_decisions_total{OURS}[10m])) > 0.5
+    max(sum without (mode) (rate(kvatlas_epp_decisions_total{OURS,mode=~"load|fallback"}[10m]))
+    / sum without (mode) (rate(kvatlas_epp_decisions_total{OURS}[10m])) > 0.5)
   for: 15m
-  summary: Most requests are routed without regard to their prefix. kvatlas_epp_fallbacks_total says why.
+  summary: Most requests of a picker are routed without regard to their prefix. kvatlas_epp_fallbacks_total says why.
 - alert: KVAtlasPoolStale
   expr: max(kvatlas_epp_pool_stale{OURS}) == 1
   for: 5m
@@ -25,7 +53,7 @@
   for: 2m
   summary: A scorer does not hear its store, and answers from an older index.
 - alert: KVAtlasIndexFull
-  expr: sum(increase(kvatlas_scorer_index_overflowed_total{OURS}[10m])) > 0
+  expr: max(increase(kvatlas_scorer_index_overflowed_total{OURS}[10m])) > 0
   summary: The index has reached scorer.index_memory. Raise the memory limit.
 - alert: KVAtlasStoreNodeNotReady
   expr: min(kvatlas_store_raft_ready{OURS}) == 0

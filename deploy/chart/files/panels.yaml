@@ -23,11 +23,11 @@
   legend: "{{model}}"
 - title: Tokens of prompts
   unit: short
-  expr: sum by (model) (rate(kvatlas_epp_prompt_tokens_total{OURS}[$__rate_interval]))
+  expr: sum by (model) (rate(kvatlas_epp_prompt_tokens_total{OURS}[$__rate_interval])) > 0
   legend: "{{model}}"
 - title: Tokens of answers
   unit: short
-  expr: sum by (model) (rate(kvatlas_epp_completion_tokens_total{OURS}[$__rate_interval]))
+  expr: sum by (model) (rate(kvatlas_epp_completion_tokens_total{OURS}[$__rate_interval])) > 0
   legend: "{{model}}"
 - title: Waiting requests of an engine
   unit: short
@@ -39,8 +39,34 @@
   legend: mean of the pool
 - title: Ready engines
   unit: short
-  expr: max(kvatlas_epp_endpoints{OURS})
-  legend: engines
+  expr: min by (name) (inference_pool_ready_pods{OURS})
+  legend: "{{name}}"
+- title: Engines that are not up, by state
+  unit: short
+  expr: max by (state) (kvatlas_epp_engines{OURS,state!="up"})
+  legend: "{{state}}"
+- title: Share of requests with status 5xx
+  unit: percentunit
+  expr: >-
+    sum by (pod) (rate(kvatlas_epp_responses_total{OURS,status="5xx"}[$__rate_interval]))
+    / sum by (pod) (rate(kvatlas_epp_responses_total{OURS}[$__rate_interval]))
+  legend: "{{pod}}"
+- title: Requests in the queue
+  unit: short
+  expr: max by (pod) (kvatlas_epp_queue_requests{OURS})
+  legend: "{{pod}}"
+- title: Requests that leave the queue, by outcome
+  unit: reqps
+  expr: sum by (outcome) (rate(kvatlas_epp_queued_total{OURS}[$__rate_interval]))
+  legend: "{{outcome}}"
+- title: Ranks of peers that take requests
+  unit: short
+  expr: min by (peer) (kvatlas_epp_peer_ranks{OURS})
+  legend: "{{peer}}"
+- title: Requests sent to peers
+  unit: reqps
+  expr: sum by (peer) (rate(kvatlas_epp_peer_requests_total{OURS}[$__rate_interval]))
+  legend: "{{peer}}"
 - title: Requests in flight
   unit: short
   expr: sum by (pod) (kvatlas_epp_requests_in_flight{OURS})

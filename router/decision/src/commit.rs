@@ -146,10 +146,11 @@ impl Committer {
         }
     }
 
-    /// Lets `kvatlas why` show a request that a step or the front end has refused.
+    /// Counts, and lets `kvatlas why` show, a request that a step or the front end has refused.
     pub(crate) fn report_refusal(&self, request: RequestSummary, kind: RefusedKind) {
         // These answer a query of llm-d's coordinator, and the request itself follows.
         if !matches!(kind, RefusedKind::Reserved | RefusedKind::NotCached) {
+            self.stats.responded(kind.status());
             self.scorers.report(report::refusal(request, kind));
         }
     }

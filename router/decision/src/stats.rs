@@ -27,6 +27,7 @@ pub struct DecisionStats {
     pub fallbacks: [Counter; FallbackReason::ALL.len()],
     reasons: [Counter; PickReason::ALL.len()],
     pub in_flight: Gauge,
+    responses: [Counter; 5],
 
     pub prefix_routed: Counter,
     pub block_size_differs: Counter,
@@ -69,6 +70,11 @@ impl Default for DecisionStats {
             in_flight: all.declare(
                 "kvatlas_epp_requests_in_flight",
                 "Requests routed and not over",
+            ),
+            responses: all.declare_each(
+                "kvatlas_epp_responses",
+                "Requests of all front ends that were refused or have ended, by status",
+                ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"]),
             ),
 
             prefix_routed: all.declare(
@@ -136,6 +142,13 @@ impl DecisionStats {
         self.reasons[reason as usize].inc();
         if let Some(fallback) = fallback {
             self.fallbacks[fallback as usize].inc();
+        }
+    }
+
+    /// Ignores a status that HTTP does not define.
+    pub(crate) fn responded(&self, status: u16) {
+        if (100..600).contains(&status) {
+            self.responses[usize::from(status / 100 - 1)].inc();
         }
     }
 

@@ -1,15 +1,16 @@
 //! The pool's metrics under the names of the Gateway API Inference Extension, which gateways and
 //! autoscalers read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use common_server::metrics::label_value;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use router_cost::Load;
-use router_monitor::{Engines, Roster};
+use router_monitor::{EngineState, Engines, Roster};
 
 use super::mean;
 
@@ -20,7 +21,7 @@ type PoolGauge = fn(&PoolLoads) -> Option<f64>;
 
 const POOL_GAUGES: [(&str, PoolGauge); 4] = [
     ("inference_pool_ready_pods", |pool| {
-        Some(pool.queue_by_pod.len() as f64)
+        Some(pool.ready_pods as f64)
     }),
     ("inference_pool_average_queue_size", |pool| {
         mean(&pool.loads, |load| load.waiting.into())
@@ -81,6 +82,8 @@ impl Collector for InferencePoolCollector {
 
 struct PoolLoads {
     name: String,
+    /// The pods with an engine that is up.
+    ready_pods: usize,
     /// The waiting requests of each pod; `None` where no load is known.
     queue_by_pod: BTreeMap<String, Option<f64>>,
     loads: Vec<Load>,
@@ -89,6 +92,7 @@ struct PoolLoads {
 impl PoolLoads {
     fn of(roster: &Roster) -> Self {
         let mut queue_by_pod: BTreeMap<String, Option<f64>> = BTreeMap::new();
+        let mut ready_pods = BTreeSet::new();
         let mut loads = Vec::new();
 
         for engine in &roster.engines {
@@ -96,6 +100,10 @@ impl PoolLoads {
                 Some((_namespace, pod)) => label_value(pod),
                 None => engine.id.address.to_string(),
             };
+            if engine.state() == EngineState::Up {
+                ready_pods.insert(pod.clone());
+            }
+
             let queue = queue_by_pod.entry(pod).or_default();
             if let Some(sample) = engine.load() {
                 *queue.get_or_insert(0.0) += f64::from(sample.load.waiting);
@@ -106,13 +114,9 @@ impl PoolLoads {
         let name_without_namespace = roster.view.pool.rsplit('/').next().unwrap_or_default();
         Self {
             name: label_value(name_without_namespace),
+            ready_pods: ready_pods.len(),
             queue_by_pod,
             loads,
         }
     }
-}
-
-/// Names may come from files, and the encoder escapes nothing.
-fn label_value(name: &str) -> String {
-    name.replace(['"', '\\', '\n'], "_")
 }

@@ -38,7 +38,7 @@ impl Collector for PickerCollector {
         writer.engines_not_up(&roster)?;
         writer.gauge(
             "kvatlas_epp_endpoints",
-            "Ready endpoints of the pool",
+            "Endpoints that the pool lists and that are not drained, whether or not they are up",
             roster.view.endpoints.len() as u64,
         )?;
         writer.mean_loads(&roster)?;

@@ -72,7 +72,7 @@ impl Summary {
         );
     }
 
-    /// Reports the request's end, and counts its tokens as the scorers will.
+    /// Reports the request's end, and counts its status and its tokens as the scorers will.
     pub(super) fn report(
         &self,
         ending: Ending,
@@ -82,6 +82,10 @@ impl Summary {
     ) {
         let Ending { end, status, usage } = ending;
         let status = status.or_else(|| self.failure.map(RefusedKind::status));
+        if let Some(status) = status {
+            self.stats.responded(status);
+        }
+
         let result = v1::DecisionResult {
             served_by: engine.to_string(),
             status: status.map(u32::from),

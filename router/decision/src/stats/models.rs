@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use common_server::metrics::{Counter, Declare, Family, Histogram, Registry, seconds_histogram};
+use common_server::metrics::{
+    Counter, Declare, Family, Histogram, Registry, label_value, seconds_histogram,
+};
 use parking_lot::Mutex;
 use proto_api::v1::RequestTokens;
 
@@ -46,7 +48,7 @@ pub struct StatsByModel {
 
 impl StatsByModel {
     pub(super) fn new(all: &mut Registry) -> Self {
-        Self {
+        let stats = Self {
             prompt_tokens: all.declare(
                 "kvatlas_epp_prompt_tokens",
                 "Tokens of prompts, as engines report them or else as the picker counted them",
@@ -69,7 +71,11 @@ impl StatsByModel {
                 ByModel::new_with_constructor(seconds_histogram),
             ),
             known: Mutex::default(),
-        }
+        };
+
+        // A metric without a series is not shown. This series counts requests that name no model.
+        stats.of("");
+        stats
     }
 
     pub fn of(&self, model: &str) -> Arc<ModelStats> {
@@ -80,7 +86,7 @@ impl StatsByModel {
             return Arc::clone(stats);
         }
 
-        let label = [("model", name.to_owned())];
+        let label = [("model", label_value(name))];
         let stats = Arc::new(ModelStats {
             first_token: self.first_token.get_or_create_owned(&label),
             prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
@@ -106,6 +112,15 @@ mod tests {
         stats.of("0000").prompt_tokens.inc();
         assert_eq!(stats.known.lock().len(), MODELS_MAX + 1);
         assert_eq!(stats.of("0000").prompt_tokens.get(), 2);
-        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64);
+        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64 + 1);
+    }
+
+    #[test]
+    fn a_clients_model_name_cannot_break_a_line() {
+        let metrics = common_server::metrics::Metrics::default();
+        metrics.register(StatsByModel::new).of("a\"\n\\");
+
+        let text = metrics.encode().unwrap();
+        assert!(text.contains("kvatlas_epp_prompt_tokens_total{model=\"a___\"} 0\n"));
     }
 }

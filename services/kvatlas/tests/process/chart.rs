@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port, http, ready};
+use crate::replicated::role::{Role, free_port, http, ready};
 use crate::running::{run, text, wait_for};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
@@ -80,8 +80,11 @@ fn the_manifests_are_what_the_chart_gives() {
 #[test]
 fn panels_and_alerts_ask_for_metrics_that_exist() {
     let engine = engine();
+    let peer = format!("ohio=http://127.0.0.1:{}", free_port());
     let gateway = Role::start(&[
         "gateway",
+        "--peer",
+        &peer,
         "--endpoint",
         &engine,
         "--listen",
@@ -107,10 +110,6 @@ fn panels_and_alerts_ask_for_metrics_that_exist() {
         folder.path().to_str().expect("UTF-8"),
     ]);
     ready(&gateway.at("http"));
-    // Some figures are by model.
-    let url = format!("{}/chat/completions", gateway.at("listen"));
-    let chat = r#"{"model": "q", "stream": true, "messages": [{"role": "user", "content": "Hi"}]}"#;
-    assert_eq!(curl(&url, &["--data", chat]).0, 200);
 
     // Until the engine has been asked for its load.
     let scraped = format!("{}/metrics", gateway.at("http"));
@@ -134,7 +133,9 @@ fn panels_and_alerts_ask_for_metrics_that_exist() {
     for file in ["panels.yaml", "alerts.yaml"] {
         let text = fs::read_to_string(format!("{DEPLOY}/chart/files/{file}")).expect("readable");
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        let names: Vec<_> = words.filter(|word| word.starts_with("kvatlas_")).collect();
+        let is_metric =
+            |word: &&str| word.starts_with("kvatlas_") || word.starts_with("inference_");
+        let names: Vec<_> = words.filter(is_metric).collect();
         assert!(names.len() > 5, "{file}");
         let missing: Vec<_> = names.into_iter().filter(|name| !is_there(name)).collect();
         assert!(missing.is_empty(), "{file}: no process has {missing:?}");

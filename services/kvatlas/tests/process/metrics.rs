@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::epp::FREE;
 use crate::gateway::engine;
-use crate::replicated::role::{Role, http, ready};
+use crate::replicated::role::{Role, free_port, http, ready};
 use crate::running::wait_for;
 
 /// Types and series without their values, once the engine is up and its load is known.
@@ -27,7 +27,21 @@ fn series(role: &Role) -> Vec<String> {
 }
 
 #[test]
-fn metrics_are_named_as_released() {
+fn an_engine_that_is_not_up_is_a_member_and_no_ready_pod() {
+    let engine = engine();
+    let dead = format!("127.0.0.1:{}", free_port());
+    let pool = ["epp", "--endpoint", &engine, "--endpoint", &dead];
+    let picker = Role::start(&[&pool[..], &["--http", "127.0.0.1:0"], &FREE].concat());
+
+    wait_for("one ready pod of two members", || {
+        let (_, metrics) = http("GET", &format!("{}/metrics", picker.at("http")));
+        let has_one_ready = metrics.contains("inference_pool_ready_pods{name=\"fixed\"} 1");
+        (has_one_ready && metrics.contains("kvatlas_epp_endpoints 2\n")).then_some(())
+    });
+}
+
+#[test]
+fn metrics_are_named_as_released_and_need_no_request() {
     let engine = engine();
     let pool = ["--endpoint", &engine, "--http", "127.0.0.1:0"];
     let picker = Role::start(&[&["epp"][..], &pool, &FREE].concat());
@@ -35,12 +49,6 @@ fn metrics_are_named_as_released() {
     let own = ["gateway", "--bind", "tcp://127.0.0.1:0"];
     let gateway = Role::start(&[&own[..], &pool, &ports].concat());
     ready(&gateway.at("http"));
-    let url = format!("{}/chat/completions", gateway.at("listen"));
-    assert_eq!(http("POST", &url).0, 200);
-    wait_for("the request's end", || {
-        let mut all = series(&gateway).into_iter();
-        all.find(|name| name.starts_with("kvatlas_epp_prompt_tokens_total"))
-    });
     let all: BTreeSet<_> = [&picker, &gateway].into_iter().flat_map(series).collect();
     let lines: String = all.iter().map(|line| format!("{line}\n")).collect();
     let seen = concat!(env!("CARGO_TARGET_TMPDIR"), "/metrics.txt");

@@ -81,7 +81,9 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
             &format!("inference_pool_ready_pods{{name=\"{pool}\"}}"),
         )
     };
-    assert_eq!([pods("a"), pods("b")], [1.0, 2.0]);
+    wait_for("the engines of both pools", || {
+        ([pods("a"), pods("b")] == [1.0, 2.0]).then_some(())
+    });
     std::net::TcpStream::connect(address).expect("the second pool's port");
     assert_eq!(picker.terminate(), Some(0));
 }

@@ -1,0 +1,54 @@
+# Tests for `promtool test rules`, with two pickers. The suite writes rules.yaml from the chart.
+rule_files: [rules.yaml]
+evaluation_interval: 1m
+tests:
+- name: a picker without engines is not hidden by another picker or another pool
+  interval: 1m
+  input_series:
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="qwen"}', values: 2 0x10}
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="b",name="qwen"}', values: 2x11}
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="llama"}', values: 2x11}
+  alert_rule_test:
+  - {eval_time: 2m, alertname: KVAtlasNoEndpoints}
+  - {eval_time: 3m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
+
+- name: an engine that changes its fault stays one alert, and a start may take half an hour
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="stalled"}', values: 1 1 1 0x40}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="silent"}', values: 0 0 0 1x40}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="silent"}', values: 0 0 0 1x40}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="starting"}', values: 1x43}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: KVAtlasEnginesDown}
+  - {eval_time: 5m, alertname: KVAtlasEnginesDown, exp_alerts: [{}]}
+  - {eval_time: 29m, alertname: KVAtlasEnginesNotStarting}
+  - {eval_time: 30m, alertname: KVAtlasEnginesNotStarting, exp_alerts: [{}]}
+
+- name: drained and sleeping engines, rare errors and an idle picker are no alert
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="draining"}', values: 1x20}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="asleep"}', values: 1x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="2xx"}', values: 0+100x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="4xx"}', values: 0+100x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0+2x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="5xx"}', values: 0x20}
+  - {series: 'kvatlas_epp_queued_total{job="kvatlas",pod="a",outcome="admitted"}', values: 0+5x20}
+  - {series: 'kvatlas_epp_queue_requests{job="kvatlas",pod="a"}', values: 4x7 0 4x7 0x4}
+  promql_expr_test:
+  - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
+
+- name: a busy and healthy picker does not hide the errors, the fallbacks or the lost peer of another
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="2xx"}', values: 0+1000x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="5xx"}', values: 0+10x20}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="a",mode="tracking"}', values: 0+1000x20}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="b",mode="fallback"}', values: 0+10x20}
+  - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="a",peer="ohio"}', values: 8x20}
+  - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="b",peer="ohio"}', values: 0x20}
+  alert_rule_test:
+  - {eval_time: 20m, alertname: KVAtlasServerErrors, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {peer: ohio}}]}
