@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto_api::v1::{self, EnvelopeKind};
 use tokio::sync::mpsc;
-use tokio::time::{Duration, Instant};
 
 use crate::member::Shared;
 use crate::member::link::{Link, LinkEvent};

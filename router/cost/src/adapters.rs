@@ -22,6 +22,18 @@ impl AdapterId {
     }
 }
 
+impl From<u64> for AdapterId {
+    fn from(hash: u64) -> Self {
+        Self(hash)
+    }
+}
+
+impl From<AdapterId> for u64 {
+    fn from(adapter: AdapterId) -> Self {
+        adapter.0
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AdapterState {
     /// The adapter is on the GPU, or the request has none.
@@ -72,7 +84,7 @@ impl Adapters {
     }
 }
 
-/// The adapters of one picker's requests at one engine, the latest first, each with its requests in
+/// The adapters of the requests at one engine, the latest first, each with its requests in
 /// flight.
 #[derive(Debug, Default)]
 pub(crate) struct SentAdapters(VecDeque<(AdapterId, u32)>);

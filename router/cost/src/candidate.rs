@@ -12,7 +12,7 @@ use crate::speed::{DecodeSpeed, PrefillSpeed};
 pub struct Candidate {
     /// The engine's own metrics; `None` without a fresh sample.
     pub load: Option<Load>,
-    /// What this picker has sent there.
+    /// What this picker and those of its live view have sent there.
     pub in_flight: InFlight,
     /// Tokens of the prompt that need not be computed there. They decide only where the
     /// prompt's length is unknown.
@@ -30,7 +30,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Requests there, of all pickers.
+    /// All requests there, whoever has sent them.
     pub(crate) fn requests(&self) -> f64 {
         self.others() as f64 + f64::from(self.in_flight.requests)
     }
@@ -42,14 +42,14 @@ impl Candidate {
         share(load.kv_usage) * share(remaining / load.requests() as f64)
     }
 
-    /// Requests there that other pickers have sent.
+    /// Requests there that only the engine's metrics show. They come from pickers outside the live view, or
+    /// from clients that call the engine directly.
     pub(crate) fn others(&self) -> u64 {
         let reported = self.load.as_ref().map_or(0, Load::requests);
         reported.saturating_sub(u64::from(self.in_flight.at_scrape))
     }
 
-    /// The waiting requests of other pickers, assuming that all pickers' requests wait equally
-    /// often.
+    /// Those of [`Self::others`] that wait, assuming that all requests wait equally often.
     pub(crate) fn others_waiting(&self) -> f64 {
         let load = self.load.unwrap_or_default();
         let share = self.others() as f64 / load.requests().max(1) as f64;
@@ -89,16 +89,16 @@ impl Load {
     }
 }
 
-/// This picker's requests at one endpoint, including those that no metric shows yet.
+/// The known requests at one endpoint, including those that no metric shows yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct InFlight {
     /// Requests sent and not finished.
     pub requests: u32,
     /// The tokens of their prompts.
     pub context_tokens: u64,
-    /// Requests that this picker had there when the load was sampled: the load contains them.
+    /// Requests that were there when the load was sampled: the load contains them.
     pub at_scrape: u32,
-    /// Requests that it has sent since.
+    /// Requests that were sent since.
     pub since_scrape: u32,
     /// Requests that have no first token yet.
     pub prefills: u32,
@@ -118,7 +118,7 @@ pub struct InFlight {
     pub repeated_tokens: f64,
 }
 
-/// The share of the endpoints' requests that this picker has not sent, for
+/// The share of the endpoints' requests that only their metrics show, for
 /// [`SelectionRequest::others`](crate::SelectionRequest::others).
 pub fn share_of_others(candidates: &[Candidate]) -> f64 {
     let mut reported = 0;

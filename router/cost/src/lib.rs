@@ -11,7 +11,8 @@
 //! | `cost` | The terms of the cost. **Begin there to add one.** |
 //! | `select` | The entry point, [`select()`], which ranks the candidates by their costs |
 //! | `candidate`, `policy` | The inputs: what is known of each endpoint, and the settings |
-//! | `sent`, `speed`, `adapters` | The records from which a caller fills in a [`Candidate`] |
+//! | `sent`, `speed`, `adapters` | The record of one endpoint, from which a caller fills in a [`Candidate`] |
+//! | `ledger` | The records of all endpoints, with the requests of all pickers |
 //! | `shortlist` | Which endpoints of a large pool become candidates |
 //!
 //! `docs/picking.md` explains the rules to operators.
@@ -21,6 +22,7 @@ mod candidate;
 mod compat;
 mod cost;
 mod jitter;
+mod ledger;
 mod policy;
 mod select;
 mod sent;
@@ -30,8 +32,9 @@ mod speed;
 pub use adapters::{AdapterId, AdapterState, Adapters};
 pub use candidate::{Candidate, InFlight, Load, share_of_others};
 pub use cost::Cost;
+pub use ledger::{Ledger, NEWS_INTERVAL, Placement, PrefillEnd, RequestState, URGENT_NEWS_PAUSE};
 pub use policy::Policy;
 pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
-pub use sent::{SentId, SentRequest, SentRequests};
+pub use sent::{Resumed, SentId, SentRequest, SentRequests};
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -29,8 +29,8 @@ pub struct SelectionRequest {
     pub seed: u64,
     /// How many endpoints to rank; 0 counts as 1.
     pub choices: usize,
-    /// Share of the pool's requests that other pickers have sent: 0 to 1. The larger it is,
-    /// the wider requests are spread, because all pickers see the same endpoint idle.
+    /// Share of the pool's requests that only engines' metrics show: 0 to 1. The larger it is, the
+    /// wider requests are spread, because their senders see the same endpoint idle as this picker.
     pub others: f64,
 }
 
@@ -132,8 +132,9 @@ fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter
     ranking.finish().iter().map(|entry| entry.index).collect()
 }
 
-/// Draws the first choice. Until the next load sample, all pickers see the same endpoint as the
-/// cheapest. Requests are therefore spread over the endpoints that hold as much of the prompt, more
+/// Draws the first choice. Pickers that do not hear of each other's requests all see the same endpoint as
+/// the cheapest, until the next load sample.
+/// Requests are therefore spread over the endpoints that hold as much of the prompt, more
 /// widely the larger the share of `others`. An endpoint's chance is proportional to how far its
 /// cost is below a limit. A difference in load then evens out in about the time of one reply, not
 /// within the next few requests.

@@ -1,4 +1,4 @@
-//! What one picker has sent to one endpoint: requests in flight, prompts without a first token, and
+//! What has been sent to one endpoint: requests in flight, prompts without a first token, and
 //! conversations that may go on. Engines' metrics lag, and show none of the sizes.
 
 mod conversations;
@@ -69,7 +69,17 @@ struct Prefill {
     fetches: bool,
 }
 
-/// The requests of one picker at one endpoint. The times of its calls must not decrease.
+/// What [`SentRequests::resume`] has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resumed {
+    /// Another request of the conversation is in flight at the endpoint.
+    pub is_running: bool,
+    /// A paused context of the conversation has stopped counting there.
+    pub has_lost_context: bool,
+}
+
+/// The requests at one endpoint. Those of other pickers are recorded late, with the times at which things
+/// happened, so `now` may be earlier than in the call before.
 #[derive(Debug, Default)]
 pub struct SentRequests {
     requests: u32,
@@ -91,9 +101,8 @@ pub struct SentRequests {
 
 impl SentRequests {
     /// A conversation's next request is about to be routed. Its context stops counting here, and
-    /// counts again wherever the request is sent. Returns whether another request of the conversation
-    /// is in flight here.
-    pub fn resume(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> bool {
+    /// counts again wherever the request is sent.
+    pub fn resume(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> Resumed {
         self.conversations.resume(conversation, prompt_tokens, now)
     }
 
@@ -144,7 +153,7 @@ impl SentRequests {
     pub fn send(&mut self, policy: &Policy, request: &SentRequest, now: Instant) -> SentId {
         self.expire(now);
         if self.prefills.is_empty() {
-            self.computes_since = Some(now);
+            self.computes_since = self.computes_since.max(Some(now));
         }
 
         let prompt_tokens = request.prompt_tokens;
@@ -250,7 +259,7 @@ impl SentRequests {
         self.prefill_tokens -= prefill.tokens;
         self.prefill_work -= prefill.work;
         self.prefill_context_tokens -= u64::from(id.prompt_tokens);
-        self.computes_since = Some(now);
+        self.computes_since = self.computes_since.max(Some(now));
         Some(prefill)
     }
 
@@ -281,7 +290,9 @@ impl Timestamps {
         while self.0.len() >= TIMESTAMPS_MAX || self.0.front().is_some_and(is_old) {
             self.0.pop_front();
         }
-        self.0.push_back(now);
+
+        let position = self.0.len() - self.since(now) as usize;
+        self.0.insert(position, now);
     }
 
     fn since(&self, moment: Instant) -> u32 {

@@ -269,7 +269,7 @@ fn many_users_of_one_id_do_not_make_other_conversations_seem_over() {
     fleet.answer(0, &turn(1, 100_000), 0.0);
     (0..500).for_each(|_| fleet.answer(0, &turn(2, 100), 0.01));
     (0..3).for_each(|_| _ = fleet.send(0, &turn(2, 1_000)));
-    assert!(fleet.endpoints[0].0.resume(2, 1_000, fleet.now));
+    assert!(fleet.endpoints[0].0.resume(2, 1_000, fleet.now).is_running);
     fleet.wait(5.0);
     let live = fleet.in_flight(0).live_tokens;
     assert!((102_000.0..=103_000.0).contains(&live), "{live}");

@@ -1,6 +1,8 @@
 //! Step 1: parses a request, and queues it while all engines that could serve it are saturated.
 
+mod dispatch;
 mod flow_control;
+mod other_queues;
 mod request_queue;
 
 use std::sync::Arc;
@@ -9,21 +11,23 @@ use std::time::{Duration, Instant};
 use router_discovery::Strategy;
 use router_monitor::{Engines, PromptSize, Roster};
 use router_openai::{BodyDecoder, Refused, Steering};
-use tokio::sync::OwnedSemaphorePermit;
 
-use self::flow_control::{Admission, Arrival, CapacityOf, FlowControl};
+use self::dispatch::CapacityOf;
+use self::flow_control::{Admission, Arrival, FlowControl, QueueTopic};
+use crate::history::tenants::TenantPermit;
+use crate::live::{NewsBell, Topic};
 use crate::refusals::no_endpoint;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Parsing, Purpose, Requirements};
 use crate::{DecisionStats, PickerSettings, RouteRequest};
 
-pub(crate) use flow_control::Capacity;
+pub(crate) use dispatch::Capacity;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
     decoder: BodyDecoder,
     /// `None`: requests do not wait.
-    flow_control: Option<FlowControl>,
+    flow_control: Option<Arc<FlowControl>>,
     refuses_connecting_fields: bool,
     is_fetch_enabled: bool,
 }
@@ -49,13 +53,18 @@ pub(crate) struct Admitted<'a> {
 }
 
 impl Admitter {
+    /// `picker` is this picker's id in the live view.
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
         stats: &Arc<DecisionStats>,
+        picker: u64,
+        bell: &Arc<NewsBell>,
     ) -> Self {
-        let new_flow_control =
-            || FlowControl::new(settings.flow_control.clone(), Arc::clone(stats));
+        let new_flow_control = || {
+            let settings = settings.flow_control.clone();
+            FlowControl::new(settings, Arc::clone(stats), picker, Arc::clone(bell))
+        };
 
         Self {
             engines: Arc::clone(engines),
@@ -64,6 +73,12 @@ impl Admitter {
             refuses_connecting_fields: settings.refuse_connecting_fields,
             is_fetch_enabled: settings.fetch.enabled,
         }
+    }
+
+    /// `None` without flow control.
+    pub(crate) fn queue_topic(&self) -> Option<Box<dyn Topic>> {
+        let control = Arc::clone(self.flow_control.as_ref()?);
+        Some(Box::new(QueueTopic::new(control)))
     }
 
     /// Refuses a request that cannot be read, and one that finds the queue full or waits too long.
@@ -213,7 +228,7 @@ impl Admitted<'_> {
     }
 
     /// The permit counts the request against its tenant's limit until it is dropped.
-    pub(crate) fn take_tenant_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn take_tenant_permit(&mut self) -> Option<TenantPermit> {
         self.admission.as_mut()?.tenant_permit.take()
     }
 }

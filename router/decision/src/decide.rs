@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use router_openai::{Refused, RefusedKind};
 
-use crate::ScoreError;
+use crate::{OtherPickers, ScoreError};
 
 pub use cluster_hop::{ClusterHop, REGIONS_HEADER};
 pub use prefill::{Prefill, needs_prefill};
@@ -33,6 +33,11 @@ pub trait Decide: Send + Sync + 'static {
 
     /// Reports a request that the front end has refused without asking.
     fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, _kind: RefusedKind) {}
+
+    /// `None` if there can be no other pickers.
+    fn other_pickers(&self) -> Option<&OtherPickers> {
+        None
+    }
 
     /// [`Scorers::sample_keys`](crate::Scorers::sample_keys), for a gateway's peers.
     async fn sample_keys(&self, _after: u64) -> Result<Bytes, ScoreError> {

@@ -17,6 +17,7 @@ use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
 use crate::history::{History, Placement, saved_prompts};
+use crate::live::{self, LiveParts, OtherPickers};
 use crate::prefix::PrefixMatcher;
 use crate::request::Requirements;
 use crate::{
@@ -36,6 +37,7 @@ pub struct Decider {
     engines: Arc<Engines>,
     scorers: Arc<Scorers>,
     history: Arc<History>,
+    others: Arc<OtherPickers>,
     stats: Arc<DecisionStats>,
     settings: PickerSettings,
 }
@@ -87,11 +89,22 @@ impl Decider {
 
     #[must_use]
     pub fn new(engines: Arc<Engines>, scorers: Arc<Scorers>, settings: PickerSettings) -> Self {
-        let history = Arc::new(History::new(&settings));
+        let bell = Arc::default();
+        let history = Arc::new(History::new(&settings, &bell));
         let stats = Arc::<DecisionStats>::default();
+        let admitter = Admitter::new(&settings, &engines, &stats, scorers.member().id(), &bell);
+
+        let parts = LiveParts {
+            engines: &engines,
+            in_flight: &history.in_flight,
+            queue: admitter.queue_topic(),
+            bell: &bell,
+        };
+        let others = live::start(&scorers, &settings, parts);
 
         Self {
-            admitter: Admitter::new(&settings, &engines, &stats),
+            admitter,
+            others,
             filter: Filter::new(&settings, &engines, &history),
             matcher: PrefixMatcher::new(&settings, &engines, &scorers, &history, &stats),
             chooser: Chooser::new(&settings, &history),
@@ -126,7 +139,12 @@ impl Decider {
         Arc::clone(&self.stats)
     }
 
-    /// A function that counts this picker's in-flight requests at an engine.
+    #[must_use]
+    pub fn others(&self) -> &OtherPickers {
+        &self.others
+    }
+
+    /// A function that counts the in-flight requests of all pickers at an engine.
     pub fn in_flight(&self) -> impl Fn(&Engine) -> u32 + Send + Sync + 'static + use<> {
         let tracker = Arc::clone(&self.history.in_flight);
         move |engine| {
@@ -135,7 +153,7 @@ impl Decider {
         }
     }
 
-    /// What this picker would lose if the engine went.
+    /// What the pickers would lose if the engine went.
     pub fn use_of(&self, engine: &Engine) -> EngineUse {
         self.filter.use_of(engine)
     }
@@ -166,6 +184,10 @@ impl Decide for Decider {
         let requester = client.map(Requester::of_client).unwrap_or_default();
         let summary = RequestSummary::new(request_id, requester, Instant::now());
         self.committer.report_refusal(summary, kind);
+    }
+
+    fn other_pickers(&self) -> Option<&OtherPickers> {
+        Some(&self.others)
     }
 
     async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {

@@ -1,12 +1,13 @@
-//! What a picker remembers of its own decisions. Metrics and events come late, so without this a whole
+//! What a picker remembers of earlier decisions. Metrics and events come late, so without this a whole
 //! burst would be decided on the state before its first request.
 //!
-//! The steps learn of earlier requests only through [`History`]. What other pickers report belongs here
-//! too.
+//! The steps learn of earlier requests only through [`History`]. The requests in flight are those of all
+//! pickers. Where other pickers have sent a prefix is in the index, as routes.
 
 pub(crate) mod in_flight;
 pub(crate) mod memory;
 pub(crate) mod saved_prompts;
+pub(crate) mod tenants;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,6 +20,7 @@ use router_monitor::EngineId;
 use self::in_flight::InFlightTracker;
 use self::memory::PrefixMemory;
 use crate::PickerSettings;
+use crate::live::NewsBell;
 
 /// The engines that are remembered for one adapter.
 const ADAPTER_USERS_MAX: usize = 4;
@@ -34,9 +36,9 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn new(settings: &PickerSettings) -> Self {
+    pub(crate) fn new(settings: &PickerSettings, bell: &Arc<NewsBell>) -> Self {
         Self {
-            in_flight: InFlightTracker::new(settings.policy),
+            in_flight: InFlightTracker::new(settings.policy, Arc::clone(bell)),
             prefixes: PrefixMemory::new(settings.speculation),
             adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
             picks: AtomicU64::new(0),
@@ -55,18 +57,7 @@ impl History {
 }
 
 /// Where a request is computed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Placement {
-    pub(crate) engine: EngineId,
-    /// A data-parallel rank; `None` stands for the engine as a whole.
-    pub(crate) rank: Option<u32>,
-}
-
-impl Placement {
-    pub(crate) fn whole(engine: EngineId) -> Self {
-        Self { engine, rank: None }
-    }
-}
+pub(crate) type Placement = router_cost::Placement<EngineId>;
 
 /// The engines that last got a request for each LoRA adapter, the newest first.
 pub(crate) struct AdapterUsers(Mutex<Cache<AdapterId, Vec<EngineId>>>);

@@ -33,8 +33,9 @@ mod decide;
 mod decider;
 mod lifecycle;
 
-// Upkeep of the index, beside the decisions.
+// Beside the decisions: upkeep of the index, and news for the other pickers.
 mod departed;
+mod live;
 
 // What the steps share.
 mod hash;
@@ -55,6 +56,7 @@ pub use departed::DepartureRemover;
 pub use filter::EngineUse;
 pub use hash::stable_hash;
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
+pub use live::OtherPickers;
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::prompt_hashes::names_conversation;
 pub use request::{Requirements, reads_header};

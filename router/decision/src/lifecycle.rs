@@ -20,6 +20,7 @@ use router_monitor::{Attempt, Engine, PromptSize};
 
 use crate::history::in_flight::InFlightGuard;
 use crate::history::memory::PendingPrefix;
+use crate::history::tenants::TenantPermit;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Prefill, Scorers};
 
@@ -57,7 +58,7 @@ pub(crate) struct Committed {
     pub(crate) attempt: Option<Attempt>,
     pub(crate) in_flight: InFlightGuard,
     pub(crate) pending_prefix: PendingPrefix,
-    pub(crate) tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
+    pub(crate) tenant_permit: Option<TenantPermit>,
 
     pub(crate) stats: Arc<DecisionStats>,
     pub(crate) scorers: Arc<Scorers>,

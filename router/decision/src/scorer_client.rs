@@ -5,15 +5,15 @@
 //! stale. A bounded share of slow requests is hedged to a second scorer.
 //!
 //! A query goes through `call`, which takes a `node` from the `pool` and sends it over the `api`.
-//! `recorder`, `reporter` and `readings` send in the background, so no request waits for them.
+//! `recorder` and `reporter` send in the background, so no request waits for them.
 
 mod api;
 mod call;
+mod compat;
 mod hedging;
 mod key_sample;
 mod node;
 mod pool;
-mod readings;
 mod recorder;
 mod reporter;
 
@@ -103,13 +103,10 @@ impl Scorers {
         let mut channels = addresses.subscribe();
         let pool = ScorerPool::new(&channels.borrow_and_update());
         let member = Member::start(settings.name.clone(), None, Some(addresses));
-        let scorers = Self::of(pool, member, &settings, stop.clone());
+        let scorers = Self::of(pool, member, &settings, stop);
 
         let client = Arc::clone(&scorers.shared);
-        let following = async move { client.pool.follow(channels).await };
-        scorers
-            .tasks
-            .spawn(stop.run_until_cancelled_owned(following));
+        scorers.spawn(async move { client.pool.follow(channels).await });
         scorers
     }
 
@@ -190,6 +187,13 @@ impl Scorers {
     #[must_use]
     pub fn member(&self) -> &Arc<Member> {
         &self.shared.member
+    }
+
+    /// Runs `task` until [`stop`](Self::stop).
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.tasks
+            .spawn(stop.run_until_cancelled_owned(Box::pin(task)));
     }
 
     pub(crate) fn own(&self) -> Option<&dyn ScorerApi> {

@@ -84,6 +84,7 @@ impl Gateway {
         settings: GatewaySettings,
     ) -> Self {
         Self {
+            stored: StoredObjects::shared_with(decide.other_pickers()),
             decide,
             engines,
             upstreams: Upstreams::default(),
@@ -93,7 +94,6 @@ impl Gateway {
             samples: SamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
-            stored: Arc::default(),
             searches: SearchQueue::default(),
             decoder: BodyDecoder::default(),
             origins: Origins::default(),

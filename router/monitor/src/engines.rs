@@ -1,6 +1,7 @@
 //! The engines of one pool.
 
 mod administration;
+mod keys;
 mod roster;
 mod shared;
 
@@ -18,6 +19,7 @@ use router_discovery::PoolView;
 use tokio::sync::watch;
 
 pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
+pub use self::keys::EngineKeys;
 pub use self::roster::Roster;
 pub(crate) use self::shared::Shared;
 use crate::metrics::SCRAPE_ERROR_KINDS;

@@ -30,7 +30,8 @@ mod tests;
 pub use clusters::{AllowedClusters, ClusterLoad, MeanLoad, Peer};
 pub use engine::{Drain, Engine, EngineId};
 pub use engines::{
-    Administered, AdministeredEngines, EngineOutcome, Engines, LoadCounters, NoSuchEngine, Roster,
+    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,
+    NoSuchEngine, Roster,
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use metrics::{EngineLoad, Served};

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  PickRequest ─ prompt ─ candidates ─ place ─ tickets ─▶ PickResponse
-//!  PickReport ──────────────────────────────────┘
+//!  PickReport ─ report ─────────────────────────┘
 //! ```
 //! `batch` takes many requests through the same steps.
 
@@ -11,13 +11,14 @@ mod batch;
 mod candidates;
 mod place;
 mod prompt;
+mod report;
 mod service;
 mod tickets;
 
 use std::sync::Arc;
 
 use common_server::metrics::Registry;
-use proto_api::{Failure, FailureKind, limits, v1};
+use proto_api::{Failure, FailureKind, v1};
 use router_decision::Decider;
 use router_discovery::{PoolControl, UnknownCandidates};
 
@@ -43,16 +44,26 @@ pub struct PickRights {
 pub struct Picks {
     decider: Arc<Decider>,
     named: NamedCandidates,
-    tickets: Tickets,
+    tickets: Arc<Tickets>,
     takes_candidates: bool,
 }
 
 impl Picks {
     #[must_use]
     pub fn new(decider: Arc<Decider>, pool: PoolControl) -> Self {
+        let others = decider.others();
+        let limit = decider.settings().serve.streams_max;
+        let tickets = Arc::new(Tickets::new(limit, others.own_tag()));
+
+        let own_tickets = Arc::downgrade(&tickets);
+        others.answer_tickets(move |report, is_trusted| {
+            let tickets = own_tickets.upgrade();
+            tickets.is_some_and(|tickets| tickets.report(report, is_trusted))
+        });
+
         Self {
             named: NamedCandidates::new(pool, Arc::clone(decider.engines())),
-            tickets: Tickets::new(decider.settings().serve.streams_max),
+            tickets,
             takes_candidates: decider.settings().takes_candidates(),
             decider,
         }
@@ -84,27 +95,6 @@ impl Picks {
 
         let placed = self.place(&prompt, &resolved, None).await?;
         Ok(self.issue(placed))
-    }
-
-    /// If one report is invalid, none is applied.
-    pub fn report(
-        &self,
-        request: v1::PickReportRequest,
-        rights: PickRights,
-    ) -> Result<v1::PickReportResponse, Failure> {
-        at_most("reports", request.reports.len(), limits::PICK_REPORTS)?;
-        for report in &request.reports {
-            check_report(report)?;
-        }
-
-        let mut unknown_tickets = Vec::new();
-        for report in request.reports {
-            let is_open = self.tickets.report(&report, rights.writes);
-            if !is_open {
-                unknown_tickets.push(report.ticket);
-            }
-        }
-        Ok(v1::PickReportResponse { unknown_tickets })
     }
 
     /// Fails if the caller names candidates and the pool has none of them.
@@ -143,20 +133,6 @@ impl Picks {
         let message = format!("the pool has none of the candidates, such as {first:?}: {advice}");
         Failure::of_field(FailureKind::FailedPrecondition, "candidates", message)
     }
-}
-
-fn check_report(report: &v1::PickReport) -> Result<(), Failure> {
-    if report.event() == v1::pick_report::Event::Unspecified {
-        let message = "a report has no event: first_token, done, failed or cancelled";
-        return Err(invalid("reports", message));
-    }
-
-    let status = report.status;
-    if status != 0 && !(400..600).contains(&status) {
-        let message = format!("the status {status} is no failure: 400 to 599, or 0");
-        return Err(invalid("reports", message));
-    }
-    Ok(())
 }
 
 fn invalid(field: &'static str, message: impl Into<String>) -> Failure {

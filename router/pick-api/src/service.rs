@@ -127,7 +127,7 @@ impl picker_server::Picker for PickService {
         request: Request<v1::PickReportRequest>,
     ) -> Result<Response<v1::PickReportResponse>, Status> {
         let rights = self.rights(&Caller::of(request.extensions()));
-        let response = self.picks.report(request.into_inner(), rights)?;
+        let response = self.picks.report(request.into_inner(), rights).await?;
         Ok(response.into())
     }
 }

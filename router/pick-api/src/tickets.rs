@@ -30,7 +30,13 @@ pub(crate) struct TicketEndpoint {
     pub(crate) picked: v1::PickedEndpoint,
 }
 
+/// A ticket is a number of 128 bits in hexadecimal. Its highest bits are the tag of its picker, and the
+/// others are random, so that callers cannot end each other's tickets.
+const RANDOM_BITS: u32 = 96;
+const TICKET_BYTES: usize = 32;
+
 pub(crate) struct Tickets {
+    own_tag: u32,
     open: Mutex<OpenTickets>,
     permits: Arc<Semaphore>,
     /// Permits that only trusted callers get.
@@ -59,9 +65,10 @@ pub(crate) struct Ticket {
 }
 
 impl Tickets {
-    pub(crate) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize, own_tag: u32) -> Self {
         let mut all = Registry::default();
         Self {
+            own_tag,
             open: Mutex::default(),
             permits: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
             reserved: limit / 2,
@@ -85,17 +92,24 @@ impl Tickets {
         Err(Failure::new(FailureKind::Busy, message))
     }
 
-    /// The ticket's name. It cannot be guessed, so that callers cannot end each other's tickets.
+    /// Returns the ticket's name.
     pub(crate) fn issue(&self, ticket: Ticket) -> String {
-        let number = rand::random();
+        let random = rand::random_range(0..1u128 << RANDOM_BITS);
+        let number = u128::from(self.own_tag) << RANDOM_BITS | random;
         self.open().insert(number, ticket);
         self.count.inc();
         format!("{number:032x}")
     }
 
+    /// The tag of the picker that has given the ticket, if that is another one.
+    pub(crate) fn other_picker_of(&self, ticket: &str) -> Option<u32> {
+        let tag = (number_of(ticket)? >> RANDOM_BITS) as u32;
+        (tag != self.own_tag).then_some(tag)
+    }
+
     /// Returns whether the ticket is open. The outcome counts for the engine's health if `is_trusted`.
     pub(crate) fn report(&self, report: &v1::PickReport, is_trusted: bool) -> bool {
-        let Ok(number) = u128::from_str_radix(&report.ticket, 16) else {
+        let Some(number) = number_of(&report.ticket) else {
             return false;
         };
         let mut open = self.open();
@@ -143,6 +157,13 @@ impl Tickets {
     fn open(&self) -> MutexGuard<'_, OpenTickets> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn number_of(ticket: &str) -> Option<u128> {
+    if ticket.len() > TICKET_BYTES {
+        return None;
+    }
+    u128::from_str_radix(ticket, 16).ok()
 }
 
 impl OpenTickets {

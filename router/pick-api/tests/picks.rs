@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::{FailureKind, v1};
@@ -94,7 +95,10 @@ impl World {
     /// Whether the ticket was open.
     fn send(&self, report: v1::PickReport, rights: PickRights) -> bool {
         let reports = vec![report];
-        let answer = self.picks.report(v1::PickReportRequest { reports }, rights);
+        let reporting = self.picks.report(v1::PickReportRequest { reports }, rights);
+        let answer = reporting
+            .now_or_never()
+            .expect("there is no other picker to wait for");
         answer.unwrap().unknown_tickets.is_empty()
     }
 }

@@ -15,8 +15,8 @@ use scorer_analytics::{SavingsCollector, Tally};
 
 use crate::replica::Replicas;
 use crate::scoring::{Outcome, Row};
-pub(crate) use collectors::CacheCollector;
 use collectors::ReplicaCollector;
+pub(crate) use collectors::{CacheCollector, LiveViewCollector};
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use common_engine::Descriptions;
 use common_live::Hub;
 use common_server::telemetry::SPANS;
+use prometheus_client::registry::Registry;
 use proto_api::v1::{Decision, KeySample};
 use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
@@ -22,7 +23,7 @@ use tracing::{Instrument, info_span};
 use crate::compat::ReadingRelay;
 use crate::engines::{self, Engines};
 use crate::key_sample::KeySampler;
-use crate::metrics::{Rpc, ScorerMetrics};
+use crate::metrics::{LiveViewCollector, Rpc, ScorerMetrics};
 use crate::scoring::{Outcome, ScoreError, Scoring, Target, View};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
@@ -132,6 +133,11 @@ impl Scorer {
     /// This scorer's end of the live view.
     pub fn hub(&self) -> &Arc<Hub> {
         &self.hub
+    }
+
+    /// Registers the metrics of the [`hub`](Self::hub).
+    pub fn register_live_view(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(LiveViewCollector(Arc::clone(&self.hub))));
     }
 
     pub(crate) fn readings(&self) -> &ReadingRelay {

@@ -34,7 +34,7 @@ pub(super) struct Outbox {
 struct Waiting {
     pickers: Option<v1::PickerList>,
     /// Each with the time of its arrival.
-    envelopes: VecDeque<(Instant, v1::Envelope)>,
+    envelopes: VecDeque<(std::time::Instant, v1::Envelope)>,
     bytes: usize,
     /// The least time between two messages.
     pause: Duration,
@@ -60,7 +60,9 @@ impl Outbox {
     pub(super) fn push(&self, envelope: v1::Envelope) {
         let mut waiting = self.waiting.lock();
         waiting.bytes += counted_bytes(&envelope);
-        waiting.envelopes.push_back((Instant::now(), envelope));
+        waiting
+            .envelopes
+            .push_back((std::time::Instant::now(), envelope));
 
         if waiting.bytes <= WAITING_BYTES_MAX {
             self.has_news.notify_one();
@@ -122,7 +124,6 @@ impl Waiting {
     }
 
     fn take_message(&mut self) -> v1::ScorerMessage {
-        let now = Instant::now();
         let mut envelopes = Vec::new();
         let mut taken_bytes = 0;
 
@@ -130,7 +131,7 @@ impl Waiting {
             && let Some((arrived_at, mut envelope)) = self.envelopes.pop_front()
         {
             taken_bytes += counted_bytes(&envelope);
-            envelope.age_us = now.duration_since(arrived_at).as_micros() as u64;
+            envelope.age_us = arrived_at.elapsed().as_micros() as u64;
             envelopes.push(envelope);
         }
         self.bytes -= taken_bytes;

@@ -52,7 +52,7 @@ pub(crate) enum LinkEvent {
     Received {
         link: Arc<Link>,
         message: v1::ScorerMessage,
-        received_at: Instant,
+        received_at: std::time::Instant,
     },
     Ended(Arc<Link>),
 }
@@ -223,7 +223,7 @@ impl Keeper {
                 let event = LinkEvent::Received {
                     link: Arc::clone(link),
                     message,
-                    received_at: Instant::now(),
+                    received_at: std::time::Instant::now(),
                 };
                 // This fails only while the process stops.
                 let _ = self.shared.events.send(event).await;

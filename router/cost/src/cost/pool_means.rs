@@ -38,7 +38,7 @@ pub(crate) struct PoolMeans {
     pub(crate) kv_usage: f64,
     /// How often a computed token is used again.
     pub(crate) reuses: f64,
-    /// Other pickers' requests at an endpoint whose load is known.
+    /// [`Candidate::others`] at an endpoint whose load is known.
     others: f64,
     /// Those of them that wait.
     others_waiting: f64,
@@ -97,7 +97,7 @@ impl PoolMeans {
         pool
     }
 
-    /// Without a load sample, an endpoint has the mean number of other pickers' requests.
+    /// Without a load sample, an endpoint has the mean number of unknown requests.
     pub(crate) fn requests_at(&self, candidate: &Candidate) -> f64 {
         candidate.requests() + candidate.load.map_or(self.others, |_| 0.0)
     }
@@ -143,7 +143,7 @@ impl PoolMeans {
     }
 }
 
-/// The mean prompt, by this picker's own requests.
+/// The mean prompt, by the known requests.
 struct PromptMeans {
     tokens: f64,
     uncached_tokens: f64,

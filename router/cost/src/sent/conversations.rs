@@ -4,7 +4,10 @@
 //! client says that a conversation is over, so one counts until its pause is unusually long.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
+
+use super::Resumed;
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -42,14 +45,24 @@ struct Context {
     is_paused: bool,
 }
 
+impl Context {
+    /// Whether a prompt may be the next turn. A much shorter one is a side request, such as for a title.
+    fn may_grow_into(&self, prompt_tokens: f64) -> bool {
+        self.tokens <= 2.0 * prompt_tokens
+    }
+}
+
+fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
+    (conversation, 0)..=(conversation, u64::MAX)
+}
+
 #[derive(Debug)]
 pub(crate) struct Conversations {
     contexts: BTreeMap<ContextId, Context>,
     /// The sum over `contexts`.
     pub(crate) live_tokens: f64,
     weighed_at: Option<Instant>,
-    /// The mean time until this picker sees a conversation again. It is longer the more pickers
-    /// share the requests.
+    /// The mean time until a conversation goes on.
     pause_seconds: f64,
     pauses: f64,
     /// Moving sums of prompts' tokens, and of those that some endpoint held.
@@ -72,21 +85,25 @@ impl Default for Conversations {
 }
 
 impl Conversations {
-    /// Removes the paused context that a new prompt of the conversation most likely replaces. Returns
-    /// whether the conversation has a request in flight.
-    pub(crate) fn resume(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> bool {
+    /// Removes the paused context that a new prompt of the conversation most likely replaces.
+    pub(crate) fn resume(
+        &mut self,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> Resumed {
         let tokens = f64::from(prompt_tokens);
-        let contexts = self
-            .contexts
-            .range((conversation, 0)..=(conversation, u64::MAX));
+        let contexts = self.contexts.range(ids_of(conversation));
         let is_running = contexts.clone().any(|(_, context)| !context.is_paused);
 
-        // A much shorter prompt is a side request, such as for a title.
         let replaced = contexts
-            .filter(|(_, context)| context.is_paused && context.tokens <= 2.0 * tokens)
+            .filter(|(_, context)| context.is_paused && context.may_grow_into(tokens))
             .min_by_key(|(_, context)| (context.tokens - tokens).abs() as u64);
         let Some((&id, context)) = replaced else {
-            return is_running;
+            return Resumed {
+                is_running,
+                has_lost_context: false,
+            };
         };
 
         if !is_running {
@@ -95,7 +112,10 @@ impl Conversations {
             self.pause_seconds += (pause - self.pause_seconds) / self.pauses;
         }
         self.remove(id);
-        is_running
+        Resumed {
+            is_running,
+            has_lost_context: true,
+        }
     }
 
     pub(crate) fn note_prompt(&mut self, prompt_tokens: u32, repeated_tokens: u32) {
@@ -128,9 +148,20 @@ impl Conversations {
     }
 
     pub(crate) fn pause(&mut self, id: ContextId, now: Instant) {
-        if let Some(context) = self.contexts.get_mut(&id) {
-            context.seen_at = now;
-            context.is_paused = true;
+        let Some(context) = self.contexts.get_mut(&id) else {
+            return;
+        };
+        context.seen_at = now;
+        context.is_paused = true;
+
+        // Another picker's news may come when the conversation's next turn has already begun.
+        let ended = *context;
+        let is_next_turn = |other: &Context| {
+            other.seen_at > now && !other.is_paused && ended.may_grow_into(other.tokens)
+        };
+        let mut others = self.contexts.range(ids_of(id.0));
+        if others.any(|(_, other)| is_next_turn(other)) {
+            self.remove(id);
         }
     }
 

@@ -8,19 +8,23 @@
 //! ```
 //! Engines have queues of their own, but serve them in order of arrival. A tenant that overloads
 //! them would delay all others.
+//!
+//! Each picker keeps its own waiting requests, but turns and tenants' counts are the cluster's.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
-use std::num::NonZeroU32;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use proto_api::v1::{PickerNews, QueueNews};
 use router_openai::{Refused, RefusedKind};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::request_queue::{Queued, RequestQueue};
+use super::dispatch::{CapacityOf, Dispatcher, WaitingRequest};
+use super::request_queue::{FlowId, Queued};
+use crate::history::tenants::{TenantPermit, Tenants};
+use crate::live::{ChangesLost, NewsBell, Origin, Topic};
 use crate::request::Requirements;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, stable_hash};
 
@@ -29,9 +33,11 @@ const TICK: Duration = Duration::from_millis(10);
 
 pub(super) struct FlowControl {
     settings: FlowControlSettings,
-    state: Mutex<FlowState>,
+    dispatcher: Mutex<Dispatcher>,
+    tenants: Arc<Tenants>,
     /// The waiting request that holds this permit runs the dispatch loop for the whole queue.
-    dispatcher: Semaphore,
+    dispatching: Semaphore,
+    bell: Arc<NewsBell>,
     stats: Arc<DecisionStats>,
 }
 
@@ -43,59 +49,45 @@ pub(super) struct Arrival {
     pub(super) requirements: Requirements,
 }
 
-/// The free capacity of the endpoints that meet some requirements.
-#[derive(Clone, Copy)]
-pub(crate) struct Capacity {
-    /// A hash of their addresses. Requests with different requirements may compete for the same ones.
-    pub(crate) endpoints: u64,
-    /// Requests until all of them are saturated.
-    pub(crate) requests: usize,
-}
-
-/// Counts the capacity for some requirements. It may stop at the given number of requests.
-pub(crate) type CapacityOf<'a> = dyn Fn(&Requirements, usize) -> Capacity + Sync + 'a;
-
 /// A queued or admitted request. Drop it when the request is in flight or has ended.
 pub(super) struct Admission<'a> {
     control: &'a FlowControl,
     number: u64,
     wait: Option<Wait>,
     /// Counts the request for its tenant. Keep it until the answer has ended.
-    pub(super) tenant_permit: Option<OwnedSemaphorePermit>,
+    pub(super) tenant_permit: Option<TenantPermit>,
 }
 
 struct Wait {
-    admitted: oneshot::Receiver<OwnedSemaphorePermit>,
+    admitted: oneshot::Receiver<TenantPermit>,
     since: Instant,
     bytes: usize,
 }
 
-#[derive(Default)]
-struct FlowState {
-    queue: RequestQueue<WaitingRequest>,
-    /// Admitted requests that are not in flight yet: from the request's number to the
-    /// [`Capacity::endpoints`] whose capacity it takes.
-    admitted: HashMap<u64, u64>,
-    /// Permits for the requests of each tenant that has any.
-    tenants: HashMap<u64, Weak<Semaphore>>,
-    last_number: u64,
-}
-
-struct WaitingRequest {
-    requirements: Requirements,
-    requirements_hash: u64,
-    tenant_permits: Arc<Semaphore>,
-    admit: oneshot::Sender<OwnedSemaphorePermit>,
+/// Flow control as a topic of the live view.
+pub(super) struct QueueTopic {
+    control: Arc<FlowControl>,
+    /// What all other pickers know of the queue, without its clock. `None` if they may know different states.
+    told: Option<QueueNews>,
 }
 
 impl FlowControl {
-    pub(super) fn new(settings: FlowControlSettings, stats: Arc<DecisionStats>) -> Self {
-        Self {
+    /// `picker` is this picker's id in the live view.
+    pub(super) fn new(
+        settings: FlowControlSettings,
+        stats: Arc<DecisionStats>,
+        picker: u64,
+        bell: Arc<NewsBell>,
+    ) -> Arc<Self> {
+        let tenants = Tenants::new(&settings, Arc::clone(&bell));
+        Arc::new(Self {
             settings,
-            state: Mutex::default(),
-            dispatcher: Semaphore::new(1),
+            dispatcher: Mutex::new(Dispatcher::new(picker, Arc::clone(&tenants))),
+            tenants,
+            dispatching: Semaphore::new(1),
+            bell,
             stats,
-        }
+        })
     }
 
     /// Admits a request, queues it, or refuses it because the queue is full.
@@ -104,28 +96,20 @@ impl FlowControl {
         arrival: Arrival,
         capacity_of: &CapacityOf<'_>,
     ) -> Result<Admission<'_>, Refused> {
-        let mut state = self.state.lock();
-        state.last_number += 1;
-        let number = state.last_number;
-
-        let tenant_limit = self
-            .settings
-            .tenant_requests
-            .map_or(u32::MAX, NonZeroU32::get);
-        let tenant_permits = state.tenant_permits(arrival.tenant, tenant_limit as usize);
+        let mut dispatcher = self.dispatcher.lock();
+        let number = dispatcher.tick();
 
         // Requests for other endpoints may have filled the queue, and must not shut this one out. Those
         // that wait for the same endpoints still go first.
-        let may_overtake = self.is_full(&state, arrival.bytes)
+        let may_overtake = self.is_full(&dispatcher, arrival.bytes)
             && capacity_of(&arrival.requirements, 1).requests > 0;
         if may_overtake {
-            state.admit_waiting(capacity_of);
+            dispatcher.admit_waiting(capacity_of);
         }
 
-        let enough = state.admitted.len() + 1;
-        if (may_overtake || state.queue.requests() == 0)
-            && let Ok(permit) = Arc::clone(&tenant_permits).try_acquire_owned()
-            && state.try_admit(number, capacity_of(&arrival.requirements, enough))
+        if (may_overtake || dispatcher.is_empty())
+            && let Some(permit) =
+                dispatcher.try_admit(number, arrival.tenant, &arrival.requirements, capacity_of)
         {
             return Ok(Admission {
                 control: self,
@@ -135,7 +119,7 @@ impl FlowControl {
             });
         }
 
-        let wait = self.enqueue(&mut state, number, arrival, tenant_permits)?;
+        let wait = self.enqueue(&mut dispatcher, number, arrival)?;
         Ok(Admission {
             control: self,
             number,
@@ -147,10 +131,9 @@ impl FlowControl {
     /// In a full queue, the request displaces less important ones or is refused.
     fn enqueue(
         &self,
-        state: &mut FlowState,
+        dispatcher: &mut Dispatcher,
         number: u64,
         arrival: Arrival,
-        tenant_permits: Arc<Semaphore>,
     ) -> Result<Wait, Refused> {
         let Arrival {
             priority,
@@ -158,12 +141,13 @@ impl FlowControl {
             bytes,
             requirements,
         } = arrival;
+        let flow = FlowId { priority, tenant };
         self.stats.queue.entered(bytes);
 
         // A displaced request is refused, so none is displaced for one that can never fit.
         let can_fit = bytes <= self.settings.bytes;
-        while self.is_full(state, bytes) {
-            if !can_fit || state.queue.displace(priority, tenant).is_none() {
+        while self.is_full(dispatcher, bytes) {
+            if !can_fit || dispatcher.queue.displace(flow).is_none() {
                 self.stats
                     .queue
                     .left(QueueOutcome::Full, bytes, Duration::ZERO);
@@ -175,12 +159,10 @@ impl FlowControl {
         let content = WaitingRequest {
             requirements_hash: stable_hash(&requirements),
             requirements,
-            tenant_permits,
             admit,
         };
-        state.queue.push(
-            priority,
-            tenant,
+        dispatcher.push(
+            flow,
             Queued {
                 number,
                 bytes,
@@ -196,106 +178,20 @@ impl FlowControl {
     }
 
     /// Whether the queue has no place for one more request of this size.
-    fn is_full(&self, state: &FlowState, bytes: usize) -> bool {
-        state.queue.requests() >= self.settings.requests
-            || state.queue.bytes() + bytes > self.settings.bytes
+    fn is_full(&self, dispatcher: &Dispatcher, bytes: usize) -> bool {
+        let queue = &dispatcher.queue;
+        queue.requests() >= self.settings.requests || queue.bytes() + bytes > self.settings.bytes
     }
 
     /// Admits waiting requests for as long as it is polled.
     async fn dispatch(&self, capacity_of: &CapacityOf<'_>) -> Infallible {
-        let _permit = self.dispatcher.acquire().await;
+        let _permit = self.dispatching.acquire().await;
         loop {
-            self.state.lock().admit_waiting(capacity_of);
+            let has_news = self.dispatcher.lock().admit_waiting(capacity_of);
+            if has_news {
+                self.bell.ring();
+            }
             sleep(TICK).await;
-        }
-    }
-}
-
-impl FlowState {
-    fn tenant_permits(&mut self, tenant: u64, limit: usize) -> Arc<Semaphore> {
-        if let Some(permits) = self.tenants.get(&tenant).and_then(Weak::upgrade) {
-            return permits;
-        }
-
-        // Tenants without requests are forgotten just before the table would grow.
-        if self.tenants.len() == self.tenants.capacity() {
-            self.tenants.retain(|_, permits| permits.strong_count() > 0);
-        }
-
-        let permits = Arc::new(Semaphore::new(limit));
-        self.tenants.insert(tenant, Arc::downgrade(&permits));
-        permits
-    }
-
-    /// Admits a request if there is capacity for it.
-    fn try_admit(&mut self, number: u64, capacity: Capacity) -> bool {
-        let has_capacity = capacity.minus_admitted(&self.admitted).requests > 0;
-        if has_capacity {
-            self.admitted.insert(number, capacity.endpoints);
-        }
-        has_capacity
-    }
-
-    /// Admits every waiting request for which there is capacity, in the order of the queue.
-    fn admit_waiting(&mut self, capacity_of: &CapacityOf<'_>) {
-        let enough = self.admitted.len() + self.queue.requests();
-
-        // By the hash of the requirements. Each is counted once, and then only reduced.
-        let mut capacities: HashMap<u64, Capacity> = HashMap::new();
-        loop {
-            let can_admit = |waiting: &WaitingRequest| {
-                let count =
-                    || capacity_of(&waiting.requirements, enough).minus_admitted(&self.admitted);
-                let capacity = capacities
-                    .entry(waiting.requirements_hash)
-                    .or_insert_with(count);
-                capacity.requests > 0 && waiting.tenant_permits.available_permits() > 0
-            };
-            let Some(Queued {
-                number,
-                content: waiting,
-                ..
-            }) = self.queue.next(can_admit)
-            else {
-                return;
-            };
-
-            let endpoints = capacities[&waiting.requirements_hash].endpoints;
-            for capacity in capacities.values_mut() {
-                if capacity.endpoints == endpoints {
-                    capacity.requests = capacity.requests.saturating_sub(1);
-                }
-            }
-            self.admitted.insert(number, endpoints);
-
-            // Permits are only taken under the state's lock, so this one is still there.
-            if let Ok(permit) = waiting.tenant_permits.try_acquire_owned() {
-                // This fails if the client has just left. Its admission is dropped next.
-                let _ = waiting.admit.send(permit);
-            }
-        }
-    }
-}
-
-impl Capacity {
-    pub(crate) const NONE: Self = Self {
-        endpoints: 0,
-        requests: 0,
-    };
-
-    pub(crate) const UNLIMITED: Self = Self {
-        endpoints: 0,
-        requests: usize::MAX,
-    };
-
-    /// Subtracts the admitted requests that are not in flight yet.
-    fn minus_admitted(self, admitted: &HashMap<u64, u64>) -> Self {
-        let taken = admitted
-            .values()
-            .filter(|endpoints| **endpoints == self.endpoints);
-        Self {
-            requests: self.requests.saturating_sub(taken.count()),
-            ..self
         }
     }
 }
@@ -344,13 +240,64 @@ impl Admission<'_> {
 
 impl Drop for Admission<'_> {
     fn drop(&mut self) {
-        let mut state = self.control.state.lock();
-        if state.admitted.remove(&self.number).is_none() {
-            state.queue.remove(self.number);
-        }
-        drop(state);
-
+        self.control.dispatcher.lock().forget(self.number);
         self.leave(QueueOutcome::ClientLeft);
+    }
+}
+
+impl QueueTopic {
+    pub(super) fn new(control: Arc<FlowControl>) -> Self {
+        Self {
+            control,
+            told: None,
+        }
+    }
+}
+
+impl Topic for QueueTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        // Under one lock, so that an admitted request is either in the queue or in its tenant's count.
+        let mut dispatcher = self.control.dispatcher.lock();
+        let queue = dispatcher.take_news();
+        news.tenants = self.control.tenants.take_changes();
+        drop(dispatcher);
+
+        let state = QueueNews {
+            clock: 0,
+            ..queue.clone()
+        };
+        if self.told.as_ref() != Some(&state) {
+            self.told = Some(state);
+            news.queue = Some(queue);
+        }
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        let _ = self.write_changes(&mut PickerNews::default());
+    }
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        news.queue = Some(self.control.dispatcher.lock().state_news());
+        news.tenants = self.control.tenants.whole();
+        self.told = None;
+    }
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if news.queue.is_none() && news.tenants.is_empty() {
+            return;
+        }
+
+        let mut dispatcher = self.control.dispatcher.lock();
+        if let Some(queue) = &news.queue {
+            dispatcher.read(origin.picker, queue);
+        }
+        self.control.tenants.read(&news.tenants, origin);
+    }
+
+    fn end_part(&mut self, picker: u64) {
+        self.control.dispatcher.lock().end_part(picker);
+        self.control.tenants.end_part(picker);
     }
 }
 

@@ -1,32 +1,23 @@
-//! The requests that this picker has in flight at each endpoint.
+//! The requests that all pickers have in flight at each endpoint.
 //!
-//! [`SentRequests`] of `router/cost` does the accounting. This file gives it a clock, a lock and guards.
+//! The [`Ledger`] of `router/cost` does the accounting. This file gives it a clock, a lock and guards, and
+//! `live/requests.rs` connects it to the other pickers.
 
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use hashbrown::HashMap;
 use parking_lot::{Mutex, MutexGuard};
-use router_cost::{Candidate, InFlight, Load, Policy, SentId, SentRequest, SentRequests};
-use router_monitor::Engine;
+use router_cost::{Candidate, InFlight, Ledger, Load, Policy, PrefillEnd, SentRequest};
+use router_monitor::{Engine, EngineId};
 
 use super::Placement;
+use crate::live::NewsBell;
 
-/// From this many records on, those of idle endpoints are dropped.
-const IDLE_ENDPOINTS_MAX: usize = 16_384;
-
-/// Below that number, a record is dropped after this time without a request.
-const IDLE_TTL: Duration = Duration::from_secs(600);
-
-/// Idle records are searched for once for this many new ones.
-const SWEEP_AFTER: usize = 64;
-
-#[derive(Default)]
 pub(crate) struct InFlightTracker {
-    endpoints: Mutex<HashMap<Placement, SentRequests>>,
-    policy: Policy,
+    ledger: Mutex<Ledger<EngineId>>,
+    bell: Arc<NewsBell>,
     /// Whether front ends have shown the first token of any stream, and whether they have hidden any.
     /// If they have only hidden them, no request waits for one.
     has_seen_token: AtomicBool,
@@ -36,8 +27,8 @@ pub(crate) struct InFlightTracker {
 /// The records, locked during a pick so that the next pick sees its result.
 pub(crate) struct LockedRecords<'a> {
     tracker: &'a Arc<InFlightTracker>,
-    endpoints: MutexGuard<'a, HashMap<Placement, SentRequests>>,
-    now: Instant,
+    pub(crate) ledger: MutexGuard<'a, Ledger<EngineId>>,
+    pub(crate) now: Instant,
     /// A candidate has another request of the conversation in flight.
     pub(crate) is_conversation_running: bool,
 }
@@ -45,29 +36,30 @@ pub(crate) struct LockedRecords<'a> {
 /// Counts one request as in flight until it is dropped.
 pub(crate) struct InFlightGuard {
     tracker: Arc<InFlightTracker>,
-    endpoint: Placement,
-    id: SentId,
+    /// In the ledger.
+    number: u64,
+    rank: Option<u32>,
     request: SentRequest,
     /// Its first token has not been seen.
     is_prefilling: bool,
     /// The request was tried elsewhere first, so its time says nothing about this engine.
     has_moved: bool,
-    /// Counts the request at one rank of the engine too.
-    at_rank: Option<(Placement, SentId)>,
 }
 
 impl InFlightTracker {
-    pub(crate) fn new(policy: Policy) -> Arc<Self> {
+    pub(crate) fn new(policy: Policy, bell: Arc<NewsBell>) -> Arc<Self> {
         Arc::new(Self {
-            policy,
-            ..Self::default()
+            ledger: Mutex::new(Ledger::new(policy)),
+            bell,
+            has_seen_token: AtomicBool::new(false),
+            has_missed_token: AtomicBool::new(false),
         })
     }
 
     pub(crate) fn lock(self: &Arc<Self>) -> LockedRecords<'_> {
         LockedRecords {
             tracker: self,
-            endpoints: self.endpoints.lock(),
+            ledger: self.ledger.lock(),
             now: Instant::now(),
             is_conversation_running: false,
         }
@@ -81,10 +73,7 @@ impl LockedRecords<'_> {
         endpoint: Placement,
         sampled_at: Option<Instant>,
     ) -> InFlight {
-        match self.endpoints.get_mut(&endpoint) {
-            Some(record) => record.in_flight(sampled_at, self.now),
-            None => InFlight::default(),
-        }
+        self.ledger.in_flight(endpoint, sampled_at, self.now)
     }
 
     /// [`InFlight::prefill_work`] at a rank, or at its engine if no request has named the rank.
@@ -95,7 +84,7 @@ impl LockedRecords<'_> {
             ..whole
         };
 
-        let placement = if self.endpoints.contains_key(&at_rank) {
+        let placement = if self.ledger.record(at_rank).is_some() {
             at_rank
         } else {
             whole
@@ -103,17 +92,17 @@ impl LockedRecords<'_> {
         self.in_flight(placement, None).prefill_work
     }
 
-    /// See [`SentRequests::conversations`].
+    /// See [`router_cost::SentRequests::conversations`].
     pub(crate) fn conversations(&mut self, engine: &Engine) -> (u32, f64) {
-        let record = self.endpoints.get_mut(&Placement::whole(engine.id));
+        let record = self.ledger.record(Placement::whole(engine.id));
         record.map_or((0, 0.0), |record| record.conversations(self.now))
     }
 
     /// A conversation's context stops counting at an engine, unless its request is sent there.
     pub(crate) fn resume(&mut self, engine: &Engine, conversation: u64, prompt_tokens: u32) {
-        if let Some(record) = self.endpoints.get_mut(&Placement::whole(engine.id)) {
-            record.resume(conversation, prompt_tokens, self.now);
-        }
+        let whole = Placement::whole(engine.id);
+        self.ledger
+            .resume(whole, conversation, prompt_tokens, self.now);
     }
 
     /// An endpoint as a candidate for `request`, without its prefix. `load` is its last metrics sample.
@@ -124,26 +113,21 @@ impl LockedRecords<'_> {
         load: Option<(Load, Instant)>,
         request: &SentRequest,
     ) -> Candidate {
-        let (load, sampled_at) = load.unzip();
-        let mut empty_record = SentRequests::default();
-        let record = self
-            .endpoints
-            .get_mut(&endpoint)
-            .unwrap_or(&mut empty_record);
-
         if let Some(conversation) = request.conversation {
             self.is_conversation_running |=
-                record.resume(conversation, request.prompt_tokens, self.now);
+                self.ledger
+                    .resume(endpoint, conversation, request.prompt_tokens, self.now);
         }
 
+        let (load, sampled_at) = load.unzip();
         let adapter = request.adapter.map(|adapter| match engine.load() {
-            Some(sample) => record.adapter(adapter, &sample.adapters),
-            None => record.adapter(adapter, &Default::default()),
+            Some(sample) => self.ledger.adapter(endpoint, adapter, &sample.adapters),
+            None => self.ledger.adapter(endpoint, adapter, &Default::default()),
         });
 
         Candidate {
             load,
-            in_flight: record.in_flight(sampled_at, self.now),
+            in_flight: self.in_flight(endpoint, sampled_at),
             adapter: adapter.unwrap_or_default(),
             ..Candidate::default()
         }
@@ -161,51 +145,22 @@ impl LockedRecords<'_> {
         request.is_streamed &=
             tracker.has_seen_token.load(Relaxed) || !tracker.has_missed_token.load(Relaxed);
 
-        // Where ranks are the candidates, nothing has resumed the conversation at the whole engine.
-        if rank.is_some()
-            && let Some(conversation) = request.conversation
-        {
-            self.resume(engine, conversation, request.prompt_tokens);
-        }
-
-        let whole = Placement::whole(engine.id);
-        let id = self.add(whole, &request);
-
-        let mut at_rank = None;
-        if rank.is_some() {
-            let placement = Placement { rank, ..whole };
-            at_rank = Some((placement, self.add(placement, &request)));
-        }
+        let placement = Placement {
+            engine: engine.id,
+            rank,
+        };
+        let number = self.ledger.send(placement, request, self.now);
+        drop(self);
+        tracker.bell.ring();
 
         InFlightGuard {
             tracker: Arc::clone(tracker),
-            endpoint: whole,
-            id,
+            number,
+            rank,
             request,
             is_prefilling: true,
             has_moved: false,
-            at_rank,
         }
-    }
-
-    fn add(&mut self, endpoint: Placement, request: &SentRequest) -> SentId {
-        let is_sweep_due = self.endpoints.len().is_multiple_of(SWEEP_AFTER);
-        if is_sweep_due && !self.endpoints.contains_key(&endpoint) {
-            self.drop_idle_records();
-        }
-
-        let record = self.endpoints.entry(endpoint).or_default();
-        record.send(&self.tracker.policy, request, self.now)
-    }
-
-    fn drop_idle_records(&mut self) {
-        let ttl = if self.endpoints.len() < IDLE_ENDPOINTS_MAX {
-            IDLE_TTL
-        } else {
-            Duration::ZERO
-        };
-        self.endpoints
-            .retain(|_, record| !record.is_idle_for(ttl, self.now));
     }
 }
 
@@ -221,20 +176,18 @@ impl InFlightGuard {
     pub(crate) fn send_again(&mut self, engine: &Engine) {
         let fetched_tokens = take(&mut self.request.fetched_tokens);
         self.request.cached_tokens = self.request.cached_tokens.saturating_sub(fetched_tokens);
-
-        let rank = self.at_rank.and_then(|(placement, _)| placement.rank);
-        self.resend(engine, rank);
+        self.resend(engine, self.rank);
     }
 
     /// A prefill endpoint computes the prompt, and this endpoint fetches the result.
     pub(crate) fn prefilled_elsewhere(&mut self) {
-        self.update(SentRequests::end_prefill);
+        self.note(PrefillEnd::Untimed);
     }
 
     /// A streamed answer has had its first token.
     pub(crate) fn first_token(&mut self) {
         if !self.has_moved && take(&mut self.is_prefilling) {
-            self.update(SentRequests::first_token);
+            self.note(PrefillEnd::FirstToken);
         }
         self.end_prefill();
     }
@@ -251,14 +204,14 @@ impl InFlightGuard {
     /// The prompt has been computed, at an unknown time. Cheap after the first call.
     pub(crate) fn end_prefill(&mut self) {
         if take(&mut self.is_prefilling) {
-            self.update(SentRequests::end_prefill);
+            self.note(PrefillEnd::Untimed);
         }
     }
 
     /// The engine will not compute the prompt.
     pub(crate) fn refused(&mut self) {
         if take(&mut self.is_prefilling) {
-            self.update(SentRequests::refuse);
+            self.note(PrefillEnd::Refused);
         }
     }
 
@@ -269,21 +222,18 @@ impl InFlightGuard {
         self.has_moved = true;
     }
 
-    /// Changes the records of the engine and of the rank.
-    fn update(&self, change: fn(&mut SentRequests, SentId, Instant)) {
+    fn note(&self, end: PrefillEnd) {
         let mut records = self.tracker.lock();
-        for (endpoint, id) in [(self.endpoint, self.id)].into_iter().chain(self.at_rank) {
-            if let Some(record) = records.endpoints.get_mut(&endpoint) {
-                change(record, id, records.now);
-            }
-        }
+        records.ledger.end_prefill(self.number, end, records.now);
     }
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.refused();
-        self.update(SentRequests::end);
+
+        let mut records = self.tracker.lock();
+        records.ledger.end(self.number, records.now);
     }
 }
 

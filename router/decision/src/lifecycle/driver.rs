@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use router_monitor::{Attempt, Engine, Outcome, PromptSize};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::Committed;
 use super::machine::{Effect, Machine};
@@ -12,6 +11,7 @@ use super::prediction::{FetchTokens, Prediction, PrefillTokens};
 use super::summary::Summary;
 use crate::history::in_flight::InFlightGuard;
 use crate::history::memory::PendingPrefix;
+use crate::history::tenants::TenantPermit;
 use crate::{Prefill, Scorers, needs_prefill};
 
 pub(super) struct Driver {
@@ -40,7 +40,7 @@ struct Request {
     prefill: Option<Prefill>,
     /// `None` if the engine's model does not compute the request, or the front end took the attempt.
     attempt: Option<Attempt>,
-    _tenant_permit: Option<OwnedSemaphorePermit>,
+    _tenant_permit: Option<TenantPermit>,
 }
 
 impl Driver {

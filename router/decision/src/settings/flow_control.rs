@@ -13,6 +13,8 @@ pub struct FlowControlSettings {
     pub enabled: bool,
     /// Requests of one tenant that this picker has at engines at a time; more wait.
     pub tenant_requests: Option<NonZeroU32>,
+    /// Requests of one tenant that all pickers of the pool have at engines at a time; more wait.
+    pub cluster_tenant_requests: Option<NonZeroU32>,
     /// How many requests may wait; more get 429.
     pub requests: usize,
     /// How many bytes the bodies of waiting requests may have together; more get 429.
@@ -28,6 +30,7 @@ impl Default for FlowControlSettings {
         Self {
             enabled: false,
             tenant_requests: None,
+            cluster_tenant_requests: None,
             requests: 5_000,
             bytes: 512 << 20,
             timeout: Duration::from_secs(60),
@@ -37,11 +40,16 @@ impl Default for FlowControlSettings {
 
 impl FlowControlSettings {
     pub fn validate(&self, mistakes: &mut Mistakes) {
-        if let Some(limit) = self.tenant_requests
-            && !self.enabled
-        {
-            let want = "epp.flow_control.enabled: true beside it";
-            mistakes.push("tenant_requests", limit, want);
+        let limits = [
+            ("tenant_requests", self.tenant_requests),
+            ("cluster_tenant_requests", self.cluster_tenant_requests),
+        ];
+        for (name, limit) in limits {
+            if let Some(limit) = limit
+                && !self.enabled
+            {
+                mistakes.push(name, limit, "epp.flow_control.enabled: true beside it");
+            }
         }
 
         mistakes.at_least_one(&[("requests", self.requests)]);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::metrics::{Counter, Declare, Registry};
+use common_server::metrics::{Counter, Declare, Gauge, Registry};
 
 /// Counts of one [`Scorers`](crate::Scorers).
 #[derive(Debug)]
@@ -14,6 +14,8 @@ pub struct ScorerStats {
     pub left_out: Counter,
     pub recorded: Counter,
     pub records_lost: Counter,
+    pub other_pickers: Gauge,
+    pub other_pickers_requests: Gauge,
     pub registry: Arc<Registry>,
 }
 
@@ -45,6 +47,14 @@ impl Default for ScorerStats {
             records_lost: all.declare(
                 "kvatlas_epp_routes_lost",
                 "Routes that no scorer took in time",
+            ),
+            other_pickers: all.declare(
+                "kvatlas_epp_other_pickers",
+                "Other pickers of the pool that this one hears through the live view",
+            ),
+            other_pickers_requests: all.declare(
+                "kvatlas_epp_other_pickers_requests",
+                "Their requests in flight, as this picker counts them",
             ),
             registry: all.into(),
         }

@@ -2,6 +2,7 @@
 //! number of requests at a time, in order of arrival.
 
 mod clients;
+mod several_pickers;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

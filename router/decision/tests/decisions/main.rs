@@ -5,6 +5,7 @@ mod estimated;
 mod flow_control;
 mod in_process;
 mod large_pools;
+mod live_view;
 mod outcomes;
 mod paths;
 mod pool;

@@ -21,6 +21,7 @@ use crate::within;
 pub(crate) struct Picker {
     pub(crate) decider: Decider,
     pub(crate) engines: Arc<Engines>,
+    pub(crate) scorers: Arc<Scorers>,
     pub(crate) view: watch::Sender<Arc<PoolView>>,
 }
 
@@ -62,8 +63,10 @@ impl Picker {
             ..MonitorSettings::default()
         };
         let engines = Arc::new(Engines::new(settings, views).expect("valid settings"));
+        let scorers = Arc::new(scorers);
         Self {
-            decider: Decider::new(Arc::clone(&engines), Arc::new(scorers), options),
+            decider: Decider::new(Arc::clone(&engines), Arc::clone(&scorers), options),
+            scorers,
             engines,
             view: sender,
         }

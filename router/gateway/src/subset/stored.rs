@@ -1,9 +1,9 @@
 //! Which engine keeps which object: a response, a video, a file, a batch. Only that engine can
 //! continue, return or cancel it.
 //!
-//! The gateway knows the ids that have passed through it. An object that was made before this process,
-//! or through another gateway, is looked for at its conversation's engines, and then by a
-//! [search](super::search) of the fleet.
+//! The gateway knows the ids that have passed through it, and asks the other gateways of its pool for
+//! any other id. Only an object that no gateway knows, because all have restarted since, is looked for at
+//! its conversation's engines and then by a [search](super::search) of the fleet.
 
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
 use memchr::memmem::{find, find_iter};
 use quick_cache::sync::Cache;
-use router_decision::names_conversation;
+use router_decision::{OtherPickers, names_conversation};
 use router_monitor::{Engine, EngineId, Roster};
 use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
@@ -88,6 +88,11 @@ impl Gateway {
         if let Some(engine) = self.stored.known_engine(&id, &roster) {
             return Ok(Location::At(engine));
         }
+
+        // The futures are boxed because they are large, and few requests need them.
+        if let Some(engine) = Box::pin(self.ask_other_gateways(&id, &roster)).await {
+            return Ok(Location::At(engine));
+        }
         if paths.is_empty() {
             return Ok(Location::Unknown);
         }
@@ -100,8 +105,13 @@ impl Gateway {
             is_poll: request.method == Method::GET,
             generation: self.engines.generation(),
         };
-        // The future is boxed because it is large, and few requests need it.
         Box::pin(self.find_object(query, request, &roster)).await
+    }
+
+    async fn ask_other_gateways(&self, id: &str, roster: &Roster) -> Option<EngineId> {
+        let engine = self.decide.other_pickers()?.locate_object(id).await?;
+        self.stored.engines.insert(id.to_owned(), engine);
+        self.stored.known_engine(id, roster)
     }
 
     async fn find_object(
@@ -145,6 +155,16 @@ impl Default for StoredObjects {
 }
 
 impl StoredObjects {
+    /// Objects about which the other gateways can ask.
+    pub(crate) fn shared_with(others: Option<&OtherPickers>) -> Arc<Self> {
+        let objects = Arc::new(Self::default());
+        if let Some(others) = others {
+            let objects = Arc::clone(&objects);
+            others.answer_objects(move |id| objects.engines.get(id));
+        }
+        objects
+    }
+
     /// `None` unless such a request may create an object.
     pub(crate) fn tap(
         self: &Arc<Self>,

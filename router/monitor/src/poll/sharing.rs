@@ -18,11 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::RANKS_MAX;
-use crate::{Engine, EngineLoad, Engines, Roster};
+use crate::{Engine, EngineKeys, EngineLoad};
 
 /// Samples are late after this many intervals, and up to half of one more by the picker's rank.
 const LATE_AFTER_INTERVALS: f64 = 3.0;
@@ -38,12 +37,8 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// One picker's end of the exchange.
 pub struct SampleExchange {
-    engines: Arc<Engines>,
+    keys: EngineKeys,
     picker: u64,
-    host: String,
-    roster: Arc<Roster>,
-    /// The engines of `roster`, by the number that all pickers give them.
-    by_key: HashMap<u64, Arc<Engine>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -80,25 +75,24 @@ impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
     pub const FORMAT: u32 = 1;
 
-    /// `picker` differs between all pickers. Engines at loopback addresses are shared only between
-    /// pickers with the same `host`.
+    /// `picker` differs between all pickers.
     #[must_use]
-    pub fn new(engines: Arc<Engines>, picker: u64, host: String) -> Self {
-        Self {
-            engines,
-            picker,
-            host,
-            roster: Arc::default(),
-            by_key: HashMap::new(),
-        }
+    pub fn new(keys: EngineKeys, picker: u64) -> Self {
+        Self { keys, picker }
     }
 
     /// This picker's samples since the last batch.
     pub fn outgoing(&mut self) -> Vec<u8> {
-        self.follow_roster();
+        self.keys.refresh();
+
+        // Every picker reads its peers itself, because it needs its own delay to them.
+        let own_engines = self
+            .keys
+            .all()
+            .filter(|(_, engine)| engine.peer().is_none());
 
         let mut batch = Vec::new();
-        for (key, engine) in &self.by_key {
+        for (key, engine) in own_engines {
             if batch.len() >= BATCH_BYTES_MAX {
                 break;
             }
@@ -108,7 +102,7 @@ impl SampleExchange {
             };
 
             let shared = SharedSample {
-                engine: *key,
+                engine: key,
                 age_us: sample.sampled_at.elapsed().as_micros() as u64,
                 checked: sharing.checked,
                 sample: Arc::unwrap_or_clone(sample),
@@ -120,11 +114,12 @@ impl SampleExchange {
 
     /// Takes the batch that another picker made at `sent_at`, as far as it can be decoded.
     pub fn incoming(&mut self, reader: u64, mut batch: &[u8], sent_at: Instant) {
-        self.follow_roster();
+        self.keys.refresh();
 
         while let Ok((mut shared, rest)) = postcard::take_from_bytes::<SharedSample>(batch) {
             batch = rest;
-            if let Some(engine) = self.by_key.get(&shared.engine)
+            if let Some(engine) = self.keys.engine(shared.engine)
+                && engine.peer().is_none()
                 && let Some(sampled_at) = sent_at.checked_sub(Duration::from_micros(shared.age_us))
                 && shared.sample.ranks.len() <= RANKS_MAX
             {
@@ -134,24 +129,6 @@ impl SampleExchange {
                 engine.take_shared_sample(shared, own_rank, readers_rank);
             }
         }
-    }
-
-    fn follow_roster(&mut self) {
-        let roster = self.engines.current();
-        if Arc::ptr_eq(&roster, &self.roster) {
-            return;
-        }
-
-        let keyed = |engine: &Arc<Engine>| {
-            let endpoint = &engine.endpoint;
-            let ip = engine.id.address.ip();
-            let host = (ip.is_loopback() || ip.is_unspecified()).then_some(&self.host);
-            let key = stable_hash(&(&endpoint.name, endpoint.address, &endpoint.url, host));
-            (key, Arc::clone(engine))
-        };
-        let own = roster.all().filter(|engine| engine.peer().is_none());
-        self.by_key = own.map(keyed).collect();
-        self.roster = roster;
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick, view};
 use crate::health::Health;
-use crate::{Cause, EngineLoad, Engines, MonitorSettings, SampleExchange};
+use crate::{Cause, EngineKeys, EngineLoad, Engines, MonitorSettings, SampleExchange};
 
 /// Asks no engine, and its readings are never late.
 struct Picker {
@@ -34,7 +34,10 @@ impl Picker {
         }
         Self {
             number,
-            exchange: SampleExchange::new(Arc::clone(&engines), number, host.to_owned()),
+            exchange: SampleExchange::new(
+                EngineKeys::new(Arc::clone(&engines), host.to_owned()),
+                number,
+            ),
             engines,
         }
     }
@@ -148,7 +151,8 @@ async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
 async fn a_picker_reads_by_itself_when_readings_end() {
     let engine = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
     let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
-    let end = |n: u64| SampleExchange::new(Arc::clone(&pools[n as usize].engines), n, "".into());
+    let keys = |n: u64| EngineKeys::new(Arc::clone(&pools[n as usize].engines), String::new());
+    let end = |n: u64| SampleExchange::new(keys(n), n);
     let [mut one, mut other] = [0, 1].map(end);
     let is_covered = |pool: &Pool| {
         let roster = pool.engines.current();

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use common_live::Hub;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -188,6 +189,27 @@ impl Collector for CacheCollector {
             write(&mut encoder, name, help, &ConstCounter::new(value))?;
         }
         Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct LiveViewCollector(pub(crate) Arc<Hub>);
+
+impl Collector for LiveViewCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let traffic = self.0.traffic();
+
+        let pickers = ConstGauge::new(traffic.pickers as u64);
+        let help = "Pickers that have joined the live view here";
+        write(&mut encoder, "pickers", help, &pickers)?;
+
+        let received = ConstCounter::new(traffic.bytes_received);
+        let help = "News that pickers have sent for each other";
+        write(&mut encoder, "news_received_bytes", help, &received)?;
+
+        let sent = ConstCounter::new(traffic.bytes_sent);
+        let help = "That news, once for each picker to which it was passed on";
+        write(&mut encoder, "news_sent_bytes", help, &sent)
     }
 }
 

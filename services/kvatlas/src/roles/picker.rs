@@ -53,11 +53,6 @@ impl Picker {
             tracing::warn!("{note}");
         }
 
-        let with_host_name = PickerSettings {
-            name: host_name(),
-            ..section.clone()
-        };
-        scorers.share_readings(Arc::clone(&pool.engines), &with_host_name);
         scorers.count_into(Arc::clone(&process.overview.counter) as _);
         let scorers = Arc::new(scorers);
 

@@ -120,6 +120,9 @@ impl ScorerRole {
             scoring.register(registry);
         });
         let scorer = Scorer::new(scoring, config.scorer.clone(), scorer_metrics);
+        process
+            .metrics
+            .register(|registry| scorer.register_live_view(registry));
 
         let overview = &process.overview;
         scorer

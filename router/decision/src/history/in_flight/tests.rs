@@ -11,6 +11,10 @@ fn prompt(prompt_tokens: u32) -> SentRequest {
     }
 }
 
+fn tracker() -> Arc<InFlightTracker> {
+    InFlightTracker::new(Policy::default(), Arc::default())
+}
+
 fn engine(port: u16) -> Arc<Engine> {
     Engine::at(([10, 0, 0, 1], port).into())
 }
@@ -21,7 +25,7 @@ fn address(port: u16) -> Placement {
 
 #[test]
 fn requests_come_and_go() {
-    let tracker = Arc::<InFlightTracker>::default();
+    let tracker = tracker();
     let at = |port| tracker.lock().in_flight(address(port), None);
     assert_eq!(at(1), InFlight::default());
     let mut first = tracker.lock().send(&engine(1), None, prompt(10_000_000));
@@ -41,7 +45,7 @@ fn requests_come_and_go() {
 
 #[test]
 fn a_request_that_moves_takes_its_conversation_along_from_its_rank_too() {
-    let tracker = Arc::<InFlightTracker>::default();
+    let tracker = tracker();
     let mut guard = tracker.lock().send(&engine(1), Some(3), prompt(900));
     let rank = Placement {
         rank: Some(3),
@@ -65,7 +69,7 @@ fn a_request_that_moves_takes_its_conversation_along_from_its_rank_too() {
 
 #[test]
 fn streams_whose_tokens_are_never_shown_are_pending_for_a_bounded_time() {
-    let tracker = Arc::<InFlightTracker>::default();
+    let tracker = tracker();
     let is_pending_after_an_hour = |port| {
         let guard = tracker.lock().send(&engine(port), None, prompt(900));
         let mut records = tracker.lock();
@@ -81,18 +85,4 @@ fn streams_whose_tokens_are_never_shown_are_pending_for_a_bounded_time() {
     guard.note_stream(true);
     guard.note_stream(false);
     assert!(is_pending_after_an_hour(3).0);
-}
-
-#[test]
-fn idle_endpoints_are_bounded_and_those_in_use_are_kept() {
-    let tracker = Arc::<InFlightTracker>::default();
-    let kept = tracker.lock().send(&engine(1), None, prompt(7));
-    for n in 0..IDLE_ENDPOINTS_MAX + 200 {
-        let n = u32::try_from(n).unwrap();
-        let address = (std::net::Ipv4Addr::from(n), 9).into();
-        drop(tracker.lock().send(&Engine::at(address), None, prompt(0)));
-    }
-    assert!(tracker.lock().endpoints.len() <= IDLE_ENDPOINTS_MAX);
-    assert_eq!(tracker.lock().in_flight(address(1), None).requests, 1);
-    drop(kept);
 }

@@ -112,7 +112,8 @@ async fn report(
         reports: parsed.reports.into_iter().map(Into::into).collect(),
     };
 
-    let response = service.picks().report(request, service.rights(&caller))?;
+    let rights = service.rights(&caller);
+    let response = service.picks().report(request, rights).await?;
     json::ok_response(&response)
 }
 

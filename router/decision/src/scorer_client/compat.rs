@@ -1,8 +1,10 @@
-//! Exchanges engines' metrics samples with the other pickers of the pool, through one scorer.
+//! `ShareReadings`, for scorers of release 4c3813dc. While no scorer offers the live view, pickers exchange
+//! engines' metrics samples by this call.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_live::{LinkState, Member};
 use common_server::backoff::Backoff;
 use hashbrown::HashMap;
 use proto_api::v1;
@@ -12,10 +14,6 @@ use tokio::time::{sleep, timeout};
 use super::{ScorerClient, Scorers};
 use crate::PickerSettings;
 use crate::stable_hash;
-
-/// A metrics sample waits for two exchanges at most, which is half an interval.
-const EXCHANGES_PER_INTERVAL: u32 = 4;
-const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// A picker that has not heard of other pickers sends no samples, and looks for others this often.
 const PAUSE_ALONE: Duration = Duration::from_secs(1);
@@ -51,27 +49,46 @@ impl Relay {
 }
 
 impl Scorers {
-    /// Shares the metrics samples of `engines` until [`stop`](Self::stop).
-    pub fn share_readings(&self, engines: Arc<Engines>, settings: &PickerSettings) {
-        let run = run(Arc::clone(&self.shared), engines, settings.clone());
-        let run = self.stop.clone().run_until_cancelled_owned(Box::pin(run));
-        self.tasks.spawn(run);
+    /// Exchanges `samples` after each `pause`, until [`stop`](Self::stop).
+    pub(crate) fn share_readings(
+        &self,
+        samples: SampleExchange,
+        pause: Duration,
+        engines: &Arc<Engines>,
+        settings: &PickerSettings,
+    ) {
+        let client = Arc::clone(&self.shared);
+        let cluster = settings.cluster.clone();
+        self.spawn(run(client, samples, pause, Arc::clone(engines), cluster));
     }
 }
 
-async fn run(client: Arc<ScorerClient>, engines: Arc<Engines>, settings: PickerSettings) {
-    let picker = rand::random();
-    let mut exchange = SampleExchange::new(Arc::clone(&engines), picker, settings.name);
-    let pause = (settings.scrape.interval / EXCHANGES_PER_INTERVAL).clamp(PAUSE_MIN, PAUSE_ALONE);
+fn has_only_older_scorers(member: &Member) -> bool {
+    let links = member.links();
+    let has = |wanted| links.iter().any(|(_, state)| *state == wanted);
+    has(LinkState::Older) && !has(LinkState::Joined)
+}
+
+async fn run(
+    client: Arc<ScorerClient>,
+    mut exchange: SampleExchange,
+    pause: Duration,
+    engines: Arc<Engines>,
+    cluster: Option<String>,
+) {
+    let picker = client.member.id();
     let mut relays = HashMap::<String, Relay>::new();
     let mut others_seen_at = Instant::now();
 
     loop {
         let is_alone = others_seen_at.elapsed() > ALONE_AFTER;
         sleep(if is_alone { PAUSE_ALONE } else { pause }).await;
+        if !has_only_older_scorers(&client.member) {
+            continue;
+        }
 
         let pool = &engines.current().view.pool;
-        let group = stable_hash(&(SampleExchange::FORMAT, &settings.cluster, pool));
+        let group = stable_hash(&(SampleExchange::FORMAT, &cluster, pool));
         let nodes = client.pool.nodes();
         relays.retain(|name, _| nodes.iter().any(|node| node.name == *name));
 

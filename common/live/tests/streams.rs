@@ -1,0 +1,266 @@
+//! Members and hubs over real sockets, with scorers that stop, return and fall silent.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use common_live::{Exchange, Hub, LinkState, Member, Received, ScorerAddresses, ScorerStream};
+use common_server::tls::ClientTls;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use proto_api::v1;
+use proto_api::v1::live_view_server::{LiveView, LiveViewServer};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status, Streaming};
+
+const GROUP: u64 = 7;
+
+/// Nothing here takes this long unless it is broken.
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+struct Scorer {
+    hub: Arc<Hub>,
+    address: SocketAddr,
+    stop: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl LiveView for Scorer {
+    type JoinStream = ScorerStream;
+
+    async fn join(
+        &self,
+        request: Request<Streaming<v1::ProcessMessage>>,
+    ) -> Result<Response<ScorerStream>, Status> {
+        Ok(Response::new(
+            self.hub.join(request.into_inner(), &self.stop),
+        ))
+    }
+}
+
+fn serve(hub: Arc<Hub>) -> Scorer {
+    let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let scorer = Scorer {
+        hub,
+        address: incoming.local_addr().unwrap(),
+        stop: CancellationToken::new(),
+    };
+
+    let server = Server::builder().add_service(LiveViewServer::new(scorer.clone()));
+    let stopped = scorer.stop.clone().cancelled_owned();
+    tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped));
+    scorer
+}
+
+fn scorer() -> Scorer {
+    serve(Hub::new(drop))
+}
+
+fn member(host: &str, scorers: &[&Scorer]) -> Member {
+    let names: Vec<_> = scorers
+        .iter()
+        .map(|scorer| scorer.address.to_string())
+        .collect();
+    let stop = CancellationToken::new();
+    let addresses = ScorerAddresses::follow(&names, ClientTls::default(), None, stop);
+    Member::start(host.to_owned(), None, Some(addresses))
+}
+
+async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let waiting = async {
+        while !holds() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(LIMIT, waiting)
+        .await
+        .unwrap_or_else(|_| panic!("no {what}"));
+}
+
+/// A picker whose part is a counter, which it raises all the time.
+struct Counter {
+    _member: Member,
+    /// The other picker's counter, while its part is known.
+    other: Arc<Mutex<Option<u64>>>,
+    task: tokio::task::JoinHandle<()>,
+}
+
+impl Counter {
+    fn start(member: Member, group: u64) -> Self {
+        let exchange = member.exchange(group).unwrap();
+        let other = Arc::default();
+        Self {
+            _member: member,
+            task: tokio::spawn(Self::run(exchange, Arc::clone(&other))),
+            other,
+        }
+    }
+
+    async fn run(mut exchange: Exchange, other: Arc<Mutex<Option<u64>>>) {
+        let number = |content: Bytes| u64::from_le_bytes(content[..].try_into().unwrap());
+        let mut tick = tokio::time::interval(Duration::from_millis(2));
+        let mut count = 0u64;
+
+        loop {
+            tokio::select! {
+                received = exchange.receive() => for received in received {
+                    let mut other = other.lock();
+                    *other = match received {
+                        Received::Whole(news) => Some(number(news.content)),
+                        Received::Changes(news) => {
+                            let next = number(news.content);
+                            assert_eq!(*other, Some(next - 1), "changes have no gap");
+                            Some(next)
+                        }
+                        Received::Direct(_) => panic!("nothing is sent directly"),
+                        Received::Ended(_) => None,
+                    };
+                },
+                _ = tick.tick() => {
+                    count += 1;
+                    let content = Bytes::copy_from_slice(&count.to_le_bytes());
+                    exchange.publish(Some(content.clone()), || content);
+                }
+            }
+        }
+    }
+
+    async fn hears_the_other(&self) {
+        eventually("part", || self.other.lock().is_some()).await;
+        let before = self.other.lock().unwrap_or(0);
+        eventually("changes", || *self.other.lock() > Some(before + 50)).await;
+        assert!(!self.task.is_finished());
+    }
+}
+
+#[tokio::test]
+async fn pickers_hear_each_other_while_one_scorer_is_left() {
+    let scorers = [scorer(), scorer(), scorer()];
+    let all: Vec<_> = scorers.iter().collect();
+    let first = Counter::start(member("first", &all), GROUP);
+    let second = Counter::start(member("second", &all), GROUP);
+
+    for scorer in &scorers {
+        first.hears_the_other().await;
+        second.hears_the_other().await;
+        scorer.stop.cancel();
+    }
+    eventually("end of the part", || first.other.lock().is_none()).await;
+}
+
+#[tokio::test]
+async fn one_scorer_in_common_is_enough_and_another_group_is_not_heard() {
+    let [left, shared, right] = [scorer(), scorer(), scorer()];
+    let first = Counter::start(member("first", &[&left, &shared]), GROUP);
+    let second = Counter::start(member("second", &[&shared, &right]), GROUP);
+    let stranger = Counter::start(member("stranger", &[&left, &shared, &right]), GROUP + 1);
+
+    first.hears_the_other().await;
+    second.hears_the_other().await;
+    assert_eq!(*stranger.other.lock(), None);
+
+    drop(second);
+    eventually("end of the part", || first.other.lock().is_none()).await;
+}
+
+#[tokio::test]
+async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
+    let reported = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&reported);
+    let hub = Hub::new(move |decisions| sink.lock().extend(decisions));
+    let ways = [serve(Arc::clone(&hub)), serve(hub)];
+
+    let member = member("picker", &[&ways[0], &ways[1]]);
+    let has = |wanted| member.links().iter().any(|(_, state)| *state == wanted);
+    eventually("streams", || {
+        has(LinkState::Joined) && has(LinkState::Duplicate)
+    })
+    .await;
+
+    let decision = v1::Decision::default().encoded();
+    for way in &ways {
+        assert!(member.report(&way.address.to_string(), std::slice::from_ref(&decision)));
+    }
+    member.leave().await;
+    eventually("report", || !reported.lock().is_empty()).await;
+    assert_eq!(reported.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn a_scorer_keeps_the_last_status_and_knows_who_has_left_in_order() {
+    let scorer = scorer();
+    let member = member("ingestor-0", &[&scorer]);
+    member.set_status("old".into());
+    member.set_status("new".into());
+
+    let process = || scorer.hub.processes().pop();
+    eventually("status", || {
+        process().is_some_and(|known| known.status == "new")
+    })
+    .await;
+    assert_eq!(process().unwrap().host, "ingestor-0");
+
+    member.leave().await;
+    eventually("departure", || process().unwrap().departure.is_some()).await;
+    assert!(process().unwrap().departure.unwrap().is_orderly);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_process_has_vanished_and_an_idle_one_has_not() {
+    let hub = Hub::new(drop);
+    let idle = Member::start("idle".to_owned(), Some(Arc::clone(&hub)), None);
+
+    let greeting = v1::ProcessMessage {
+        identity: Some(v1::ProcessIdentity::default()),
+        ..v1::ProcessMessage::default()
+    };
+    let silent = stream::iter([Ok(greeting)]).chain(stream::pending());
+    let _answers = hub.join(silent, &CancellationToken::new());
+
+    sleep(Duration::from_secs(2)).await;
+    let departure_of = |id| {
+        let mut processes = hub.processes().into_iter();
+        processes.find(|known| known.id == id).unwrap().departure
+    };
+    assert!(!departure_of(0).unwrap().is_orderly);
+    assert!(departure_of(idle.id()).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_without_an_identity_or_a_reader_is_refused() {
+    let hub = Hub::new(drop);
+    let stop = CancellationToken::new();
+    let join = |messages: Vec<v1::ProcessMessage>| {
+        let messages = stream::iter(messages).map(Ok).chain(stream::pending());
+        hub.join(messages, &stop)
+    };
+    let last_code = async |answers: ScorerStream| {
+        sleep(Duration::from_millis(1)).await;
+        let answers: Vec<_> = answers.collect().await;
+        answers.last().unwrap().as_ref().unwrap_err().code()
+    };
+
+    let nameless = join(vec![v1::ProcessMessage::default()]);
+    assert_eq!(last_code(nameless).await, tonic::Code::InvalidArgument);
+
+    let envelope = v1::Envelope {
+        to: vec![0],
+        content: vec![0; 1 << 20].into(),
+        ..v1::Envelope::default()
+    };
+    let flood = v1::ProcessMessage {
+        identity: Some(v1::ProcessIdentity::default()),
+        group: Some(GROUP),
+        envelopes: vec![envelope; 100],
+        ..v1::ProcessMessage::default()
+    };
+    assert_eq!(
+        last_code(join(vec![flood])).await,
+        tonic::Code::ResourceExhausted
+    );
+}

@@ -1,0 +1,243 @@
+//! The requests of all pickers at all endpoints, as one picker knows them.
+//!
+//! A picker counts its own requests at once, and tells the others their [`RequestState`]s. The others
+//! count those in the same [`SentRequests`] as their own, with the times at which things happened. So
+//! apart from the delay of the news, every picker has the records that a single picker would have.
+//!
+//! Sums would not do that. A conversation's turns come through different pickers, and each turn must
+//! replace the context of the one before. Nor would sums be less traffic: an engine's load changes less
+//! often than news is sent.
+
+mod other_parts;
+mod own_part;
+
+use std::hash::Hash;
+use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
+
+use self::other_parts::OtherPart;
+use self::own_part::OwnPart;
+use crate::{
+    AdapterId, AdapterState, Adapters, InFlight, Policy, SentId, SentRequest, SentRequests,
+};
+
+/// A picker tells the others at once that it has sent a request, but at most once in this time. The pause
+/// bounds what news costs a busy picker.
+pub const URGENT_NEWS_PAUSE: Duration = Duration::from_millis(5);
+
+/// All other news goes at this interval, unless urgent news takes it along.
+pub const NEWS_INTERVAL: Duration = Duration::from_millis(20);
+
+/// From this many records on, those of idle endpoints are dropped.
+const IDLE_ENDPOINTS_MAX: usize = 16_384;
+
+/// Below that number, a record is dropped after this time without a request.
+const IDLE_TTL: Duration = Duration::from_secs(600);
+
+/// Idle records are searched for once for this many new ones.
+const SWEEP_AFTER: usize = 64;
+
+/// Where a request is computed. `E` names an engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Placement<E> {
+    pub engine: E,
+    /// A data-parallel rank; `None` stands for the engine as a whole.
+    pub rank: Option<u32>,
+}
+
+impl<E> Placement<E> {
+    pub fn whole(engine: E) -> Self {
+        Self { engine, rank: None }
+    }
+}
+
+/// All that is known of one request. A later state makes the earlier ones needless.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestState<E> {
+    /// Rises with each request of its picker.
+    pub number: u64,
+    /// `None` if sender or receiver does not have the engine. The request then does not begin to count,
+    /// but its end still ends it.
+    pub placement: Option<Placement<E>>,
+    pub request: SentRequest,
+    /// Other placements at which the conversation's context has stopped counting.
+    pub left: Vec<Placement<E>>,
+    pub sent_at: Instant,
+    /// `None` while the prompt is pending.
+    pub prefill: Option<(PrefillEnd, Instant)>,
+    pub ended_at: Option<Instant>,
+}
+
+/// How a prompt has stopped being pending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PrefillEnd {
+    /// A stream has had its first token, whose time tells the engine's speed.
+    FirstToken,
+    /// The prompt was computed at an unknown time, or is computed elsewhere.
+    Untimed,
+    /// The engine will not compute the prompt, and so will not hold its context.
+    Refused,
+}
+
+#[derive(Debug)]
+pub struct Ledger<E> {
+    records: Records<E>,
+    own: OwnPart<E>,
+    /// By picker.
+    others: HashMap<u64, OtherPart<E>>,
+    /// The conversation that was resumed last, and where it has lost a context by that.
+    resumed: Option<(u64, Vec<Placement<E>>)>,
+}
+
+#[derive(Debug)]
+struct Records<E> {
+    by_placement: HashMap<Placement<E>, SentRequests>,
+    policy: Policy,
+}
+
+/// A request in the record of its engine, and in that of its rank if it names one.
+#[derive(Debug)]
+struct Entry<E> {
+    at_engine: (Placement<E>, SentId),
+    at_rank: Option<(Placement<E>, SentId)>,
+    prefill: Option<PrefillEnd>,
+}
+
+impl<E: Copy + Eq + Hash> Ledger<E> {
+    pub fn new(policy: Policy) -> Self {
+        Self {
+            records: Records {
+                by_placement: HashMap::new(),
+                policy,
+            },
+            own: OwnPart::default(),
+            others: HashMap::new(),
+            resumed: None,
+        }
+    }
+
+    /// `None` if nothing was sent there lately.
+    pub fn record(&mut self, placement: Placement<E>) -> Option<&mut SentRequests> {
+        self.records.by_placement.get_mut(&placement)
+    }
+
+    /// See [`SentRequests::in_flight`].
+    pub fn in_flight(
+        &mut self,
+        placement: Placement<E>,
+        sampled_at: Option<Instant>,
+        now: Instant,
+    ) -> InFlight {
+        match self.record(placement) {
+            Some(record) => record.in_flight(sampled_at, now),
+            None => InFlight::default(),
+        }
+    }
+
+    /// Whether an adapter is on the GPU there, by the engine's report and the requests since.
+    pub fn adapter(
+        &self,
+        placement: Placement<E>,
+        adapter: AdapterId,
+        reported: &Adapters,
+    ) -> AdapterState {
+        match self.records.by_placement.get(&placement) {
+            Some(record) => record.adapter(adapter, reported),
+            None => SentRequests::default().adapter(adapter, reported),
+        }
+    }
+
+    /// See [`SentRequests::resume`]. Returns whether the conversation has a request in flight there.
+    pub fn resume(
+        &mut self,
+        placement: Placement<E>,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> bool {
+        let Some(record) = self.record(placement) else {
+            return false;
+        };
+
+        let resumed = record.resume(conversation, prompt_tokens, now);
+        if resumed.has_lost_context {
+            self.resumed.take_if(|(last, _)| *last != conversation);
+            let (_, left) = self.resumed.get_or_insert((conversation, Vec::new()));
+            left.push(placement);
+        }
+        resumed.is_running
+    }
+}
+
+impl<E: Copy + Eq + Hash> Records<E> {
+    fn enter(&mut self, placement: Placement<E>, state: &RequestState<E>) -> Entry<E> {
+        let whole = Placement::whole(placement.engine);
+        let mut entry = Entry {
+            at_engine: (whole, self.add(whole, state)),
+            at_rank: None,
+            prefill: None,
+        };
+        if placement != whole {
+            entry.at_rank = Some((placement, self.add(placement, state)));
+        }
+        entry
+    }
+
+    /// Returns whether anything has changed. Only a refusal follows another end of the prefill.
+    fn end_prefill(&mut self, entry: &mut Entry<E>, end: PrefillEnd, now: Instant) -> bool {
+        let is_news = match entry.prefill {
+            None => true,
+            Some(earlier) => end == PrefillEnd::Refused && earlier != end,
+        };
+        if !is_news {
+            return false;
+        }
+
+        let change = match end {
+            PrefillEnd::FirstToken => SentRequests::first_token,
+            PrefillEnd::Untimed => SentRequests::end_prefill,
+            PrefillEnd::Refused => SentRequests::refuse,
+        };
+        entry.prefill = Some(end);
+        self.update(entry, change, now);
+        true
+    }
+
+    fn end(&mut self, entry: &Entry<E>, now: Instant) {
+        self.update(entry, SentRequests::end, now);
+    }
+
+    fn update(
+        &mut self,
+        entry: &Entry<E>,
+        change: fn(&mut SentRequests, SentId, Instant),
+        now: Instant,
+    ) {
+        for (placement, id) in [entry.at_engine].into_iter().chain(entry.at_rank) {
+            if let Some(record) = self.by_placement.get_mut(&placement) {
+                change(record, id, now);
+            }
+        }
+    }
+
+    fn add(&mut self, placement: Placement<E>, state: &RequestState<E>) -> SentId {
+        let is_sweep_due = self.by_placement.len().is_multiple_of(SWEEP_AFTER);
+        if is_sweep_due && !self.by_placement.contains_key(&placement) {
+            self.drop_idle(state.sent_at);
+        }
+
+        let record = self.by_placement.entry(placement).or_default();
+        record.send(&self.policy, &state.request, state.sent_at)
+    }
+
+    fn drop_idle(&mut self, now: Instant) {
+        let ttl = if self.by_placement.len() < IDLE_ENDPOINTS_MAX {
+            IDLE_TTL
+        } else {
+            Duration::ZERO
+        };
+        self.by_placement
+            .retain(|_, record| !record.is_idle_for(ttl, now));
+    }
+}

@@ -1,0 +1,175 @@
+//! The requests of the other pickers.
+
+use std::hash::Hash;
+use std::time::Instant;
+
+use hashbrown::{HashMap, HashSet};
+
+use super::{Entry, IDLE_TTL, Ledger, Placement, PrefillEnd, Records, RequestState};
+
+/// Further requests of one picker count only through the engines' metrics.
+const IN_FLIGHT_MAX: usize = 1 << 17;
+
+#[derive(Debug)]
+pub(super) struct OtherPart<E> {
+    in_flight: HashMap<u64, Entry<E>>,
+    /// Ended requests up to this number have been counted, and may come again in a whole part.
+    highest_number: u64,
+    /// Set while the picker is gone. It may be only cut off, so `highest_number` is kept for a while.
+    ended_at: Option<Instant>,
+}
+
+/// One moment in the life of a request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Sent,
+    PrefillEnded,
+    Ended,
+}
+
+impl<E: Copy + Eq + Hash> Ledger<E> {
+    /// Counts what another picker's [`take_changes`](Self::take_changes) has returned.
+    pub fn apply_changes(&mut self, picker: u64, states: &[RequestState<E>]) {
+        let part = self.others.entry(picker).or_insert_with(|| OtherPart {
+            in_flight: HashMap::new(),
+            highest_number: 0,
+            ended_at: None,
+        });
+        part.ended_at = None;
+
+        // The order decides which context a turn replaces, and which prompts have waited for others.
+        let mut steps = part.new_steps(states);
+        steps.sort_unstable_by_key(|(time, step, state)| (*time, *step, state.number));
+
+        for (time, step, state) in steps {
+            part.take_step(&mut self.records, step, state, time);
+        }
+    }
+
+    /// Counts another picker's [`whole_part`](Self::whole_part), in place of what was known of it.
+    pub fn apply_whole(&mut self, picker: u64, states: &[RequestState<E>], now: Instant) {
+        self.apply_changes(picker, states);
+
+        let listed: HashSet<_> = states.iter().map(|state| state.number).collect();
+        if let Some(part) = self.others.get_mut(&picker) {
+            part.end_all_but(&listed, &mut self.records, now);
+        }
+    }
+
+    /// The requests that all other pickers have in flight.
+    pub fn others_in_flight(&self) -> usize {
+        self.others.values().map(|part| part.in_flight.len()).sum()
+    }
+
+    /// The picker is gone, and its requests have ended with it. Engines keep the contexts that they have
+    /// computed, so its conversations go on counting.
+    pub fn end_part(&mut self, picker: u64, now: Instant) {
+        if let Some(part) = self.others.get_mut(&picker) {
+            part.end_all_but(&HashSet::new(), &mut self.records, now);
+            part.in_flight.shrink_to_fit();
+            part.ended_at = Some(now);
+        }
+
+        let is_recent = |ended_at: Instant| now.duration_since(ended_at) < IDLE_TTL;
+        self.others
+            .retain(|_, part| part.ended_at.is_none_or(is_recent));
+    }
+}
+
+impl<E: Copy + Eq + Hash> OtherPart<E> {
+    fn new_steps<'a>(
+        &self,
+        states: &'a [RequestState<E>],
+    ) -> Vec<(Instant, Step, &'a RequestState<E>)> {
+        let mut steps = Vec::new();
+        for state in states {
+            if !self.in_flight.contains_key(&state.number) {
+                let was_counted = state.ended_at.is_some() && state.number <= self.highest_number;
+                if was_counted {
+                    continue;
+                }
+                steps.push((state.sent_at, Step::Sent, state));
+            }
+
+            // No sender's times may put the steps of a request out of order.
+            let mut time = state.sent_at;
+            if let Some((_, prefill_ended_at)) = state.prefill {
+                time = time.max(prefill_ended_at);
+                steps.push((time, Step::PrefillEnded, state));
+            }
+            if let Some(ended_at) = state.ended_at {
+                steps.push((time.max(ended_at), Step::Ended, state));
+            }
+        }
+        steps
+    }
+
+    fn take_step(
+        &mut self,
+        records: &mut Records<E>,
+        step: Step,
+        state: &RequestState<E>,
+        time: Instant,
+    ) {
+        let number = state.number;
+        match step {
+            Step::Sent => {
+                self.highest_number = self.highest_number.max(number);
+                if let Some(placement) = state.placement
+                    && self.in_flight.len() < IN_FLIGHT_MAX
+                    && !self.in_flight.contains_key(&number)
+                {
+                    resume_as_sender(records, placement, state);
+                    self.in_flight
+                        .insert(number, records.enter(placement, state));
+                }
+            }
+            Step::PrefillEnded => {
+                if let Some(entry) = self.in_flight.get_mut(&number)
+                    && let Some((end, _)) = state.prefill
+                {
+                    records.end_prefill(entry, end, time);
+                }
+            }
+            Step::Ended => {
+                if let Some(entry) = self.in_flight.remove(&number) {
+                    records.end(&entry, time);
+                }
+            }
+        }
+    }
+
+    fn end_all_but(&mut self, kept: &HashSet<u64>, records: &mut Records<E>, now: Instant) {
+        let ended = self
+            .in_flight
+            .extract_if(|number, _| !kept.contains(number));
+        let mut ended: Vec<_> = ended.collect();
+        ended.sort_unstable_by_key(|(number, _)| *number);
+
+        for (_, mut entry) in ended {
+            if entry.prefill.is_none() {
+                records.end_prefill(&mut entry, PrefillEnd::Refused, now);
+            }
+            records.end(&entry, now);
+        }
+    }
+}
+
+/// Takes the conversation's earlier context away wherever the request's own picker has.
+fn resume_as_sender<E: Copy + Eq + Hash>(
+    records: &mut Records<E>,
+    chosen: Placement<E>,
+    state: &RequestState<E>,
+) {
+    let Some(conversation) = state.request.conversation else {
+        return;
+    };
+
+    let whole = Placement::whole(chosen.engine);
+    let at_rank = (chosen != whole).then_some(chosen);
+    for placement in state.left.iter().copied().chain([whole]).chain(at_rank) {
+        if let Some(record) = records.by_placement.get_mut(&placement) {
+            record.resume(conversation, state.request.prompt_tokens, state.sent_at);
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! This picker's part of the live view, and its use of the other pickers' parts.
+//!
+//! One task sends and receives for all topics, so no request waits for it:
+//!
+//! | topic | where | tells the other pickers |
+//! |---|---|---|
+//! | requests | `live/requests.rs` | what was sent, has had its first token, and has ended |
+//! | samples | `live/samples.rs` | the metrics of the engines that this picker reads |
+//! | queue | `admit/flow_control.rs` | what waits here, and how many requests each tenant has |
+//!
+//! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
+
+mod questions;
+mod requests;
+mod samples;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use common_live::{Exchange, News, Received};
+use common_server::metrics::Gauge;
+use proto_api::v1::PickerNews;
+use router_cost::{NEWS_INTERVAL, URGENT_NEWS_PAUSE};
+use router_monitor::{EngineKeys, Engines, SampleExchange};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use self::requests::RequestsTopic;
+use self::samples::SamplesTopic;
+use crate::history::in_flight::InFlightTracker;
+use crate::{PickerSettings, Scorers, stable_hash};
+
+pub use questions::OtherPickers;
+
+/// A picker without others only follows its pool's name, and discards its news.
+const INTERVAL_ALONE: Duration = Duration::from_millis(500);
+
+/// One kind of news. Each topic has fields of its own in [`PickerNews`].
+pub(crate) trait Topic: Send + 'static {
+    /// Writes what has changed since the last call.
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost>;
+
+    /// Nobody is there to read the changes.
+    fn discard_changes(&mut self);
+
+    fn write_whole(&mut self, news: &mut PickerNews);
+
+    fn read(&mut self, news: &PickerNews, origin: Origin);
+
+    /// Forgets a picker's part.
+    fn end_part(&mut self, picker: u64);
+}
+
+/// A topic cannot say what has changed, so the other pickers need the whole part.
+#[derive(Debug)]
+pub(crate) struct ChangesLost;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    pub(crate) picker: u64,
+    pub(crate) sent_at: std::time::Instant,
+    /// The news replaces all that is known of that picker.
+    pub(crate) is_whole: bool,
+}
+
+/// Tells the task that there is urgent news.
+#[derive(Default)]
+pub(crate) struct NewsBell {
+    rung: Notify,
+    has_listeners: AtomicBool,
+}
+
+impl NewsBell {
+    /// Costs nothing while there is no other picker.
+    pub(crate) fn ring(&self) {
+        if self.has_listeners.load(Relaxed) {
+            self.rung.notify_one();
+        }
+    }
+}
+
+/// What the task is made of.
+pub(crate) struct LiveParts<'a> {
+    pub(crate) engines: &'a Arc<Engines>,
+    pub(crate) in_flight: &'a Arc<InFlightTracker>,
+    pub(crate) queue: Option<Box<dyn Topic>>,
+    pub(crate) bell: &'a Arc<NewsBell>,
+}
+
+/// Runs the task until the scorers are stopped.
+pub(crate) fn start(
+    scorers: &Scorers,
+    settings: &PickerSettings,
+    parts: LiveParts<'_>,
+) -> Arc<OtherPickers> {
+    let member = scorers.member();
+    let engines = parts.engines;
+    let keys = || EngineKeys::new(Arc::clone(engines), member.host().to_owned());
+    let others = OtherPickers::new(member.id(), keys(), Arc::clone(parts.bell));
+
+    let Some(exchange) = member.exchange(group_of(settings.cluster.as_deref(), engines)) else {
+        return others;
+    };
+
+    // The queue is written first. A request that leaves it meanwhile is then told twice, not missed.
+    let mut topics = Vec::from_iter(parts.queue);
+    topics.push(Box::new(RequestsTopic::new(
+        Arc::clone(parts.in_flight),
+        keys(),
+        scorers.stats().other_pickers_requests.clone(),
+    )));
+    topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
+
+    let task = NewsTask {
+        exchange,
+        topics,
+        others: Arc::clone(&others),
+        engines: Arc::clone(engines),
+        cluster: settings.cluster.clone(),
+        other_pickers: scorers.stats().other_pickers.clone(),
+    };
+    scorers.spawn(task.run(Arc::clone(parts.bell)));
+
+    // For scorers of release 4c3813dc.
+    let samples = SampleExchange::new(keys(), member.id());
+    let pause = samples::pause_between_batches(settings);
+    scorers.share_readings(samples, pause, engines, settings);
+    others
+}
+
+/// Pickers exchange news if they have the same pool.
+fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
+    stable_hash(&(cluster, &engines.current().view.pool))
+}
+
+struct NewsTask {
+    exchange: Exchange,
+    topics: Vec<Box<dyn Topic>>,
+    others: Arc<OtherPickers>,
+    engines: Arc<Engines>,
+    cluster: Option<String>,
+    other_pickers: Gauge,
+}
+
+impl NewsTask {
+    async fn run(mut self, bell: Arc<NewsBell>) {
+        let mut due_at = Instant::now();
+        let mut urgent_not_before = due_at;
+        let mut is_urgent = false;
+
+        loop {
+            tokio::select! {
+                received = self.exchange.receive() => {
+                    received.into_iter().for_each(|received| self.take(received));
+                    self.count_others(&bell);
+                    is_urgent |= self.exchange.is_whole_due();
+                }
+                () = bell.rung.notified(), if !is_urgent => is_urgent = true,
+                () = sleep_until(due_at) => {}
+            }
+
+            if is_urgent {
+                due_at = due_at.min(urgent_not_before);
+            }
+            let now = Instant::now();
+            if now < due_at {
+                continue;
+            }
+
+            self.publish();
+            if std::mem::take(&mut is_urgent) {
+                urgent_not_before = now + URGENT_NEWS_PAUSE;
+            }
+            due_at = match self.exchange.others().len() {
+                0 => now + INTERVAL_ALONE,
+                _ => now + NEWS_INTERVAL,
+            };
+        }
+    }
+
+    fn publish(&mut self) {
+        let group = group_of(self.cluster.as_deref(), &self.engines);
+        self.exchange.set_group(group);
+        self.others.send(&self.exchange);
+
+        // The whole part, with which a picker begins, makes the changes before it needless.
+        if self.exchange.others().len() == 0 {
+            self.topics
+                .iter_mut()
+                .for_each(|topic| topic.discard_changes());
+            return;
+        }
+
+        let mut changes = PickerNews::default();
+        for topic in &mut self.topics {
+            if topic.write_changes(&mut changes).is_err() {
+                self.exchange.start_over();
+            }
+        }
+
+        let changes = (changes != PickerNews::default()).then(|| changes.encoded());
+        self.exchange.publish(changes, || {
+            let mut whole = PickerNews::default();
+            for topic in &mut self.topics {
+                topic.write_whole(&mut whole);
+            }
+            whole.encoded()
+        });
+    }
+
+    fn take(&mut self, received: Received) {
+        match received {
+            Received::Whole(news) => self.read(news, true),
+            Received::Changes(news) => self.read(news, false),
+            Received::Direct(News { from, content, .. }) => {
+                if let Some(news) = PickerNews::decoded(content) {
+                    self.others.receive(from, news);
+                }
+            }
+            Received::Ended(picker) => {
+                for topic in &mut self.topics {
+                    topic.end_part(picker);
+                }
+            }
+        }
+    }
+
+    fn read(&mut self, news: News, is_whole: bool) {
+        let origin = Origin {
+            picker: news.from,
+            sent_at: news.sent_at,
+            is_whole,
+        };
+        let Some(news) = PickerNews::decoded(news.content) else {
+            tracing::debug!(
+                picker = origin.picker,
+                "another picker's news cannot be decoded"
+            );
+            return;
+        };
+
+        for topic in &mut self.topics {
+            topic.read(&news, origin);
+        }
+    }
+
+    fn count_others(&self, bell: &NewsBell) {
+        if self.others.set_pickers(self.exchange.others()) {
+            let count = self.exchange.others().len();
+            bell.has_listeners.store(count > 0, Relaxed);
+            self.other_pickers.set(count as u64);
+            tracing::info!(others = count, "pickers in the live view");
+        }
+    }
+}

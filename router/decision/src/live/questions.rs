@@ -1,0 +1,275 @@
+//! What a picker asks of the others when a client comes back to it with something that another picker has
+//! given out: the id of a stored response, or a ticket of `Pick`.
+//!
+//! These are too many to be told to every picker in advance. And the client may come back sooner than any
+//! news, whereas the other picker has known the answer before the client.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use common_live::Exchange;
+use parking_lot::Mutex;
+use proto_api::limits::PICK_REPORTS;
+use proto_api::v1::picker_question::Subject;
+use proto_api::v1::{self, PickerNews};
+use router_monitor::{EngineId, EngineKeys};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use super::NewsBell;
+
+/// Answers take milliseconds. After this time the asker goes on without one.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The ids and reports of all open questions together. It bounds the size of a message.
+const SUBJECTS_MAX: usize = PICK_REPORTS;
+
+type ObjectFinder = dyn Fn(&str) -> Option<EngineId> + Send + Sync;
+type TicketTaker = dyn Fn(&v1::PickReport, bool) -> bool + Send + Sync;
+
+/// The other pickers of the pool, as far as the live view reaches them.
+pub struct OtherPickers {
+    own_tag: u32,
+    questions: Mutex<Questions>,
+    subjects: Semaphore,
+    keys: Mutex<EngineKeys>,
+    bell: Arc<NewsBell>,
+    find_object: OnceLock<Box<ObjectFinder>>,
+    take_report: OnceLock<Box<TicketTaker>>,
+}
+
+#[derive(Default)]
+struct Questions {
+    pickers: Vec<u64>,
+    last_number: u64,
+    open: HashMap<u64, OpenQuestion>,
+    /// By the pickers to which they go.
+    unsent: BTreeMap<Vec<u64>, PickerNews>,
+}
+
+struct OpenQuestion {
+    /// The pickers that have not answered yet.
+    awaited: Vec<u64>,
+    /// Dropped when nobody is awaited any more.
+    reply: oneshot::Sender<v1::PickerAnswer>,
+}
+
+/// Closes a question when its asker stops waiting.
+struct Asking<'a> {
+    questions: &'a Mutex<Questions>,
+    number: u64,
+}
+
+impl OtherPickers {
+    pub(super) fn new(own_id: u64, keys: EngineKeys, bell: Arc<NewsBell>) -> Arc<Self> {
+        Arc::new(Self {
+            own_tag: tag_of(own_id),
+            questions: Mutex::default(),
+            subjects: Semaphore::new(SUBJECTS_MAX),
+            keys: Mutex::new(keys),
+            bell,
+            find_object: OnceLock::new(),
+            take_report: OnceLock::new(),
+        })
+    }
+
+    /// The number that this picker puts into its tickets, so that the others know whose they are.
+    #[must_use]
+    pub fn own_tag(&self) -> u32 {
+        self.own_tag
+    }
+
+    /// Whether another picker with this tag is reached.
+    #[must_use]
+    pub fn has_tag(&self, tag: u32) -> bool {
+        let pickers = &self.questions.lock().pickers;
+        pickers.iter().any(|picker| tag_of(*picker) == tag)
+    }
+
+    /// Sets how this picker finds the engine of a stored object for the others.
+    pub fn answer_objects(&self, find: impl Fn(&str) -> Option<EngineId> + Send + Sync + 'static) {
+        self.find_object.get_or_init(|| Box::new(find));
+    }
+
+    /// Sets how this picker applies a report that was made at another. `take` also gets whether the caller
+    /// is trusted, and returns whether the ticket was open.
+    pub fn answer_tickets(
+        &self,
+        take: impl Fn(&v1::PickReport, bool) -> bool + Send + Sync + 'static,
+    ) {
+        self.take_report.get_or_init(|| Box::new(take));
+    }
+
+    /// The engine that keeps the object, if another picker knows it.
+    pub async fn locate_object(&self, id: &str) -> Option<EngineId> {
+        let subject = Subject::StoredObject(id.to_owned());
+        let answer = self.ask(|_| true, subject, 1).await?;
+
+        let mut keys = self.keys.lock();
+        keys.refresh();
+        Some(keys.engine(answer.engine?)?.id)
+    }
+
+    /// Passes reports on to the picker with this tag. Returns for each whether its ticket was open, or
+    /// `None` if that picker has not answered.
+    pub async fn report_tickets(
+        &self,
+        tag: u32,
+        reports: Vec<v1::PickReport>,
+        trusted: bool,
+    ) -> Option<Vec<bool>> {
+        let count = u32::try_from(reports.len()).ok()?;
+        let subject = Subject::Tickets(v1::TicketReports { reports, trusted });
+        let answer = self.ask(|id| tag_of(id) == tag, subject, count).await?;
+        Some(answer.were_open)
+    }
+
+    /// The first answer that says anything.
+    async fn ask(
+        &self,
+        is_asked: impl Fn(u64) -> bool,
+        subject: Subject,
+        subjects: u32,
+    ) -> Option<v1::PickerAnswer> {
+        let answered = async {
+            let _permit = self.subjects.acquire_many(subjects).await.ok()?;
+            let (number, answer) = self.questions.lock().open(is_asked, subject)?;
+            let _asking = Asking {
+                questions: &self.questions,
+                number,
+            };
+
+            self.bell.ring();
+            answer.await.ok()
+        };
+        timeout(ANSWER_TIMEOUT, answered).await.ok()?
+    }
+
+    /// Returns whether the pickers differ from those before.
+    pub(super) fn set_pickers(&self, pickers: impl Iterator<Item = u64>) -> bool {
+        let pickers: Vec<_> = pickers.collect();
+        let mut questions = self.questions.lock();
+        if questions.pickers == pickers {
+            return false;
+        }
+
+        questions.open.retain(|_, open| {
+            open.awaited.retain(|picker| pickers.contains(picker));
+            !open.awaited.is_empty()
+        });
+        questions.pickers = pickers;
+        true
+    }
+
+    /// Sends the questions and answers that have gathered.
+    pub(super) fn send(&self, exchange: &Exchange) {
+        let unsent = std::mem::take(&mut self.questions.lock().unsent);
+        for (pickers, news) in unsent {
+            exchange.send_to(&pickers, &news.encoded());
+        }
+    }
+
+    pub(super) fn receive(&self, from: u64, news: PickerNews) {
+        let answers: Vec<_> = news
+            .questions
+            .iter()
+            .map(|question| self.answer(question))
+            .collect();
+
+        let mut questions = self.questions.lock();
+        for answer in news.answers {
+            questions.take_answer(from, answer);
+        }
+
+        if !answers.is_empty() {
+            let unsent = questions.unsent.entry(vec![from]).or_default();
+            unsent.answers.extend(answers);
+            self.bell.ring();
+        }
+    }
+
+    fn answer(&self, question: &v1::PickerQuestion) -> v1::PickerAnswer {
+        let mut answer = v1::PickerAnswer {
+            number: question.number,
+            ..v1::PickerAnswer::default()
+        };
+
+        match &question.subject {
+            Some(Subject::StoredObject(id)) => answer.engine = self.key_of_engine_with(id),
+            Some(Subject::Tickets(tickets)) => {
+                if let Some(take) = self.take_report.get() {
+                    let reports = tickets.reports.iter();
+                    answer.were_open = reports
+                        .map(|report| take(report, tickets.trusted))
+                        .collect();
+                }
+            }
+            // The subject is one of a later release.
+            None => {}
+        }
+        answer
+    }
+
+    fn key_of_engine_with(&self, object: &str) -> Option<u64> {
+        let engine = self.find_object.get()?(object)?;
+
+        let mut keys = self.keys.lock();
+        keys.refresh();
+        keys.key(engine)
+    }
+}
+
+impl Questions {
+    /// `None` if there is nobody to ask.
+    fn open(
+        &mut self,
+        is_asked: impl Fn(u64) -> bool,
+        subject: Subject,
+    ) -> Option<(u64, oneshot::Receiver<v1::PickerAnswer>)> {
+        let mut awaited = self.pickers.clone();
+        awaited.retain(|picker| is_asked(*picker));
+        if awaited.is_empty() {
+            return None;
+        }
+
+        self.last_number += 1;
+        let number = self.last_number;
+        let unsent = self.unsent.entry(awaited.clone()).or_default();
+        unsent.questions.push(v1::PickerQuestion {
+            number,
+            subject: Some(subject),
+        });
+
+        let (reply, answer) = oneshot::channel();
+        self.open.insert(number, OpenQuestion { awaited, reply });
+        Some((number, answer))
+    }
+
+    fn take_answer(&mut self, from: u64, answer: v1::PickerAnswer) {
+        let Some(mut open) = self.open.remove(&answer.number) else {
+            return;
+        };
+
+        if answer.engine.is_some() || !answer.were_open.is_empty() {
+            // This fails if the asker has just left.
+            let _ = open.reply.send(answer);
+            return;
+        }
+
+        open.awaited.retain(|picker| *picker != from);
+        if !open.awaited.is_empty() {
+            self.open.insert(answer.number, open);
+        }
+    }
+}
+
+impl Drop for Asking<'_> {
+    fn drop(&mut self) {
+        self.questions.lock().open.remove(&self.number);
+    }
+}
+
+fn tag_of(picker: u64) -> u32 {
+    picker as u32
+}

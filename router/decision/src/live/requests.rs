@@ -1,0 +1,159 @@
+//! Connects the ledger of requests in flight to the other pickers. On the wire engines are keys, and times
+//! are ages, because the pickers' clocks differ.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use common_server::metrics::Gauge;
+use proto_api::v1::{self, PickerNews, PrefillOutcome};
+use router_cost::{AdapterId, PrefillEnd, RequestState, SentRequest};
+use router_monitor::{EngineId, EngineKeys};
+
+use super::{ChangesLost, Origin, Topic};
+use crate::history::Placement;
+use crate::history::in_flight::InFlightTracker;
+
+pub(super) struct RequestsTopic {
+    tracker: Arc<InFlightTracker>,
+    keys: EngineKeys,
+    others_in_flight: Gauge,
+}
+
+impl RequestsTopic {
+    pub(super) fn new(
+        tracker: Arc<InFlightTracker>,
+        keys: EngineKeys,
+        others_in_flight: Gauge,
+    ) -> Self {
+        Self {
+            tracker,
+            keys,
+            others_in_flight,
+        }
+    }
+
+    fn write(&mut self, states: &[RequestState<EngineId>], news: &mut PickerNews) {
+        self.keys.refresh();
+        let now = Instant::now();
+        news.requests = states.iter().map(|state| self.encode(state, now)).collect();
+    }
+
+    fn encode(&self, state: &RequestState<EngineId>, now: Instant) -> v1::RequestNews {
+        let age_us = |time: Instant| now.duration_since(time).as_micros() as u64;
+        let engine_rank = |placement: &Placement| {
+            Some(v1::EngineRank {
+                engine: self.keys.key(placement.engine)?,
+                rank: placement.rank,
+            })
+        };
+
+        let prefill = match state.prefill {
+            None => PrefillOutcome::Pending,
+            Some((PrefillEnd::FirstToken, _)) => PrefillOutcome::FirstToken,
+            Some((PrefillEnd::Untimed, _)) => PrefillOutcome::Untimed,
+            Some((PrefillEnd::Refused, _)) => PrefillOutcome::Refused,
+        };
+
+        let request = &state.request;
+        v1::RequestNews {
+            number: state.number,
+            at: state.placement.as_ref().and_then(engine_rank),
+            prompt_tokens: request.prompt_tokens,
+            cached_tokens: request.cached_tokens,
+            fetched_tokens: request.fetched_tokens,
+            repeated_tokens: request.repeated_tokens,
+            conversation: request.conversation,
+            adapter: request.adapter.map(u64::from),
+            streamed: request.is_streamed,
+            left: state.left.iter().filter_map(engine_rank).collect(),
+            sent_age_us: age_us(state.sent_at),
+            prefill: prefill.into(),
+            prefill_age_us: state.prefill.map_or(0, |(_, time)| age_us(time)),
+            ended_age_us: state.ended_at.map(age_us),
+        }
+    }
+
+    fn decode(&self, news: &v1::RequestNews, sent_at: Instant) -> RequestState<EngineId> {
+        // The clock of a machine that has just started may not reach back that far.
+        let time = |age_us| {
+            let age = Duration::from_micros(age_us);
+            sent_at.checked_sub(age).unwrap_or(sent_at)
+        };
+        let placement = |at: &v1::EngineRank| {
+            Some(Placement {
+                engine: self.keys.engine(at.engine)?.id,
+                rank: at.rank,
+            })
+        };
+
+        let prefill = match news.prefill() {
+            PrefillOutcome::Pending => None,
+            PrefillOutcome::FirstToken => Some(PrefillEnd::FirstToken),
+            PrefillOutcome::Untimed => Some(PrefillEnd::Untimed),
+            PrefillOutcome::Refused => Some(PrefillEnd::Refused),
+        };
+
+        RequestState {
+            number: news.number,
+            placement: news.at.as_ref().and_then(placement),
+            request: SentRequest {
+                prompt_tokens: news.prompt_tokens,
+                cached_tokens: news.cached_tokens,
+                fetched_tokens: news.fetched_tokens,
+                repeated_tokens: news.repeated_tokens,
+                conversation: news.conversation,
+                adapter: news.adapter.map(AdapterId::from),
+                is_streamed: news.streamed,
+            },
+            left: news.left.iter().filter_map(placement).collect(),
+            sent_at: time(news.sent_age_us),
+            prefill: prefill.map(|end| (end, time(news.prefill_age_us))),
+            ended_at: news.ended_age_us.map(time),
+        }
+    }
+}
+
+impl Topic for RequestsTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        let changes = self.tracker.lock().ledger.take_changes();
+        self.write(&changes.ok_or(ChangesLost)?, news);
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        self.tracker.lock().ledger.discard_changes();
+    }
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        let whole = self.tracker.lock().ledger.whole_part();
+        self.write(&whole, news);
+    }
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if news.requests.is_empty() && !origin.is_whole {
+            return;
+        }
+
+        self.keys.refresh();
+        let decode = |request| self.decode(request, origin.sent_at);
+        let states: Vec<_> = news.requests.iter().map(decode).collect();
+
+        let mut records = self.tracker.lock();
+        if origin.is_whole {
+            records
+                .ledger
+                .apply_whole(origin.picker, &states, records.now);
+        } else {
+            records.ledger.apply_changes(origin.picker, &states);
+        }
+        self.others_in_flight
+            .set(records.ledger.others_in_flight() as u64);
+    }
+
+    fn end_part(&mut self, picker: u64) {
+        let mut records = self.tracker.lock();
+        records.ledger.end_part(picker, records.now);
+        self.others_in_flight
+            .set(records.ledger.others_in_flight() as u64);
+    }
+}

@@ -1,0 +1,68 @@
+//! Passes engines' metrics samples between pickers, so that each engine is read by one of them.
+
+use std::time::{Duration, Instant};
+
+use proto_api::v1::PickerNews;
+use router_cost::NEWS_INTERVAL;
+use router_monitor::{EngineKeys, SampleExchange};
+
+use super::{ChangesLost, Origin, Topic};
+use crate::PickerSettings;
+
+/// Samples are sent this often within one interval between scrapes.
+const BATCHES_PER_INTERVAL: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+pub(super) struct SamplesTopic {
+    exchange: SampleExchange,
+    /// A batch visits every engine, which is too much for each urgent piece of news.
+    pause: Duration,
+    next_batch_at: Instant,
+}
+
+/// The time between two batches of samples.
+pub(super) fn pause_between_batches(settings: &PickerSettings) -> Duration {
+    (settings.scrape.interval / BATCHES_PER_INTERVAL).clamp(NEWS_INTERVAL, PAUSE_MAX)
+}
+
+impl SamplesTopic {
+    pub(super) fn new(keys: EngineKeys, picker: u64, settings: &PickerSettings) -> Self {
+        Self {
+            exchange: SampleExchange::new(keys, picker),
+            // News goes at its own times, so a batch may be a little early.
+            pause: pause_between_batches(settings) - NEWS_INTERVAL / 2,
+            next_batch_at: Instant::now(),
+        }
+    }
+}
+
+/// A sample is soon replaced by the next one, so there is no whole part and nothing to end.
+impl Topic for SamplesTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        let now = Instant::now();
+        if now < self.next_batch_at {
+            return Ok(());
+        }
+        self.next_batch_at = now + self.pause;
+
+        let batch = self.exchange.outgoing();
+        if !batch.is_empty() {
+            news.samples = batch.into();
+            news.sample_format = SampleExchange::FORMAT;
+        }
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {}
+
+    fn write_whole(&mut self, _: &mut PickerNews) {}
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if news.sample_format == SampleExchange::FORMAT {
+            self.exchange
+                .incoming(origin.picker, &news.samples, origin.sent_at);
+        }
+    }
+
+    fn end_part(&mut self, _: u64) {}
+}

@@ -1,0 +1,159 @@
+//! Turns, priorities and limits are the cluster's, although each picker has its own queue.
+
+use std::num::NonZeroU32;
+use std::sync::Mutex;
+
+use common_live::Hub;
+
+use super::*;
+use crate::live_view::{hear_each_other, joined};
+
+const STEP: Duration = Duration::from_millis(200);
+
+/// Pickers of one engine.
+struct Cluster {
+    pickers: Vec<Picker>,
+    /// The tenants of the requests, in the order of their admission.
+    admitted: Mutex<Vec<&'static str>>,
+    at_engine: AtomicUsize,
+    most_at_engine: AtomicUsize,
+}
+
+impl Cluster {
+    /// The engine is saturated with `capacity` requests.
+    async fn new(pickers: usize, capacity: u32, flow_control: &FlowControlSettings) -> Self {
+        let hub = Hub::new(drop);
+        let view = PoolView {
+            objectives: [("urgent".to_owned(), 1)].into(),
+            ..pool(Strategy::LoadOnly, &[A])
+        };
+        let mut settings = PickerSettings {
+            flow_control: flow_control.clone(),
+            ..PickerSettings::default()
+        };
+        settings.policy.saturated_waiting = capacity - 1;
+
+        let picker = |_| joined(&hub, view.clone(), settings.clone());
+        let pickers: Vec<_> = (0..pickers).map(picker).collect();
+        hear_each_other(&pickers).await;
+        Self {
+            pickers,
+            admitted: Mutex::default(),
+            at_engine: AtomicUsize::new(0),
+            most_at_engine: AtomicUsize::new(0),
+        }
+    }
+
+    /// Every picker gets a sample with this many waiting requests.
+    fn sampled(&self, waiting: u32) {
+        for picker in &self.pickers {
+            picker.sampled(&EngineLoad::of(Load {
+                waiting,
+                ..Load::default()
+            }));
+        }
+    }
+
+    /// The request arrives after `steps`, and keeps the engine for one step.
+    async fn serve(&self, steps: u32, picker: usize, tenant: &'static str) {
+        sleep(steps * STEP).await;
+        let request = match tenant {
+            "urgent" => with_objective(tenant),
+            _ => of(tenant),
+        };
+        let routed = self.pickers[picker].decider.decide(request).await.unwrap();
+        self.admitted.lock().unwrap().push(tenant);
+
+        let at_engine = self.at_engine.fetch_add(1, Ordering::Relaxed) + 1;
+        self.most_at_engine.fetch_max(at_engine, Ordering::Relaxed);
+        sleep(STEP).await;
+        self.at_engine.fetch_sub(1, Ordering::Relaxed);
+        drop(routed);
+    }
+
+    /// The requests arrive one after the other while the engine is saturated. Returns their order.
+    async fn order_of(&self, requests: &[(usize, &'static str)]) -> Vec<&'static str> {
+        self.sampled(9);
+        let serving = (0..)
+            .zip(requests)
+            .map(|(steps, (picker, tenant))| self.serve(steps, *picker, tenant));
+        let freeing = async {
+            sleep((requests.len() as u32 + 1) * STEP).await;
+            self.sampled(0);
+        };
+
+        join(join_all(serving), freeing).await;
+        self.admitted.lock().unwrap().clone()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
+    let cluster = Cluster::new(3, 1, &enabled()).await;
+    let flood = [0, 1, 2, 0, 1, 2].map(|picker| (picker, "flood"));
+    let quiet = [(0, "quiet"); 3];
+
+    let order = cluster.order_of(&[&flood[..], &quiet].concat()).await;
+    assert_eq!(
+        order[..6],
+        ["flood", "quiet", "flood", "quiet", "flood", "quiet"]
+    );
+    assert_eq!(cluster.most_at_engine.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_higher_priority_at_another_picker_goes_first() {
+    let cluster = Cluster::new(2, 1, &enabled()).await;
+    let requests = [(0, "usual"), (0, "usual"), (1, "urgent"), (1, "urgent")];
+    assert_eq!(
+        cluster.order_of(&requests).await,
+        ["urgent", "urgent", "usual", "usual"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_picker_that_does_not_take_its_turn_is_passed_over() {
+    let cluster = Cluster::new(2, 1, &enabled()).await;
+    cluster.sampled(9);
+
+    // Only the second picker learns that the engine has capacity.
+    let stuck = cluster.serve(0, 0, "first");
+    let passing = async {
+        sleep(STEP).await;
+        cluster.pickers[1].sampled(&EngineLoad::of(Load::default()));
+        cluster.serve(0, 1, "second").await;
+        cluster.sampled(0);
+    };
+
+    join(stuck, passing).await;
+    assert_eq!(*cluster.admitted.lock().unwrap(), ["second", "first"]);
+}
+
+/// The most requests of one tenant that four pickers have at an engine with capacity for all.
+async fn most_at_engine(flow_control: &FlowControlSettings) -> usize {
+    let cluster = Cluster::new(4, 100, flow_control).await;
+    cluster.sampled(0);
+
+    let arriving = (0..24).map(async |number: u32| {
+        sleep(number * STEP / 10).await;
+        cluster.serve(0, number as usize % 4, "tenant").await;
+    });
+
+    join_all(arriving).await;
+    cluster.most_at_engine.load(Ordering::Relaxed)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_clusters_limit_counts_over_all_pickers_and_the_pickers_limit_for_each() {
+    let in_cluster = FlowControlSettings {
+        cluster_tenant_requests: NonZeroU32::new(2),
+        ..enabled()
+    };
+    assert_eq!(most_at_engine(&in_cluster).await, 2);
+
+    let at_each = FlowControlSettings {
+        tenant_requests: NonZeroU32::new(1),
+        ..enabled()
+    };
+    assert_eq!(most_at_engine(&at_each).await, 4);
+}
