@@ -11,6 +11,7 @@
 
 mod caches;
 mod figures;
+mod live_view;
 mod options;
 mod queue;
 mod router;
@@ -27,7 +28,7 @@ pub use figures::{StageFigures, Summary, Totals};
 pub use options::{Absence, FleetOptions, STEP_SECONDS};
 pub use router::Strategy;
 pub use simulation::{Fleet, FleetOutcome};
-pub(crate) use traces::Trace;
+pub(crate) use traces::{BLOCK_TOKENS, Trace};
 pub use workload::{Stage, Workload};
 
 use crate::Report;

@@ -52,7 +52,7 @@ pub struct FleetOptions {
     pub absences: Vec<Absence>,
     /// Adapters that a batch may have; 0: any number.
     pub adapter_slots: usize,
-    /// Pickers get requests round robin. They share recorded routes, but not requests in flight.
+    /// Pickers get requests round robin. They share recorded routes, and hear of each other's requests.
     pub pickers: usize,
     /// Pickers compare all engines of a large pool, not a shortlist as the product does.
     pub all_candidates: bool,

@@ -7,12 +7,11 @@ use clap::ValueEnum;
 use proto_model::{BlockKey, RouteKind};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use router_cost::{
-    AdapterId, Adapters, Candidate, Load, Policy, SentId, SentRequest, SentRequests,
-};
+use router_cost::{AdapterId, Adapters, Candidate, Load, Placement, Policy, SentRequest};
 
 use crate::fleet::FleetOptions;
 use crate::fleet::caches::{CachedBlocks, Caches};
+use crate::fleet::live_view::{LiveView, NewsOptions, RequestId};
 use crate::fleet::shortlist::{pick_among, shortlist};
 use crate::fleet::traces::scaled;
 
@@ -76,15 +75,6 @@ impl std::fmt::Display for Strategy {
     }
 }
 
-/// The state that pickers do not share.
-#[derive(Debug)]
-struct Picker {
-    /// By engine.
-    sent: Vec<SentRequests>,
-    /// The position of round robin.
-    routed: usize,
-}
-
 /// A request that arrives at the router.
 pub(crate) struct Routable {
     /// Unique among the requests in flight.
@@ -108,9 +98,11 @@ pub(crate) struct Router {
     all_candidates: bool,
     block_size: u32,
     speculation: Duration,
-    pickers: Vec<Picker>,
-    /// By request in flight: its id at its picker.
-    ids: HashMap<usize, SentId>,
+    view: LiveView,
+    /// By picker: the position of its round robin.
+    round_robin: Vec<usize>,
+    /// By request in flight.
+    ids: HashMap<usize, RequestId>,
     /// The moment at which virtual time begins.
     start: Instant,
     scraped_at: Duration,
@@ -129,13 +121,7 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(strategy: Strategy, options: &FleetOptions) -> Self {
-        // Each picker begins its round robin at another engine.
-        let picker = |number| Picker {
-            sent: (0..options.engines)
-                .map(|_| SentRequests::default())
-                .collect(),
-            routed: number,
-        };
+        let start = Instant::now();
         let prefill = match strategy {
             Strategy::Bound => 0,
             _ => options.prefill_engines,
@@ -146,9 +132,11 @@ impl Router {
             all_candidates: options.all_candidates,
             block_size: options.block_size,
             speculation: options.speculation,
-            pickers: (0..options.pickers).map(picker).collect(),
+            view: LiveView::new(options.pickers, NewsOptions::default(), options.seed, start),
+            // Each picker begins at another engine.
+            round_robin: (0..options.pickers).collect(),
             ids: HashMap::new(),
-            start: Instant::now(),
+            start,
             scraped_at: Duration::ZERO,
             adapters: vec![Adapters::default(); options.engines],
             silent: options.silent_engines,
@@ -179,20 +167,17 @@ impl Router {
         }
     }
 
-    pub(crate) fn first_token(&mut self, now: Duration, request: usize, engine: usize) {
-        let (id, now) = (self.ids[&request], self.start + now);
-        self.picker_of(request).sent[engine].first_token(id, now);
+    pub(crate) fn first_token(&mut self, now: Duration, request: usize) {
+        self.view.first_token(self.ids[&request], self.start + now);
     }
 
-    pub(crate) fn finished(&mut self, now: Duration, request: usize, engine: usize) {
+    pub(crate) fn finished(&mut self, now: Duration, request: usize) {
         let id = self.ids.remove(&request).expect("the request was routed");
-        let now = self.start + now;
-        self.picker_of(request).sent[engine].end(id, now);
+        self.view.end(id, self.start + now);
     }
 
-    fn picker_of(&mut self, request: usize) -> &mut Picker {
-        let pickers = self.pickers.len();
-        &mut self.pickers[request % pickers]
+    fn picker_of(&self, request: &Routable) -> usize {
+        request.number % self.view.pickers()
     }
 
     /// Whether an engine only computes prompts.
@@ -235,8 +220,8 @@ impl Router {
             ..SentRequest::default()
         };
         let sent = sent.to(at, &candidates);
-        let (policy, moment) = (self.policy, self.start + now);
-        let id = self.picker_of(request.number).sent[engine].send(&policy, &sent, moment);
+        let picker = self.picker_of(request);
+        let id = self.view.send(picker, engine, sent, self.start + now);
         self.ids.insert(request.number, id);
         self.record(now, engine, held[engine], keys);
         Chosen {
@@ -253,16 +238,25 @@ impl Router {
         reusable: &[(u32, f64)],
     ) -> Vec<Candidate> {
         let (now, sampled_at) = (self.start + now, self.start + self.scraped_at);
-        let picker = request.number % self.pickers.len();
+        let picker = self.picker_of(request);
+        let ledger = self.view.ledger(picker, now);
         let candidate = |engine: &usize| {
-            let (sent, load) = (&mut self.pickers[picker].sent[*engine], self.loads[*engine]);
-            sent.resume(request.conversation, request.prompt.len() as u32, now);
+            let placement = Placement::whole(*engine);
+            let load = self.loads[*engine];
+            ledger.resume(
+                placement,
+                request.conversation,
+                request.prompt.len() as u32,
+                now,
+            );
+
+            let reported = &self.adapters[*engine];
             let adapter = request
                 .adapter
-                .map(|it| sent.adapter(it, &self.adapters[*engine]));
+                .map(|adapter| ledger.adapter(placement, adapter, reported));
             Candidate {
                 load,
-                in_flight: sent.in_flight(load.map(|_| sampled_at), now),
+                in_flight: ledger.in_flight(placement, load.map(|_| sampled_at), now),
                 reusable_tokens: reusable[*engine].0,
                 prefix: reusable[*engine].1,
                 adapter: adapter.unwrap_or_default(),
@@ -293,9 +287,9 @@ impl Router {
             Strategy::Bound => 0,
             Strategy::Random => self.random.random_range(0..present),
             Strategy::RoundRobin => {
-                let picker = self.picker_of(request.number);
-                picker.routed += 1;
-                picker.routed % present
+                let picker = self.picker_of(request);
+                self.round_robin[picker] += 1;
+                self.round_robin[picker] % present
             }
             Strategy::Weighted => self.weighted(candidates),
             Strategy::Precise | Strategy::Estimated | Strategy::LoadOnly => {

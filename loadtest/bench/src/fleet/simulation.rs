@@ -178,7 +178,7 @@ impl<'a> Fleet<'a> {
         let limit = self.options.in_flight_limit;
         if limit.is_some_and(|limit| self.in_flight >= limit) {
             self.requests[number].refused = true;
-            self.ended(number, chosen.engine);
+            self.ended(number);
             return;
         }
         self.in_flight += 1;
@@ -296,13 +296,13 @@ impl<'a> Fleet<'a> {
     fn token(&mut self, engine: usize, token: Generated) {
         let number = usize::try_from(token.id - self.base).expect("a request of this stage");
         if self.router.is_prefill(engine) {
-            return self.prefilled(number, engine);
+            return self.prefilled(number);
         }
         let request = &mut self.requests[number];
         if let Some(first) = token.first {
             request.first = Some(self.now);
             request.cached = saturating_u32(first.cached_tokens);
-            self.router.first_token(self.now, number, engine);
+            self.router.first_token(self.now, number);
         } else {
             self.samples.gap(self.now - request.last);
         }
@@ -310,14 +310,14 @@ impl<'a> Fleet<'a> {
         request.generated += 1;
         if token.last {
             self.in_flight -= 1;
-            self.ended(number, engine);
+            self.ended(number);
         }
     }
 
     /// The engine that answers fetches the prompt's KV cache.
-    fn prefilled(&mut self, number: usize, engine: usize) {
-        self.router.first_token(self.now, number, engine);
-        self.router.finished(self.now, number, engine);
+    fn prefilled(&mut self, number: usize) {
+        self.router.first_token(self.now, number);
+        self.router.finished(self.now, number);
         let routable = self.routable(number);
         self.requests[number].engine = self.router.route(self.now, &routable).engine;
         let transfer = TRANSFER * routable.prompt.len() as f64;
@@ -325,8 +325,8 @@ impl<'a> Fleet<'a> {
         self.queue.at(admitted, Event::Admitted { request: number });
     }
 
-    fn ended(&mut self, number: usize, engine: usize) {
-        self.router.finished(self.now, number, engine);
+    fn ended(&mut self, number: usize) {
+        self.router.finished(self.now, number);
         self.open -= 1;
         let workload = &self.options.workload;
         let next = number + 1;

@@ -27,6 +27,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
+use super::live_view::NewsOptions;
 use crate::Report;
 use pickers::Pickers;
 use replay::{Figures, Setup, replay};
@@ -41,7 +42,7 @@ const TUNING_SEEDS: [u64; 2] = [1, 2];
 const SEEDS: [u64; 6] = [3, 4, 5, 6, 7, 8];
 
 /// Tokens per id in Mooncake's traces.
-const BLOCK_TOKENS: u32 = 512;
+pub(crate) const BLOCK_TOKENS: u32 = 512;
 
 /// One trace of the user's choice.
 #[derive(Debug, clap::Args)]
@@ -91,6 +92,8 @@ struct Routers {
     /// With a trace: how many pickers of KVAtlas share the requests.
     #[arg(long, default_value_t = 1)]
     pickers: usize,
+    #[command(flatten)]
+    news: NewsOptions,
     /// With a trace: leaves the rivals out, which take nearly all of the time.
     #[arg(long)]
     no_rivals: bool,
@@ -134,6 +137,7 @@ pub(crate) fn run_one(
         engine,
         engines,
         pickers: args.routers.pickers,
+        news: args.routers.news,
         load,
         pause_max: f64::from(args.pause_max),
         requests_max: args.requests,
@@ -159,7 +163,10 @@ pub(crate) fn run_table(args: &TableArgs) -> Result<Report> {
     for rows in rows.chunk_by(|a, b| a.source == b.source) {
         let trace = Trace::read(&args.folder.join(rows[0].source.1), BLOCK_TOKENS)?;
         for row in rows {
-            let setup = row.setup(args.routers.pickers);
+            let setup = Setup {
+                news: args.routers.news,
+                ..row.setup(args.routers.pickers)
+            };
             compare(
                 &mut report,
                 &row.name(),

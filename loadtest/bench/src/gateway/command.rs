@@ -13,6 +13,8 @@ mod hostile;
 mod memory;
 mod peer_traffic;
 mod ranks;
+mod replica_faults;
+mod replicas;
 pub(crate) mod world;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +55,10 @@ enum Command {
     EngineFaults(engine_faults::Args),
     /// Ranks behind one address, compared with as many engines.
     Ranks(ranks::Args),
+    /// The same traffic through one gateway and through several, and what the live view costs.
+    Replicas(replicas::Args),
+    /// Gateways and scorers that die under load, and how soon the live view follows.
+    ReplicaFaults,
     /// Three clusters behind slow links: prefixes, full and lost clusters, regions.
     Clusters(clusters::Args),
     /// The bytes that a large cluster's keys and load take on a link to another.
@@ -73,6 +79,8 @@ pub(crate) async fn run(args: &Args, kvatlas: Option<&Path>) -> Result<Vec<Repor
         Command::Flood => Box::pin(flood::run(&programs)).await,
         Command::EngineFaults(args) => Box::pin(engine_faults::run(args, &programs)).await,
         Command::Ranks(args) => Box::pin(ranks::run(args, &programs)).await,
+        Command::Replicas(args) => Box::pin(replicas::run(args, &programs)).await,
+        Command::ReplicaFaults => Box::pin(replica_faults::run(&programs)).await,
         Command::Clusters(args) => Box::pin(clusters::run(args, &programs)).await,
         Command::PeerTraffic(args) => Box::pin(peer_traffic::run(args, &programs)).await,
         Command::Memory(args) => Box::pin(memory::run(args, &programs)).await,

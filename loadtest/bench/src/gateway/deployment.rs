@@ -134,16 +134,18 @@ impl Gateway {
 #[derive(Debug)]
 pub(super) struct GatewayProcess {
     pub(super) address: SocketAddr,
+    /// Where operators connect.
+    pub(super) http: SocketAddr,
     pub(super) process: Process,
     _folder: TempDir,
 }
 
 impl GatewayProcess {
-    /// Without `scorer` the gateway has its own index. Returns when it has answered a request.
+    /// Without `scorers` the gateway has its own index. Returns when it has answered a request.
     pub(super) async fn start(
         programs: &Programs,
         engines: &[SocketAddr],
-        scorer: Option<SocketAddr>,
+        scorers: &[SocketAddr],
         settings: &[&str],
     ) -> Result<Self> {
         let folder = tempfile::tempdir()?;
@@ -151,12 +153,10 @@ impl GatewayProcess {
         let address = loopback(listen);
         let mut args = vec!["gateway".to_owned(), format!("--listen={address}")];
         args.push(format!("--http=127.0.0.1:{http}"));
-        match scorer {
-            Some(scorer) => args.push(format!("--scorer={scorer}")),
-            None => args.extend([
-                format!("--grpc=127.0.0.1:{grpc}"),
-                format!("--bind=tcp://127.0.0.1:{events}"),
-            ]),
+        args.extend(scorers.iter().map(|scorer| format!("--scorer={scorer}")));
+        if scorers.is_empty() {
+            args.push(format!("--grpc=127.0.0.1:{grpc}"));
+            args.push(format!("--bind=tcp://127.0.0.1:{events}"));
         }
         args.extend(engines.iter().map(|engine| format!("--endpoint={engine}")));
         args.extend(settings.iter().map(|setting| format!("--set={setting}")));
@@ -167,6 +167,7 @@ impl GatewayProcess {
         wait_for_ok(&mut process, address, request).await?;
         Ok(Self {
             address,
+            http: loopback(http),
             process,
             _folder: folder,
         })

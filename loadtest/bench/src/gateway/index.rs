@@ -24,7 +24,7 @@ pub struct Index {
     pub process: Process,
     events: SocketAddr,
     pub grpc: SocketAddr,
-    http: SocketAddr,
+    pub http: SocketAddr,
     _folder: TempDir,
 }
 

@@ -107,6 +107,7 @@ pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
             .flat_map(|row| args.tier.iter().map(move |it| (row, it)))
         {
             let mut setup = row.setup(table.routers.pickers);
+            setup.news = table.routers.news;
             setup.validate(&trace)?;
             let hardware = Hardware {
                 tier_tokens: (setup.engine.kv_tokens as f64 * tier) as usize,

@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use router_cost::{Candidate, Policy, SentId, SentRequest, SentRequests};
+use router_cost::{Candidate, Placement, Policy, SentRequest};
 
 use super::engine::{Output, OutputKind};
 use super::replay::{Arrival, EngineView, Router, Setup};
 use super::trace::{Trace, hash_of};
+use crate::fleet::live_view::{LiveView, RequestId};
 use crate::fleet::shortlist::{pick_among, shortlist};
 
 /// The scorer's weight of a block in host memory.
@@ -25,20 +26,15 @@ pub(crate) struct Pickers {
     seed: u64,
     /// The moment at which virtual time begins.
     start: Instant,
-    /// By picker and engine.
-    sent: Vec<Vec<SentRequests>>,
-    /// By request: its picker, and its id there.
-    ids: Vec<Option<(usize, SentId)>>,
+    view: LiveView,
+    /// By request.
+    ids: Vec<Option<RequestId>>,
     routed: usize,
 }
 
 impl Pickers {
     pub(crate) fn new(trace: &Trace, setup: &Setup) -> Self {
-        let picker = |_| {
-            (0..setup.engines)
-                .map(|_| SentRequests::default())
-                .collect()
-        };
+        let start = Instant::now();
         Self {
             policy: Policy::default(),
             fetches: false,
@@ -46,8 +42,8 @@ impl Pickers {
             source: None,
             all_candidates: false,
             seed: setup.seed,
-            start: Instant::now(),
-            sent: (0..setup.pickers).map(picker).collect(),
+            start,
+            view: LiveView::new(setup.pickers, setup.news, setup.seed, start),
             ids: vec![None; trace.requests.len()],
             routed: 0,
         }
@@ -65,11 +61,15 @@ impl Pickers {
         adjust: impl FnOnce(&mut [Candidate]),
     ) -> usize {
         let (now, sampled_at) = (self.moment(arrival.now), self.moment(arrival.scraped_at));
-        let (request, picker) = (arrival.request, self.routed % self.sent.len());
+        let request = arrival.request;
+        let picker = self.routed % self.view.pickers();
         self.routed += 1;
-        for sent in &mut self.sent[picker] {
-            sent.resume(request.conversation, request.prompt_tokens, now);
+
+        let ledger = self.view.ledger(picker, now);
+        for placement in (0..arrival.engines.len()).map(Placement::whole) {
+            ledger.resume(placement, request.conversation, request.prompt_tokens, now);
         }
+
         let loss = if self.has_free_tier {
             0.0
         } else {
@@ -77,11 +77,11 @@ impl Pickers {
         };
         let weighted =
             |it: &EngineView| f64::from(it.cached_tokens) - loss * f64::from(it.offloaded_tokens);
-        let engines = arrival.engines.iter().zip(&mut self.sent[picker]);
+        let engines = arrival.engines.iter().zip((0..).map(Placement::whole));
         let mut candidates: Vec<_> = engines
-            .map(|(engine, sent)| Candidate {
+            .map(|(engine, placement)| Candidate {
                 load: Some(engine.load),
-                in_flight: sent.in_flight(Some(sampled_at), now),
+                in_flight: ledger.in_flight(placement, Some(sampled_at), now),
                 reusable_tokens: engine.cached_tokens,
                 prefix: weighted(engine) / f64::from(request.prompt_tokens),
                 ..Candidate::default()
@@ -121,8 +121,7 @@ impl Pickers {
         };
         let (sent, at) = (sent.to(at, &candidates), eligible[at]);
         self.source = source.filter(|_| sent.fetched_tokens > 0);
-        let id = self.sent[picker][at].send(&self.policy, &sent, now);
-        self.ids[arrival.number] = Some((picker, id));
+        self.ids[arrival.number] = Some(self.view.send(picker, at, sent, now));
         at
     }
 }
@@ -142,13 +141,12 @@ impl Router for Pickers {
         self.source
     }
 
-    fn observe(&mut self, engine: usize, output: Output) {
-        let (picker, id) = self.ids[output.request].expect("the request was routed");
-        let now = self.moment(output.seconds);
-        let sent = &mut self.sent[picker][engine];
+    fn observe(&mut self, _engine: usize, output: Output) {
+        let id = self.ids[output.request].expect("the request was routed");
+        let time = self.moment(output.seconds);
         match output.kind {
-            OutputKind::FirstToken { .. } => sent.first_token(id, now),
-            OutputKind::LastToken => sent.end(id, now),
+            OutputKind::FirstToken { .. } => self.view.first_token(id, time),
+            OutputKind::LastToken => self.view.end(id, time),
         }
     }
 }

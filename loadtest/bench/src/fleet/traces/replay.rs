@@ -8,6 +8,7 @@ use super::clients::Clients;
 use super::engine::{Engine, Metrics, Output, OutputKind};
 use super::trace::{Request, Timing, Trace};
 use super::transfers::Transfers;
+use crate::fleet::live_view::NewsOptions;
 use crate::quantiles::Quantiles;
 
 pub(super) const SCRAPE_SECONDS: f64 = 0.2;
@@ -24,6 +25,7 @@ pub(crate) struct Setup {
     pub(crate) engines: usize,
     /// KVAtlas's pickers, which get the requests in turn. A rival is always a single router.
     pub(crate) pickers: usize,
+    pub(crate) news: NewsOptions,
     /// Users if the trace consists of sessions, and otherwise requests per second.
     pub(crate) load: f64,
     /// Longer pauses in a session are cut to this many seconds.
@@ -112,6 +114,7 @@ impl Setup {
             let is_sensible = (1..=1_000).contains(&count);
             ensure!(is_sensible, "{name} is {count}; give 1 to 1000");
         }
+        self.news.validate()?;
         let load = self.load;
         let is_sensible = (1e-3..=1e6).contains(&load);
         ensure!(is_sensible, "load is {load}; give 0.001 to 1000000");

@@ -147,6 +147,7 @@ impl Row {
             engine: self.model.config(),
             engines: self.engines,
             pickers,
+            news: Default::default(),
             load: self.load,
             pause_max: self.pause_max,
             requests_max: None,

@@ -39,6 +39,7 @@ pub(super) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
         },
         engines: 4,
         pickers: 1,
+        news: Default::default(),
         load,
         pause_max: PAUSE_MAX,
         requests_max: None,

@@ -204,7 +204,8 @@ impl Route {
             Way::Gateway => {
                 let index = Index::start(programs, MODEL).await?;
                 let scorer = Some(index.grpc);
-                let gateway = GatewayProcess::start(programs, &engines, scorer, &[]).await?;
+                let gateway =
+                    GatewayProcess::start(programs, &engines, scorer.as_slice(), &[]).await?;
                 Ok(Self {
                     address: gateway.address,
                     envoy: None,

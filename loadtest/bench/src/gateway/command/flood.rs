@@ -38,7 +38,8 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
         });
         let engines = fleet.await?;
         let (addresses, scorer) = (engines.addresses(), Some(index.grpc));
-        let gateway = GatewayProcess::start(programs, &addresses, scorer, settings).await?;
+        let gateway =
+            GatewayProcess::start(programs, &addresses, scorer.as_slice(), settings).await?;
         let steady = || mean_seconds(gateway.address, "steady", 6, Duration::from_secs(1));
         let alone = steady().await?;
         let flood = mean_seconds(gateway.address, "flood", FLOOD, Duration::ZERO);
