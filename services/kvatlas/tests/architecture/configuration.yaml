@@ -185,6 +185,7 @@ epp:
   flow_control:
     enabled: false
     tenant_requests: null
+    cluster_tenant_requests: null
     requests: 5000
     bytes: 512MiB
     timeout: 1m
