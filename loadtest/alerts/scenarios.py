@@ -44,9 +44,10 @@ def dead_engines(fleet: Fleet) -> None:
 def stalled_engines(fleet: Fleet) -> None:
     first, _ = fleet.start()
 
+    # Without a better engine, requests wait until their clients leave, and get no status.
     set_behaviour(first, Behaviour.STALLS)
     fleet.expect('max(kvatlas_epp_engines{state="stalled"})', 2)
-    fleet.expect_alerts("KVAtlasEnginesDown", "KVAtlasNoEndpoints", "KVAtlasServerErrors")
+    fleet.expect_alerts("KVAtlasEnginesDown", "KVAtlasNoEndpoints")
 
 
 def failing_requests(fleet: Fleet) -> None:

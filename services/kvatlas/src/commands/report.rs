@@ -90,7 +90,7 @@ fn of_requests(sums: &ModelSavings) -> String {
     }
     if sums.unexplained_tokens > 0 {
         text += &format!(
-            "{} tokens computed have no known cause, because their requests were routed by load.\n",
+            "{} tokens computed have no known cause, because their prompts were not compared.\n",
             sums.unexplained_tokens
         );
     }
