@@ -11,7 +11,7 @@ store:
   # What ingestors and scorers use.
   backend: raft
   addresses: [store-1:7400, store-2:7400, store-3:7400]
-  # What nodes begin with. Looked at only while they have no data.
+  # The nodes that the store should have. Running nodes read this line again when it changes.
   peers: {1: store-1:7400, 2: store-2:7400, 3: store-3:7400}
   bootstrap: true
   data: /var/lib/kvatlas

@@ -11,6 +11,7 @@
 //!  bootstrap, http, member_findings,           what the program runs beside a node,
 //!  remote_status                               or beside a client
 //!  recovery                                    a new cluster from one node's data
+//!  other_stores                                which of two clusters that meet goes on
 //!  compat                                      for members of the first release
 //! ```
 //!
@@ -31,6 +32,7 @@ mod leadership;
 mod member_findings;
 mod membership;
 mod node;
+mod other_stores;
 mod proposals;
 mod recovery;
 mod remote_status;
@@ -51,7 +53,7 @@ pub use member_findings::{MemberFindings, check_members, member_state};
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
 pub use remote_status::{StatusClient, learn_members};
 pub use rpc::client::server;
-pub use settings::{RaftSettings, RaftTuning};
+pub use settings::{MemberPattern, RaftSettings, RaftTuning};
 #[cfg(test)]
 use simulation::host;
 pub use store::{RaftStore, StartError};

@@ -208,9 +208,15 @@ mod tests {
     fn a_status_is_current_only_if_its_leader_answers_as_one() {
         assert!(!is_current(&status(Some(1), ["refused", "", ""])));
         let mut status = status(Some(1), ["", "", ""]);
-        for role in [Role::Removed, Role::Leader] {
-            status.nodes[0].node.as_mut().unwrap().role = role;
-            assert_eq!(is_current(&status), role == Role::Leader);
+        for (role, ready, expected) in [
+            (Role::Removed, true, false),
+            (Role::Leader, false, false),
+            (Role::Leader, true, true),
+        ] {
+            let leader = status.nodes[0].node.as_mut().unwrap();
+            leader.role = role;
+            leader.ready = ready;
+            assert_eq!(is_current(&status), expected);
         }
     }
 

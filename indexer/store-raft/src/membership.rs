@@ -6,6 +6,7 @@
 mod change;
 pub(crate) mod enrolment;
 mod joining;
+mod wanted;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -233,7 +234,7 @@ impl MembershipChanges {
     fn not_leader(&self) -> StoreRefusal {
         let leader = self.cluster.leader().map(|leader| leader.address);
         let hint = leader.as_ref().map_or_else(
-            || "no leader is known here".to_owned(),
+            || "no leader is known here; is a majority of the nodes up?".to_owned(),
             |leader| format!("the leader is at {leader}"),
         );
 

@@ -5,6 +5,7 @@ pub(crate) mod health;
 pub(crate) mod metrics;
 pub(crate) mod tasks;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,9 +22,10 @@ use crate::membership::MembershipChanges;
 use crate::node::cluster::Cluster;
 use crate::node::health::{majority_lost, millis};
 use crate::node::metrics::NodeMetrics;
+use crate::other_stores::OtherStores;
 use crate::proposals::Proposals;
 use crate::state_machine::MachineShared;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, NODES_MAX, NodeId};
 use crate::watch::Watches;
 
 pub(crate) struct Node {
@@ -37,8 +39,7 @@ pub(crate) struct Node {
     pub(crate) removal_notice: Notify,
     /// Why the nodes of `peers` have not admitted this node.
     pub(crate) not_admitted: Mutex<Option<String>>,
-    /// The cluster that this recovered cluster replaces, once `find_predecessor` has found it.
-    pub(crate) predecessor: Mutex<Option<ClusterId>>,
+    pub(crate) other_stores: OtherStores,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) metrics: Arc<NodeMetrics>,
@@ -217,14 +218,20 @@ impl Node {
 
     /// Whether this node is to become a voter by itself, and its promotion is not complete.
     pub(crate) fn awaits_vote(&self) -> bool {
-        let settings = &self.cluster.settings;
-        !settings.peers.is_empty() && !self.machine.is_settled_voter(settings.node_id)
+        self.cluster.has_peers() && !self.machine.is_settled_voter(self.cluster.settings.node_id)
+    }
+
+    /// The nodes of `peers` that were not removed, up to the number that a store can have.
+    pub(crate) fn wanted_peers(&self) -> BTreeMap<NodeId, String> {
+        let peers = self.cluster.peers().into_iter();
+        let wanted = peers.filter(|(id, _)| !self.machine.was_removed(*id));
+        wanted.take(NODES_MAX).collect()
     }
 
     /// Whether this node's cluster was recovered from the cluster `old`.
     pub(crate) fn replaces(&self, old: ClusterId) -> bool {
         self.machine.disk.recovered_from() == Some(old.to_string())
-            || *self.predecessor.lock() == Some(old)
+            || self.other_stores.predecessor() == Some(old)
     }
 
     /// Whether this node has never been in any cluster.

@@ -127,6 +127,9 @@ impl Proposals {
         if let Some(reason) = self.cluster.health.ended() {
             return Err(AppendError::Closed { reason });
         }
+        if let Some(reason) = self.cluster.health.other_store() {
+            return Err(AppendError::Unavailable { reason });
+        }
 
         let other_leader = || {
             let leader = self.cluster.leader();

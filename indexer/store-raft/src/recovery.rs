@@ -12,10 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::join_all;
 use indexer_store::{History, HistorySettings, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
@@ -23,8 +20,6 @@ use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
 use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
-use crate::node::Node;
-use crate::rpc::client::Member;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
@@ -32,8 +27,6 @@ use crate::types::{ClusterId, NodeId, RaftNode, SnapshotImage, next_index, rando
 
 /// The temporary copy of a node's directory, within the new directory.
 const COPY: &str = "recovering";
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,43 +126,6 @@ pub async fn check_backup(
         publishers: stats.state.publishers,
         memberships: stats.state.memberships,
     })
-}
-
-/// Looks for the cluster that this one replaces, until the node stops. A backup does not name that
-/// cluster if the backup is of format 2, or if a cluster was recovered from it before.
-pub(crate) async fn find_predecessor(node: Arc<Node>) {
-    loop {
-        if node.machine.disk.recovered_from().is_some() {
-            ask_for_predecessor(&node).await;
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Asks the nodes of `peers` that are not members. Such a node is of the replaced cluster if its
-/// revision is older than this node's, and if it counts this node as a member.
-async fn ask_for_predecessor(node: &Node) {
-    let cluster = &node.cluster;
-    let settings = &cluster.settings;
-
-    let others = settings
-        .peers
-        .iter()
-        .filter(|(id, _)| cluster.member(**id).is_none());
-    let asked = others.map(|(id, address)| async move {
-        let report = cluster.client.inspect(&Member::at(*id, address)).await;
-        report.ok().filter(|report| report.node_id == *id)
-    });
-
-    for report in join_all(asked).await.into_iter().flatten() {
-        let own_revision = node.watches.revision().map(|revision| revision.0);
-        let is_older = report.revision.is_some() && report.revision < own_revision;
-        let names_this_node = report.addresses.get(&settings.node_id) == Some(&settings.advertise);
-        let theirs = report.cluster.map(ClusterId);
-        if is_older && names_this_node && theirs != cluster.health.cluster() {
-            *node.predecessor.lock() = theirs;
-        }
-    }
 }
 
 fn same_directory(one: &Path, other: &Path) -> bool {

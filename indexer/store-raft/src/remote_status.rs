@@ -92,11 +92,13 @@ async fn current_status(addresses: &[String], tls: Option<&TlsClient>) -> Option
     status.filter(is_current)
 }
 
-/// Whether the leader that the status names answers as one. A removed node names its last leader.
+/// Whether the leader that the status names answers as one, and serves. A removed node names its last
+/// leader, and a store that yields to another still has one.
 pub(crate) fn is_current(status: &ClusterStatus) -> bool {
     status
         .nodes
         .iter()
         .filter_map(|member| member.node.as_ref())
-        .any(|node| Some(node.node_id) == status.leader_id && node.role == Role::Leader)
+        .filter(|node| Some(node.node_id) == status.leader_id)
+        .any(|node| node.role == Role::Leader && node.ready)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use common_server::config::{ByteSize, HumanDuration, Mistakes, human_duration};
 use common_server::tls::TlsClient;
-use indexer_store::HistorySettings;
+use indexer_store::{HistorySettings, host_and_port};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::DiskSettings;
@@ -21,8 +21,11 @@ pub struct RaftSettings {
     /// `host:port` where other nodes and clients reach this node's gRPC port.
     pub advertise: String,
     /// The nodes that the store should have, with their addresses. If there are any, this node
-    /// joins through them by itself, and looks there for members that have moved.
+    /// joins through them by itself, and looks there for members that have moved. As the leader it
+    /// admits them. [`set_peers`](crate::RaftStore::set_peers) replaces them in a running node.
     pub peers: BTreeMap<NodeId, String>,
+    /// The addresses of further nodes that this node admits as the leader.
+    pub member_pattern: Option<MemberPattern>,
     /// The directory that the node keeps its log and snapshots in.
     pub data: PathBuf,
     /// Its `limits` are replaced by those of `history`.
@@ -43,6 +46,24 @@ pub struct RaftSettings {
     pub log_keep_entries: u64,
     /// Log entries in one message to another node, whatever their size.
     pub entries_per_message: u64,
+}
+
+/// `host:port` with `{id}` in the place of a node's id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MemberPattern(pub String);
+
+impl MemberPattern {
+    const ID: &str = "{id}";
+
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.0.contains(Self::ID) && host_and_port(&self.address(1)).is_some()
+    }
+
+    pub(crate) fn address(&self, id: NodeId) -> String {
+        self.0.replace(Self::ID, &id.to_string())
+    }
 }
 
 /// Section `store.raft` of the configuration: timeouts and log size. Must be the same on all nodes.
@@ -138,6 +159,7 @@ impl RaftSettings {
             node_id,
             advertise: advertise.into(),
             peers: BTreeMap::new(),
+            member_pattern: None,
             data: data.into(),
             disk: DiskSettings::default(),
             history: HistorySettings::default(),

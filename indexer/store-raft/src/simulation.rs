@@ -4,6 +4,7 @@
 //!  schedule   draws faults and operators' commands while a writer appends
 //!  scripts    fixed schedules for faults that are seldom drawn
 //!  healing    ends the faults: first a bare majority runs, then every node
+//!  liveness   damages links around a connected majority, which must go on
 //!  checks     the invariants
 //!  fleet      machines, and the processes on them
 //!  host       replaces `crate::host` with `network`, `disk` and the seed's random numbers
@@ -17,6 +18,7 @@ mod disk;
 mod fleet;
 mod healing;
 pub(crate) mod host;
+mod liveness;
 mod network;
 mod operator;
 mod schedule;
@@ -45,7 +47,8 @@ struct Run {
 fn run(seed: u64) -> Run {
     simulate(seed, async |fleet| {
         schedule::run(fleet).await?;
-        healing::run(fleet).await
+        healing::run(fleet).await?;
+        liveness::run(fleet).await
     })
 }
 
@@ -110,6 +113,8 @@ fn two_dozen_seeds_keep_the_invariants() {
         "crash that lost unsynced writes",
         "disk lost",
         "partition",
+        "partition in one direction",
+        "partition of some links",
         "new address",
         "snapshot sent",
         "log purged",

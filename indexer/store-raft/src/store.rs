@@ -1,5 +1,6 @@
 //! The replicated store: starts a node, and implements the store traits on it.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -26,6 +27,7 @@ use crate::admin::status::NodeStatus;
 use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::host;
 use crate::leadership::elections::campaign;
+use crate::leadership::resignation::check_quorum;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
 use crate::membership::enrolment::enrol;
@@ -34,8 +36,8 @@ use crate::node::cluster::Cluster;
 use crate::node::health::{NodeHealth, millis};
 use crate::node::metrics::NodeMetrics;
 use crate::node::tasks;
+use crate::other_stores::{OtherStores, watch_other_stores};
 use crate::proposals::Proposals;
-use crate::recovery::find_predecessor;
 use crate::rpc::addresses::follow_addresses;
 use crate::rpc::admission::AdmittedService;
 use crate::rpc::client::MemberClient;
@@ -43,7 +45,7 @@ use crate::rpc::network::Links;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::state_machine::agreement::agree;
-use crate::types::TypeConfig;
+use crate::types::{NodeId, TypeConfig};
 use crate::watch::Watches;
 
 /// A node of a replicated store.
@@ -82,6 +84,14 @@ impl RaftStore {
     #[must_use]
     pub fn unready(&self) -> Option<String> {
         self.node.unready()
+    }
+
+    /// Replaces [`RaftSettings::peers`]. Returns whether they have changed.
+    pub fn set_peers(&self, peers: BTreeMap<NodeId, String>) -> bool {
+        let mut current = self.node.cluster.peers.lock();
+        let has_changed = *current != peers;
+        *current = peers;
+        has_changed
     }
 
     /// Waits until the node fails, because its disk failed or openraft stopped, and returns the
@@ -223,6 +233,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     shared.run();
 
     let cluster = Cluster {
+        peers: Arc::new(Mutex::new(settings.peers.clone())),
         settings,
         raft,
         client,
@@ -253,7 +264,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         membership,
         removal_notice: Notify::new(),
         not_admitted: Mutex::default(),
-        predecessor: Mutex::default(),
+        other_stores: OtherStores::default(),
         proposals,
         watches,
         metrics,
@@ -283,6 +294,7 @@ fn spawn_tasks(
     let mut running = JoinSet::new();
     running.spawn(proposer);
     running.spawn(campaign(node.cluster.clone()));
+    running.spawn(check_quorum(node.cluster.clone()));
     running.spawn(tasks::follow_raft(Arc::clone(node)));
     running.spawn(tasks::follow_disk(Arc::clone(node)));
     running.spawn(tasks::begin_history(Arc::clone(node)));
@@ -292,7 +304,7 @@ fn spawn_tasks(
     running.spawn(tasks::complete_changes(Arc::clone(node)));
     running.spawn(agree(Arc::clone(node)));
     running.spawn(enrol(Arc::clone(node)));
-    running.spawn(find_predecessor(Arc::clone(node)));
+    running.spawn(watch_other_stores(Arc::clone(node)));
     running.spawn(follow_addresses(Arc::clone(node)));
     running
 }

@@ -16,6 +16,9 @@ use crate::host;
 /// members are also distinguished by their directory ids.
 pub type NodeId = u64;
 
+/// A larger cluster is slower without being safer.
+pub(crate) const NODES_MAX: usize = 16;
+
 /// A member's address and directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftNode {

@@ -45,7 +45,7 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
         Command::Scorer(args) => roles::run(Role::Scorer, &args, flags, roles::scorer::start).await,
         Command::Epp(args) => roles::run(Role::Epp, &args, flags, roles::epp::start).await,
         Command::Store(StoreArgs { action, source }) => match action {
-            None => roles::run(Role::Store, &source, flags, roles::store::start).await,
+            None => roles::store::run(&source, flags).await,
             Some(action) => commands::store::run(action, flags.settings).await,
         },
         Command::Config { action } => commands::config::run(&action).await,

@@ -108,7 +108,6 @@ pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) ->
 
 /// Whether a majority would vote for this node.
 async fn pre_vote(cluster: &Cluster) -> bool {
-    let membership = cluster.membership();
     let last = cluster.last_log();
     let limit = cluster.settings.tuning.election_timeout_min / 2;
 
@@ -119,8 +118,7 @@ async fn pre_vote(cluster: &Cluster) -> bool {
 
     let mut granted = BTreeSet::from([cluster.settings.node_id]);
     loop {
-        let mut configs = membership.membership().get_joint_config().iter();
-        if configs.all(|config| config.intersection(&granted).count() > config.len() / 2) {
+        if cluster.is_majority(&granted) {
             return true;
         }
 
@@ -134,17 +132,22 @@ async fn pre_vote(cluster: &Cluster) -> bool {
     }
 }
 
-/// The members that answer from the directory that they were added with, this node included. A
-/// pre-vote for an empty log checks that, changes nothing, and is known to every release.
+/// The members that answer, this node included.
 pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
     let limit = cluster.settings.tuning.election_timeout_max * 2;
-    let asked = cluster.others().into_iter().map(|other| async move {
-        let answer = ask(cluster, &other, None, limit).await;
-        answer.ok().map(|_| other.id)
-    });
+    let asked = cluster
+        .others()
+        .into_iter()
+        .map(|other| async move { answers(cluster, &other, limit).await.then_some(other.id) });
 
     let others = join_all(asked).await.into_iter().flatten();
     others.chain([cluster.settings.node_id]).collect()
+}
+
+/// Whether the member answers from the directory that it was added with. A pre-vote for an empty log
+/// checks that, changes nothing, and is known to every release.
+pub(super) async fn answers(cluster: &Cluster, member: &Member, limit: Duration) -> bool {
+    ask(cluster, member, None, limit).await.is_ok()
 }
 
 /// Sends one pre-vote request. `Canvass` is the released name of that call.

@@ -4,8 +4,7 @@
 //!  not joined ── Admit ──▶ learner ── caught up, Promote ──▶ voter
 //! ```
 //!
-//! The leader decides both steps. It admits a new id, and an empty directory in the place of a
-//! member that does not answer, but not the id of a removed node. A node that has once joined never
+//! The leader decides both steps, and `wanted` says whom it admits. A node that has once joined never
 //! asks for admission again. The node is ready only when it votes.
 
 use std::sync::Arc;
@@ -18,10 +17,12 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn enrol(node: Arc<Node>) {
     let cluster = &node.cluster;
-    let settings = &cluster.settings;
 
-    while !settings.peers.is_empty() && cluster.health.ended().is_none() {
+    while cluster.health.ended().is_none() {
         tokio::time::sleep(ASK_EVERY).await;
+        if !cluster.has_peers() {
+            continue;
+        }
 
         if !node.has_joined() {
             let refusal = Box::pin(ask_for_admission(&node)).await;
@@ -64,7 +65,7 @@ async fn ask_for_admission(node: &Node) -> Option<String> {
     let settings = &node.cluster.settings;
     let mut last_failure = None;
 
-    for (id, address) in &settings.peers {
+    for (id, address) in &node.cluster.peers() {
         if *id == settings.node_id {
             continue;
         }

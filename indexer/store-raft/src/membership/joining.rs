@@ -16,10 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Changed, MembershipChanges, check_member, refusal, refuse};
 use crate::rpc::client::Member;
-use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
-
-/// A larger cluster is slower without being safer.
-const NODES_MAX: usize = 16;
+use crate::types::{ClusterId, DirectoryId, NODES_MAX, NodeId, RaftNode};
 
 /// How long a join waits for a removed node to learn of its removal.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -43,9 +40,9 @@ impl MembershipChanges {
         }
 
         // A node that has lost its disk would otherwise make a second store beside the first.
-        let peers = self.cluster.settings.peers.iter();
+        let peers = self.cluster.peers().into_iter();
         for (id, address) in peers.filter(|(id, _)| !members.contains_key(id)) {
-            let report = self.cluster.client.inspect(&Member::at(*id, address)).await;
+            let report = self.cluster.client.inspect(&Member::at(id, &address)).await;
             if report.is_ok_and(|report| report.cluster.is_some()) {
                 let message = format!(
                     "node {id} of store.peers is in a store already; see \
@@ -118,11 +115,17 @@ impl MembershipChanges {
         use StoreRefusalReason::{Invalid, Taken};
         check_member(&member)?;
 
-        // A removed node asks every second, and must not delay other changes.
+        // An unwanted node asks every second, and must not delay other changes. The check is
+        // repeated, because the node may be removed while `begin` waits.
+        let asks_itself = requester == Requester::Node;
         self.must_lead()?;
-        self.must_be_wanted(&member, requester)?;
+        if asks_itself {
+            self.must_be_wanted(&member).await?;
+        }
         let change = self.begin().await?;
-        self.must_be_wanted(&member, requester)?;
+        if asks_itself {
+            self.must_be_wanted(&member).await?;
+        }
 
         let StoreMember { node_id, address } = member;
         let members = self.cluster.members();
@@ -156,6 +159,10 @@ impl MembershipChanges {
                 addresses.relocate(known, address);
                 return Ok(());
             }
+            if asks_itself {
+                self.must_be_lost(known, &address)?;
+            }
+
             tracing::warn!(
                 node = node_id,
                 address,
@@ -171,17 +178,6 @@ impl MembershipChanges {
         };
         self.changed(self.cluster.raft.add_learner(node_id, node, false))
             .await
-    }
-
-    fn must_be_wanted(&self, member: &StoreMember, requester: Requester) -> Changed {
-        let StoreMember { node_id, address } = member;
-        if requester == Requester::Operator || !self.machine.was_removed(*node_id) {
-            return Ok(());
-        }
-
-        let command = format!("kvatlas store join --node {node_id}={address}");
-        let message = format!("node {node_id} was removed; `{command}` adds it again");
-        refuse(StoreRefusalReason::Removed, message)
     }
 
     /// Waits until a removed node has learnt of its removal. Only then does the node report its

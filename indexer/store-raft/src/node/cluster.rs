@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use openraft::{LogId, Raft, ServerState, StoredMembership};
+use parking_lot::Mutex;
 use proto_api::v1::RaftHeader;
 
 use crate::node::health::NodeHealth;
@@ -18,9 +19,19 @@ pub(crate) struct Cluster {
     pub(crate) raft: Raft<TypeConfig>,
     pub(crate) client: Arc<MemberClient>,
     pub(crate) health: Arc<NodeHealth>,
+    /// The current value of the setting `peers`.
+    pub(crate) peers: Arc<Mutex<BTreeMap<NodeId, String>>>,
 }
 
 impl Cluster {
+    pub(crate) fn peers(&self) -> BTreeMap<NodeId, String> {
+        self.peers.lock().clone()
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.lock().is_empty()
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.raft.server_metrics().borrow().state == ServerState::Leader
     }
@@ -49,6 +60,14 @@ impl Cluster {
 
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
         self.membership().membership().voter_ids().collect()
+    }
+
+    /// Whether these nodes include a majority of the voters, and in a joint configuration of each set
+    /// of voters.
+    pub(crate) fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let membership = self.membership();
+        let mut configs = membership.membership().get_joint_config().iter();
+        configs.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
     }
 
     /// Whether this node votes. A node that catches up passes through old memberships, in which its

@@ -39,6 +39,8 @@ struct HealthState {
     removed: bool,
     /// Whether the state differs from the leader's.
     diverged: bool,
+    /// Why this node's store yields to another store.
+    other_store: Option<String>,
     /// The number of active pauses of appends. A draining node never ends its pause.
     pauses: u32,
     /// During a leadership transfer: the address of the next leader.
@@ -200,6 +202,15 @@ impl NodeHealth {
         std::mem::replace(&mut self.state.lock().diverged, diverged)
     }
 
+    /// Why this node's store serves neither readers nor writers, if it yields to another store.
+    pub(crate) fn other_store(&self) -> Option<String> {
+        self.state.lock().other_store.clone()
+    }
+
+    pub(crate) fn set_other_store(&self, reason: Option<String>) {
+        self.state.lock().other_store = reason;
+    }
+
     /// Refuses appends until [`resume_appends`](Self::resume_appends) is called as often.
     pub(crate) fn pause_appends(&self) {
         self.state.lock().pauses += 1;
@@ -255,7 +266,11 @@ impl NodeHealth {
 
         let state = self.state.lock();
         if state.removed {
-            return Some("this node was removed from the cluster".into());
+            let advice = "stop it, or add it again with `kvatlas store join`";
+            return Some(format!("this node was removed from the cluster; {advice}"));
+        }
+        if let Some(reason) = &state.other_store {
+            return Some(reason.clone());
         }
         if state.diverged {
             return Some("this node's state differs from the leader's, and is replaced".into());

@@ -66,10 +66,10 @@ async fn look_for(cluster: &Cluster, member: &Member) {
     let current = addresses.current(member);
 
     let mut candidates = Vec::from_iter(addresses.claimed(member));
-    if let Some(configured) = cluster.settings.peers.get(&member.id)
-        && *configured != current
+    if let Some(configured) = cluster.peers().remove(&member.id)
+        && configured != current
     {
-        candidates.push(configured.clone());
+        candidates.push(configured);
     }
     if candidates.is_empty() || cluster.is_at(member, &current).await {
         return;

@@ -95,9 +95,9 @@ impl RaftService {
 
     /// The refusal of a message for another directory than this node's. It may end the node.
     fn refuse_other_directory(&self, header: &RaftHeader) -> Status {
-        let settings = &self.node.cluster.settings;
-        let node_id = settings.node_id;
-        if self.node.is_new() && settings.peers.keys().any(|id| *id != node_id) {
+        let cluster = &self.node.cluster;
+        let node_id = cluster.settings.node_id;
+        if self.node.is_new() && cluster.peers().keys().any(|id| *id != node_id) {
             return Status::failed_precondition(format!(
                 "node {node_id} has an empty directory, and asks its peers for admission"
             ));
@@ -335,11 +335,15 @@ impl StoreRaft for RaftService {
         let call = request.into_inner();
         let header = version_checked(call.header.as_ref())?;
         self.node.cluster.record_address(header);
+        let other_stores = &self.node.other_stores;
+        other_stores.note_caller(&self.node.cluster, header);
 
         let may_join = !self.node.has_joined() || self.node.cluster.health.removed();
         let node = StoreNode {
             directory: may_join.then(|| self.node.machine.disk.identity().0),
             addresses: self.node.cluster.addresses(),
+            peers: self.node.wanted_peers().into_iter().collect(),
+            older_store_at: other_stores.met_at(),
             ..self.node.report()
         };
         Ok(Response::new(node))

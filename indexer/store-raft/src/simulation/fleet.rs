@@ -137,6 +137,13 @@ impl Fleet {
         self.current().into_iter().map(address).collect()
     }
 
+    /// Gives the running nodes the current machines as their `peers`, as an edited file does.
+    pub(super) fn announce_peers(&self) {
+        for (_, store) in self.running() {
+            store.set_peers(self.addresses().into_iter().collect());
+        }
+    }
+
     /// The running nodes, by the index of their machine.
     pub(super) fn running(&self) -> impl Iterator<Item = (usize, &Arc<RaftStore>)> {
         let machines = self.machines.iter().enumerate();
@@ -221,7 +228,7 @@ impl Fleet {
         Ok(())
     }
 
-    async fn start(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) async fn start(&mut self, index: usize) -> Result<(), Violation> {
         let mut peers = BTreeMap::new();
         if self.with_peers {
             peers.extend(self.addresses());

@@ -111,7 +111,7 @@ async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
     Ok(())
 }
 
-fn has_majority(fleet: &Fleet, members: &Members, up: &BTreeSet<usize>) -> bool {
+pub(super) fn has_majority(fleet: &Fleet, members: &Members, up: &BTreeSet<usize>) -> bool {
     let mut configs = members.membership().get_joint_config().iter();
     configs.all(|voters| {
         let machines = voters
@@ -135,7 +135,7 @@ async fn await_with_addresses(
         let peers = addresses.into_iter().collect();
 
         let running = fleet.running();
-        let outdated = running.filter(|(_, store)| store.node.cluster.settings.peers != peers);
+        let outdated = running.filter(|(_, store)| store.node.cluster.peers() != peers);
         for index in outdated.map(|(index, _)| index).collect::<Vec<_>>() {
             world().record("restart with new peers", format_args!("machine {index}"));
             fleet.kill(index, Some(Duration::ZERO));

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use rand::Rng;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -27,6 +28,18 @@ pub(super) struct Network {
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// The share of messages that are lost. As many again are late, so that others overtake them.
     pub(super) loss: f64,
+}
+
+/// Cuts each direction of each link between `machines` machines with the probability `share`.
+pub(super) fn cut_links(
+    machines: usize,
+    share: f64,
+    random: &mut impl Rng,
+) -> BTreeSet<(usize, usize)> {
+    let links = (0..machines).flat_map(|from| (0..machines).map(move |to| (from, to)));
+    links
+        .filter(|(from, to)| from != to && random.random_bool(share))
+        .collect()
 }
 
 /// A client's connection to an address.

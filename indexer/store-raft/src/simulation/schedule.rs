@@ -11,6 +11,7 @@ use super::Violation;
 use super::disk::Trap;
 use super::fleet::Fleet;
 use super::host::world;
+use super::network::cut_links;
 use super::operator::Command;
 use crate::{AdminClient, NodeId};
 
@@ -30,6 +31,7 @@ enum Step {
     Move,
     MoveAll,
     Partition,
+    CutLinks,
     BadNetwork,
     SlowDisks,
     Calm,
@@ -40,7 +42,7 @@ enum Step {
 }
 
 /// Each step with its weight.
-const STEPS_DRAWN: [(Step, u32); 16] = [
+const STEPS_DRAWN: [(Step, u32); 17] = [
     (Step::Kill, 8),
     (Step::PowerFailure, 1),
     (Step::Drain, 2),
@@ -50,6 +52,7 @@ const STEPS_DRAWN: [(Step, u32); 16] = [
     (Step::Move, 2),
     (Step::MoveAll, 1),
     (Step::Partition, 6),
+    (Step::CutLinks, 2),
     (Step::BadNetwork, 2),
     (Step::SlowDisks, 2),
     (Step::Calm, 8),
@@ -135,6 +138,11 @@ async fn take(fleet: &mut Fleet, step: Step) {
             }
         }
         Step::Partition => partition(fleet, index),
+        Step::CutLinks => {
+            let cuts = cut_links(fleet.machines.len(), 0.3, &mut fleet.random);
+            world.record("links cut in any direction", format_args!("{cuts:?}"));
+            world.network.lock().cuts = cuts;
+        }
         Step::BadNetwork => {
             world.record("lost and late messages", "");
             world.network.lock().loss = fleet.random.random_range(0.01..0.15);
@@ -230,7 +238,7 @@ fn lose_disk(fleet: &mut Fleet, mut index: usize) {
         let lost = &mut fleet.machines[index];
         lost.abandoned = true;
         lost.starts_at = None;
-        index = fleet.add(id);
+        index = add_machine(fleet, id);
     } else {
         world().record("disk lost", format_args!("node {id}, machine {index}"));
         fleet.machines[index].empty();
@@ -246,6 +254,15 @@ fn lose_disk(fleet: &mut Fleet, mut index: usize) {
         let join = Command::Join(id, fleet.machines[index].address.clone());
         command(fleet, vec![Command::Remove(id), join, Command::Promote(id)]);
     }
+}
+
+/// The running nodes' `peers` mostly name a new machine at once. Otherwise they do after a restart.
+fn add_machine(fleet: &mut Fleet, id: NodeId) -> usize {
+    let index = fleet.add(id);
+    if fleet.with_peers && fleet.random.random_ratio(3, 4) {
+        fleet.announce_peers();
+    }
+    index
 }
 
 /// A machine that was thought lost returns with its data, after its node was replaced.
@@ -269,12 +286,15 @@ fn relocate(fleet: &mut Fleet, index: usize) {
     fleet.machines[index].address = fleet.new_address();
 }
 
-/// Cuts a machine and some others off the rest: both ways, one way, or single links only.
+/// Cuts a machine and some others off the rest: both ways, either way, or single links only.
 fn partition(fleet: &mut Fleet, index: usize) {
     let machines = 0..fleet.machines.len();
     let random = &mut fleet.random;
     let inside = |other: &usize| *other == index || random.random_ratio(1, 5);
-    let (inside, outside): (Vec<_>, Vec<_>) = machines.partition(inside);
+    let (mut inside, mut outside): (Vec<_>, Vec<_>) = machines.partition(inside);
+    if random.random_bool(0.5) {
+        std::mem::swap(&mut inside, &mut outside);
+    }
 
     let (kind, both_ways, share) = match random.random_range(0..4) {
         0 => ("partition in one direction", false, 1.0),
@@ -304,7 +324,7 @@ fn grow(fleet: &mut Fleet, other: NodeId) {
     }
 
     world().record("new node", id);
-    let index = fleet.add(id);
+    let index = add_machine(fleet, id);
     if fleet.random.random_bool(0.5) {
         set_trap(fleet, index);
     }

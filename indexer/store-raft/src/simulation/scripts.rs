@@ -1,5 +1,9 @@
 //! Fixed schedules. Node `n` runs on machine `n - 1`.
 
+mod admission;
+mod partitions;
+mod two_stores;
+
 use std::time::Duration;
 
 use proto_model::{Command, Trust};

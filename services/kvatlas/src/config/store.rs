@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
 use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
-use indexer_store_raft::RaftTuning;
+use indexer_store_raft::{MemberPattern, RaftTuning};
 use serde::{Deserialize, Serialize};
 
 use super::Role;
@@ -55,8 +55,13 @@ pub(crate) struct StoreSection {
     pub(crate) http: ListenAddress,
     /// The nodes that the store should have, with this one: `{1: store-1:7400, 2: ...}`. A node
     /// [joins through them](store.md#add-replace-or-remove-a-node), and looks there for nodes that
-    /// have moved.
+    /// have moved. The leader admits the nodes that its own list names. A change in the file needs
+    /// no restart.
     pub(crate) peers: BTreeMap<String, String>,
+    /// The address of any node, with `{id}` for its number: `store-{id}.store:7400`. The leader also
+    /// admits empty nodes at such addresses, even under a removed number. For names that exist only
+    /// while their node is wanted, as in a StatefulSet.
+    pub(crate) member_pattern: Option<MemberPattern>,
     /// Whether the lowest-numbered node of `store.peers` creates the cluster once it reaches all
     /// others and none has data. Otherwise `kvatlas store init` does.
     pub(crate) bootstrap: bool,
@@ -80,6 +85,7 @@ impl Default for StoreSection {
             advertise: None,
             http: ListenAddress::any(7401),
             peers: BTreeMap::new(),
+            member_pattern: None,
             bootstrap: false,
             raft: RaftTuning::default(),
         }
@@ -211,6 +217,16 @@ impl StoreSection {
             }
         }
 
+        if let Some(pattern) = &self.member_pattern
+            && !pattern.is_valid()
+        {
+            mistakes.push(
+                "member_pattern",
+                format!("{:?}", pattern.0),
+                "host:port with {id} for the node's number, such as store-{id}.store:7400",
+            );
+        }
+
         if self.bootstrap && self.peers.is_empty() {
             mistakes.push(
                 "bootstrap",
@@ -266,6 +282,23 @@ mod tests {
             ..StoreSection::default()
         };
         assert_eq!(mistakes_of(&right), "");
+    }
+
+    #[test]
+    fn a_member_pattern_is_an_address_with_the_number() {
+        for (pattern, is_valid) in [
+            ("store-{id}.store:7400", true),
+            ("127.0.0.1:740{id}", true),
+            ("store:7400", false),
+            ("store-{id}", false),
+        ] {
+            let section = StoreSection {
+                member_pattern: Some(MemberPattern(pattern.to_owned())),
+                ..StoreSection::default()
+            };
+            let is_refused = mistakes_of(&section).contains("store.member_pattern");
+            assert_eq!(is_refused, !is_valid, "{pattern}");
+        }
     }
 
     #[test]

@@ -6,6 +6,9 @@
 //!  :7401 HTTP  ◀─ metrics, probes
 //! ```
 
+mod peers_file;
+
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +22,12 @@ use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
+use self::peers_file::PeersFile;
 use super::Process;
 use super::process::ports::{allowed_clients, bind_http, bound_url};
-use crate::config::Config;
+use crate::config::cli::{ConfigArgs, RoleFlags};
 use crate::config::wiring::stores;
+use crate::config::{Config, Role};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.
@@ -38,7 +43,19 @@ enum NodeError {
     Transport(#[from] tonic::transport::Error),
 }
 
-pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
+pub(crate) async fn run(source: &ConfigArgs, flags: RoleFlags) -> Result<ExitCode> {
+    let peers_file = PeersFile::of(source, &flags);
+    super::run(Role::Store, source, flags, async |config, process| {
+        start(config, process, peers_file).await
+    })
+    .await
+}
+
+async fn start(
+    config: &Config,
+    process: &mut Process,
+    peers_file: Option<PeersFile>,
+) -> Result<()> {
     let gate = process.readiness.gate("node");
     let settings = stores::raft(config)?;
 
@@ -85,6 +102,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     process
         .roles
         .spawn("node", supervise(Arc::clone(&node), stop));
+    if let Some(peers_file) = peers_file {
+        process.spawn_until_stop("store.peers", peers_file.follow(Arc::clone(&node)));
+    }
     if config.store.bootstrap {
         process.spawn_until_stop("bootstrap", bootstrap(Arc::clone(&node), settings.clone()));
     }

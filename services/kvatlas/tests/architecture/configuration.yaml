@@ -76,6 +76,7 @@ store:
   advertise: null
   http: :7401
   peers: {}
+  member_pattern: null
   bootstrap: false
   raft:
     election_timeout_min: 800ms

@@ -42,7 +42,8 @@ pub(crate) enum StoreAction {
         node: Vec<(u64, String)>,
     },
     /// Add a running node without data as a learner: it gets everything, and has
-    /// no vote yet. A node with store.peers needs this only after it was removed.
+    /// no vote yet. A node that store.peers of all nodes name needs this only after
+    /// it was removed.
     Join {
         #[command(flatten)]
         admin: AdminArgs,

@@ -40,6 +40,7 @@ pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
 
     let mut settings = RaftSettings::new(node_id, advertise, data);
     settings.peers = section.members().collect();
+    settings.member_pattern = section.member_pattern.clone();
     settings.history = history(&section.source());
     settings.history.ring_bytes = section.history.as_usize();
     settings.tls = client_tls(&section.tls)?;

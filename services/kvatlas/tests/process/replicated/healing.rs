@@ -66,6 +66,33 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
 }
 
 #[test]
+fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let [first, second] = [free_port(), free_port()];
+    let alone = format!("{{1: '127.0.0.1:{first}'}}");
+    let both = format!("{{1: '127.0.0.1:{first}', 2: '127.0.0.1:{second}'}}");
+    let file = folder.path().join("store.yaml");
+    let write = |peers: &str| {
+        let settings = format!("store: {{bootstrap: true, peers: {peers}}}");
+        fs::write(&file, settings).expect("written");
+    };
+
+    write(&alone);
+    let mut cluster = Cluster::of(Vec::new(), &[]);
+    let leader = cluster.node(1, first, &["--config", file.to_str().expect("UTF-8")]);
+    ready(&leader.role.at("http"));
+    let added = cluster.node(2, second, &["--set", &format!("store.peers={both}")]);
+    added.role.logged("does not name node 2");
+
+    write("[not, a, map");
+    leader.role.logged("store.peers stays as it is");
+
+    write(&both);
+    cluster.nodes.extend([leader, added]);
+    await_voters(&cluster, 2);
+}
+
+#[test]
 fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
     let mut cluster = Cluster::three();
     // Without a leader, node 1 is not admitted, and finds the data of node 2.

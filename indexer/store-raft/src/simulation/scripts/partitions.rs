@@ -1,0 +1,101 @@
+//! Leaders that lose their majority, and leaders that only seem to.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{append, expect, first_leads, machine, node, play, ready};
+use crate::simulation::host::world;
+use crate::simulation::liveness::expect_appends;
+use crate::{NodeId, RaftStore};
+
+/// Nothing gets from the first node of each pair to the second.
+fn cut(links: &[(NodeId, NodeId)]) {
+    let cuts = links
+        .iter()
+        .map(|(from, to)| (machine(*from), machine(*to)));
+    world().network.lock().cuts = cuts.collect();
+}
+
+fn machines(ids: &[NodeId]) -> BTreeSet<usize> {
+    ids.iter().map(|id| machine(*id)).collect()
+}
+
+#[test]
+fn a_leader_that_reaches_one_of_four_lets_the_majority_elect() {
+    play(5, true, async |fleet| {
+        first_leads(fleet).await;
+        fleet.kill(machine(5), None);
+        cut(&[(1, 3), (3, 1), (1, 4), (4, 1)]);
+        expect_appends(fleet, &machines(&[2, 3, 4])).await
+    });
+}
+
+#[test]
+fn a_leader_that_is_heard_and_hears_nobody_lets_the_majority_elect() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        cut(&[(2, 1), (3, 1)]);
+        expect_appends(fleet, &machines(&[2, 3])).await
+    });
+}
+
+#[test]
+fn a_leader_that_resigned_does_not_unseat_its_successor() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        cut(&[(1, 2), (2, 1), (1, 3), (3, 1)]);
+        expect(fleet, "node 1 resigns", |fleet| {
+            !node(fleet, 1).is_some_and(RaftStore::leads)
+        })
+        .await?;
+        append(fleet, 2).await?;
+        let (successor, store) = fleet.leader().expect("a leader");
+        let term = store.status().term;
+
+        cut(&[]);
+        fleet.pass(Duration::from_secs(12)).await?;
+        ready(fleet, 1).await?;
+
+        let (leader, store) = fleet.leader().expect("a leader");
+        assert_eq!((leader, store.status().term), (successor, term));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_leader_with_a_bare_majority_stays() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        let term = node(fleet, 1).expect("it runs").status().term;
+
+        cut(&[(1, 3), (3, 1)]);
+        fleet.pass(Duration::from_secs(10)).await?;
+
+        let leader = node(fleet, 1).expect("it runs");
+        assert!(leader.leads());
+        assert_eq!(leader.status().term, term);
+        Ok(())
+    });
+}
+
+/// Acknowledgements cease like this while the voters receive a long snapshot.
+#[test]
+fn a_leader_stays_while_its_voters_answer_without_acknowledging() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        let clusters = [1, 2, 3].map(|id| node(fleet, id).expect("it runs").node.cluster.clone());
+        let [leader, followers @ ..] = &clusters;
+
+        // A node that refuses appends does not campaign.
+        for follower in followers {
+            follower.health.pause_appends();
+        }
+        leader.raft.runtime_config().heartbeat(false);
+        fleet.pass(Duration::from_secs(10)).await?;
+
+        assert!(leader.health.quorum_age_ms() > Some(5_000));
+        assert!(leader.leads());
+        leader.raft.runtime_config().heartbeat(true);
+        Ok(())
+    });
+}
