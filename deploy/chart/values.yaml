@@ -120,6 +120,7 @@ store:
   # Added nodes join by themselves. Fewer need `shrinkTo` (docs/install.md#store-nodes).
   replicas: 3
   # Set it to a lower `replicas` once the nodes above that number are removed from the store.
+  # Set it to 0 when the store grows again, because a value from before confirms no shrinking.
   shrinkTo: null
   resources:
     requests: {cpu: "1", memory: 8Gi}

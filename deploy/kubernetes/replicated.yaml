@@ -583,6 +583,7 @@ spec:
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
         - name: KVATLAS__STORE__NODE_ID
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+        - {name: KVATLAS__STORE__MEMBER_PATTERN, value: "vllm-qwen3-32b-store-{id}.vllm-qwen3-32b-store:7400"}
         # For commands in this container.
         - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
         - {name: KVATLAS_HTTP, value: "http://127.0.0.1:7401"}

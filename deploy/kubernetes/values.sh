@@ -15,7 +15,7 @@ gives() {
 
 gives modelServers.eventPort=5557,modelServers.replayPort=5600 \
   'replay: tcp://q-engines:5600' '"replay_endpoint": "tcp://*:5600"'
-gives size=replicated http://q-scorer:50051 http://q-ingestor:7501
+gives size=replicated http://q-scorer:50051 http://q-ingestor:7501 'MEMBER_PATTERN, value: "q-store-{id}.q-store:7400"'
 gives 'modelServers.matchLabels.llm-d\.ai/inferenceServing=true' '"llm-d.ai/inferenceServing":"true"'
 gives provider=gke,httpRoute.requestTimeout=1h30m 'timeoutSec: 5400'
 gives frontEnd=gateway,discovery=kubernetes 'kind: InferencePool'

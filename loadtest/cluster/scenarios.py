@@ -115,6 +115,12 @@ def replicated(release: Release) -> None:
             release.kvatlas("store", "remove", node, role="store")
         release.deploy(f"{REPLICATED},store.shrinkTo=3")
         release.wait_for_voters(3)
+
+        step("it grows again, and the old confirmation does not shrink it")
+        space.kubectl("delete", "pvc/data-q-store-4", "pvc/data-q-store-5")
+        release.deploy(f"{REPLICATED},store.replicas=5,store.shrinkTo=3")
+        release.wait_for_voters(5)
+        release.refuses(f"{REPLICATED},store.shrinkTo=3", "left over")
         release.wait_until_exact()
 
 

@@ -76,6 +76,8 @@ spec:
     {{- if eq .role "store" }}
     - name: KVATLAS__STORE__NODE_ID
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+    {{- /* Not in the shared file, which pods of an older release may still read during an upgrade. */}}
+    - {name: KVATLAS__STORE__MEMBER_PATTERN, value: "{{ $name }}-store-{id}.{{ $name }}-store:7400"}
     {{- end }}
     # For commands in this container.
     {{- if $access }}

@@ -56,6 +56,9 @@
 {{- if and (lt $wanted $running) (ne (toString $.Values.store.shrinkTo) (toString $wanted)) }}
 {{- fail (printf "store.replicas is %d, but the store has %d nodes and could lose its majority. Run `kvatlas store remove` for each node above %d, then set store.shrinkTo=%d too (docs/install.md#store-nodes)" $wanted $running $wanted $wanted) }}
 {{- end }}
+{{- if and (lt $wanted $running) (eq (toString $wanted) (dig "metadata" "annotations" "kvatlas/spent-shrink-to" "" .)) }}
+{{- fail (printf "store.replicas is %d, but the store has %d nodes, and store.shrinkTo=%d is left over from before it grew. Upgrade once with store.replicas=%d,store.shrinkTo=0. Then run `kvatlas store remove` for each node above %d, and set both values to %d (docs/install.md#store-nodes)" $wanted $running $wanted $running $wanted $wanted) }}
+{{- end }}
 {{- $has := (first .spec.volumeClaimTemplates).spec.resources.requests.storage | toString }}
 {{- $size := toString $.Values.store.persistence.size }}
 {{- if and (regexMatch "^[0-9]+Gi$" $has) (regexMatch "^[0-9]+[GT]i$" $size) (ne $has $size) }}

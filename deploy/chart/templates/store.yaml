@@ -7,6 +7,14 @@ metadata:
   name: {{ .Release.Name }}-store
   labels:
     {{- include "kvatlas.selector" (list $ "store") | nindent 4 }}
+  {{- /* --reuse-values keeps store.shrinkTo while the store grows again. Such a value confirms no further shrinking. */}}
+  {{- with and .Values.store.shrinkTo (lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" .Release.Name)) }}
+  {{- $shrinkTo := toString $.Values.store.shrinkTo }}
+  {{- $grows := gt (int $.Values.store.replicas) (int .spec.replicas) }}
+  {{- if or $grows (eq $shrinkTo (dig "metadata" "annotations" "kvatlas/spent-shrink-to" "" .)) }}
+  annotations: {kvatlas/spent-shrink-to: {{ quote $shrinkTo }}}
+  {{- end }}
+  {{- end }}
 spec:
   replicas: {{ .Values.store.replicas }}
   serviceName: {{ .Release.Name }}-store
