@@ -130,15 +130,24 @@ impl Exchange {
     }
 
     /// Sends `changes` to the pickers that have this picker's part, and the whole part to those that lack
-    /// it. The whole part must include the changes.
-    pub fn publish(&mut self, changes: Option<Bytes>, whole: impl FnOnce() -> Bytes) {
+    /// it. The whole part must include the changes. Scorers pass urgent changes on sooner than others.
+    pub fn publish(
+        &mut self,
+        changes: Option<Bytes>,
+        is_urgent: bool,
+        whole: impl FnOnce() -> Bytes,
+    ) {
         if let Some(changes) = changes {
             self.sequence += 1;
-            self.send(EnvelopeKind::Changes, &changes, |_, path| !path.needs_whole);
+            self.send(EnvelopeKind::Changes, &changes, is_urgent, |_, path| {
+                !path.needs_whole
+            });
         }
 
         if self.is_whole_due() {
-            self.send(EnvelopeKind::Whole, &whole(), |_, path| path.needs_whole);
+            self.send(EnvelopeKind::Whole, &whole(), true, |_, path| {
+                path.needs_whole
+            });
             for path in self.paths.values_mut() {
                 path.needs_whole = false;
             }
@@ -154,10 +163,18 @@ impl Exchange {
 
     /// Sends a message outside the sequence. It is lost if its path breaks.
     pub fn send_to(&self, pickers: &[u64], content: &Bytes) {
-        self.send(EnvelopeKind::Direct, content, |id, _| pickers.contains(&id));
+        self.send(EnvelopeKind::Direct, content, true, |id, _| {
+            pickers.contains(&id)
+        });
     }
 
-    fn send(&self, kind: EnvelopeKind, content: &Bytes, is_recipient: impl Fn(u64, &Path) -> bool) {
+    fn send(
+        &self,
+        kind: EnvelopeKind,
+        content: &Bytes,
+        urgent: bool,
+        is_recipient: impl Fn(u64, &Path) -> bool,
+    ) {
         for (link, _) in &self.lists {
             let to: Vec<_> = self
                 .paths
@@ -174,6 +191,7 @@ impl Exchange {
                 kind: kind.into(),
                 sequence: self.sequence,
                 content: content.clone(),
+                urgent,
                 ..v1::Envelope::default()
             };
             link.send(v1::ProcessMessage {

@@ -31,8 +31,8 @@ const HOST_BYTES_MAX: usize = 256;
 const DEPARTED_MAX: usize = 256;
 const DEPARTED_TTL: Duration = Duration::from_secs(3_600);
 
-/// The pause between two messages to one picker, for each picker that has joined. So a scorer sends at most
-/// 2,000 messages a second, and two pickers hear of each other within a millisecond.
+/// The pause between two messages to one picker, for each picker of its group. Urgent messages have a pause
+/// of their own, so a group gets at most 4,000 messages a second.
 const PAUSE_PER_PICKER: Duration = Duration::from_micros(500);
 
 type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
@@ -322,11 +322,18 @@ impl HubState {
 
     fn announce_pickers(&self) {
         let pickers: Vec<_> = self.pickers().filter_map(|entry| entry.picker).collect();
-        let pause = PAUSE_PER_PICKER * pickers.len() as u32;
-        let list = v1::PickerList { pickers };
+        let mut groups = BTreeMap::<u64, u32>::new();
+        for picker in &pickers {
+            *groups.entry(picker.group).or_default() += 1;
+        }
 
-        for outbox in self.pickers().filter_map(|entry| entry.outbox.as_ref()) {
-            outbox.set_pickers(list.clone(), pause);
+        let list = v1::PickerList { pickers };
+        for entry in self.processes.values() {
+            if let Some(picker) = &entry.picker
+                && let Some(outbox) = &entry.outbox
+            {
+                outbox.set_pickers(list.clone(), PAUSE_PER_PICKER * groups[&picker.group]);
+            }
         }
     }
 

@@ -1,7 +1,8 @@
-//! Members and hubs over real sockets, with scorers that stop, return and fall silent.
+//! Members and hubs over real sockets, with scorers that stop and processes that fall silent.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -87,6 +88,8 @@ struct Counter {
     _member: Member,
     /// The other picker's counter, while its part is known.
     other: Arc<Mutex<Option<u64>>>,
+    /// How often its part has ended.
+    ends: Arc<AtomicUsize>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -94,14 +97,16 @@ impl Counter {
     fn start(member: Member, group: u64) -> Self {
         let exchange = member.exchange(group).unwrap();
         let other = Arc::default();
+        let ends = Arc::default();
         Self {
             _member: member,
-            task: tokio::spawn(Self::run(exchange, Arc::clone(&other))),
+            task: tokio::spawn(Self::run(exchange, Arc::clone(&other), Arc::clone(&ends))),
+            ends,
             other,
         }
     }
 
-    async fn run(mut exchange: Exchange, other: Arc<Mutex<Option<u64>>>) {
+    async fn run(mut exchange: Exchange, other: Arc<Mutex<Option<u64>>>, ends: Arc<AtomicUsize>) {
         let number = |content: Bytes| u64::from_le_bytes(content[..].try_into().unwrap());
         let mut tick = tokio::time::interval(Duration::from_millis(2));
         let mut count = 0u64;
@@ -118,13 +123,16 @@ impl Counter {
                             Some(next)
                         }
                         Received::Direct(_) => panic!("nothing is sent directly"),
-                        Received::Ended(_) => None,
+                        Received::Ended(_) => {
+                            ends.fetch_add(1, Relaxed);
+                            None
+                        }
                     };
                 },
                 _ = tick.tick() => {
                     count += 1;
                     let content = Bytes::copy_from_slice(&count.to_le_bytes());
-                    exchange.publish(Some(content.clone()), || content);
+                    exchange.publish(Some(content.clone()), count.is_multiple_of(3), || content);
                 }
             }
         }
@@ -145,9 +153,13 @@ async fn pickers_hear_each_other_while_one_scorer_is_left() {
     let first = Counter::start(member("first", &all), GROUP);
     let second = Counter::start(member("second", &all), GROUP);
 
+    let has_both = |scorer: &Scorer| scorer.hub.traffic().pickers == 2;
+    eventually("streams", || scorers.iter().all(has_both)).await;
+
     for scorer in &scorers {
         first.hears_the_other().await;
         second.hears_the_other().await;
+        assert_eq!(first.ends.load(Relaxed), 0);
         scorer.stop.cancel();
     }
     eventually("end of the part", || first.other.lock().is_none()).await;

@@ -116,6 +116,8 @@ pub struct InFlight {
     /// Tokens of the last prompts, and those of them that some endpoint held. Only their ratio counts.
     pub recent_tokens: f64,
     pub repeated_tokens: f64,
+    /// The mean number of requests that other pickers have sent there, and whose news is still on its way.
+    pub unheard: f64,
 }
 
 /// The share of the endpoints' requests that only their metrics show, for

@@ -164,7 +164,11 @@ impl Terms<'_> {
             (sent - in_flight.prefill_time.as_secs_f64()).max(PREFILL_LEFT_MIN * sent);
 
         let others_waiting = self.pool.others_waiting_at(self.candidate);
-        own_prompts + others_waiting * self.pool.uncached_tokens * token_seconds
+        let waiting_tokens = self
+            .pool
+            .uncached_tokens
+            .max(f64::from(self.policy.waiting_tokens));
+        own_prompts + others_waiting * waiting_tokens * token_seconds
     }
 
     /// A prompt that does not fit into the KV cache waits for replies to end.
@@ -350,6 +354,11 @@ impl<'a> CostModel<'a> {
     /// The time that an engine of mean pace takes to compute the last `tokens` of the prompt.
     pub(crate) fn seconds(&self, tokens: f64) -> f64 {
         work(self.prompt_tokens - tokens, self.prompt_tokens) * self.pool.token_seconds
+    }
+
+    /// The time for which one more prompt of the usual size keeps an engine busy.
+    pub(crate) fn mean_prefill_seconds(&self) -> f64 {
+        self.pool.uncached_tokens * self.pool.token_seconds
     }
 
     fn terms(&self, index: usize, copy_seconds: f64) -> Terms<'_> {

@@ -18,6 +18,9 @@ const SPREAD: f64 = 2.0;
 /// Caps that cost. Pickers send little between two samples, so larger differences are real.
 const LOAD_SECONDS_MAX: f64 = 0.4;
 
+/// How widely requests are spread because news is under way, as a multiple of the time for a usual prompt.
+const UNHEARD_SPREAD: f64 = 2.0;
+
 /// What the selection needs to know of a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SelectionRequest {
@@ -132,12 +135,14 @@ fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter
     ranking.finish().iter().map(|entry| entry.index).collect()
 }
 
-/// Draws the first choice. Pickers that do not hear of each other's requests all see the same endpoint as
-/// the cheapest, until the next load sample.
-/// Requests are therefore spread over the endpoints that hold as much of the prompt, more
-/// widely the larger the share of `others`. An endpoint's chance is proportional to how far its
-/// cost is below a limit. A difference in load then evens out in about the time of one reply, not
-/// within the next few requests.
+/// Draws the first choice among the endpoints that hold as much of the prompt as the cheapest, because
+/// other pickers may be choosing the cheapest too. An endpoint's chance is proportional to how far its cost
+/// is below a limit, which has two parts:
+///
+/// - Pickers outside the live view see the same loads until the next sample. The larger the share of these
+///   `others` is, the more evenly requests are spread, so that a difference in load evens out in about the
+///   time of one reply.
+/// - Pickers in the live view are unheard only for milliseconds. See [`unheard_seconds`].
 fn draw_first(
     model: &CostModel<'_>,
     others: f64,
@@ -152,7 +157,8 @@ fn draw_first(
     } else {
         others
     };
-    if others == 0.0 {
+    let unheard_seconds = unheard_seconds(model);
+    if others == 0.0 && unheard_seconds == 0.0 {
         return cheapest;
     }
 
@@ -167,8 +173,8 @@ fn draw_first(
             .clone()
             .map(|index| costs[index].total() - idle_seconds),
     );
-    let limit =
-        costs[cheapest].total() + SPREAD * others * load_seconds.clamp(0.0, LOAD_SECONDS_MAX);
+    let others_seconds = SPREAD * others * load_seconds.clamp(0.0, LOAD_SECONDS_MAX);
+    let limit = costs[cheapest].total() + others_seconds + unheard_seconds;
 
     // In an exponential race, each candidate wins with a probability proportional to its rate.
     let mut winner = cheapest;
@@ -187,6 +193,21 @@ fn draw_first(
         }
     }
     winner
+}
+
+/// How much more than the cheapest an endpoint may cost, if the cheapest may have just got another picker's
+/// prompt. A wider limit takes in more endpoints and gives each a larger share, hence the square root.
+fn unheard_seconds(model: &CostModel<'_>) -> f64 {
+    let candidates = model.candidates.iter();
+    let unheard = share(
+        candidates
+            .map(|candidate| candidate.in_flight.unheard)
+            .sum(),
+    );
+    if unheard == 0.0 {
+        return 0.0;
+    }
+    UNHEARD_SPREAD * unheard.sqrt() * model.mean_prefill_seconds()
 }
 
 /// If `first` is not among the ranked candidates, the last of them drops out.

@@ -19,6 +19,9 @@ const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
 /// A prompt whose first token will not be seen is pending for this many times its predicted time.
 const PATIENCE: f64 = 4.0;
 
+/// The window of the moving average of [`InFlight::unheard`].
+const UNHEARD_WINDOW_SECONDS: f64 = 10.0;
+
 /// A request as the accounting needs it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SentRequest {
@@ -97,6 +100,8 @@ pub struct SentRequests {
     speed: PrefillSpeed,
     conversations: Conversations,
     adapters: SentAdapters,
+    /// [`InFlight::unheard`] at the time of the last news.
+    unheard: Option<(f64, Instant)>,
 }
 
 impl SentRequests {
@@ -130,6 +135,7 @@ impl SentRequests {
             live_tokens: self.conversations.live_tokens,
             recent_tokens: self.conversations.recent_tokens,
             repeated_tokens: self.conversations.repeated_tokens,
+            unheard: self.unheard_at(now),
         }
     }
 
@@ -239,6 +245,21 @@ impl SentRequests {
         if let Some(context) = id.context {
             self.conversations.remove(context);
         }
+    }
+
+    /// Another picker's request has become known `delay` after it was sent. By Little's law, the delays of
+    /// one second add up to the mean number of requests that are not known yet.
+    pub(crate) fn note_delay(&mut self, delay: Duration, now: Instant) {
+        let added = delay.as_secs_f64() / UNHEARD_WINDOW_SECONDS;
+        self.unheard = Some((self.unheard_at(now) + added, now));
+    }
+
+    fn unheard_at(&self, now: Instant) -> f64 {
+        let Some((unheard, noted_at)) = self.unheard else {
+            return 0.0;
+        };
+        let age = now.duration_since(noted_at).as_secs_f64();
+        unheard * (-age / UNHEARD_WINDOW_SECONDS).exp()
     }
 
     /// The requests that were in flight at a recent moment.

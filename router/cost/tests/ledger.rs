@@ -58,7 +58,7 @@ fn counts(ledger: &mut Ledger<usize>, now: Instant) -> (u32, u32, u32) {
 }
 
 fn tell(sender: &mut Ledger<usize>, id: u64, receiver: &mut Ledger<usize>) {
-    receiver.apply_changes(id, &sender.take_changes().unwrap());
+    receiver.apply_changes(id, &sender.take_changes().unwrap(), second(0));
 }
 
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ impl Comparison {
         for from in 0..PICKERS {
             let changes = self.pickers[from].take_changes().unwrap();
             for to in (0..PICKERS).filter(|to| *to != from) {
-                self.pickers[to].apply_changes(from as u64, &changes);
+                self.pickers[to].apply_changes(from as u64, &changes, second(0));
             }
         }
     }
@@ -251,6 +251,47 @@ fn a_whole_part_after_a_break_counts_nothing_twice() {
 }
 
 #[test]
+fn whole_parts_leave_a_conversations_last_turn_in_any_order() {
+    let mut senders = [ledger(), ledger()];
+    for turns in 0..6 {
+        let sender = &mut senders[turns % 2];
+        let begun = 2 * turns as u64;
+        let number = send(
+            sender,
+            0,
+            turn(1, 1_000 + 100 * turns as u32),
+            second(begun),
+        );
+        sender.end(number, second(begun + 1));
+    }
+
+    for order in [[0, 1], [1, 0]] {
+        let mut newcomer = ledger();
+        for sender in order {
+            newcomer.apply_whole(sender as u64, &senders[sender].whole_part(), second(11));
+        }
+        assert_eq!(counts(&mut newcomer, second(11)), (0, 0, 1_500));
+    }
+}
+
+#[test]
+fn the_unheard_requests_are_the_rate_times_the_delay() {
+    let mut sender = ledger();
+    let mut receiver = ledger();
+    for tenths in 0..1_000 {
+        let sent_at = second(0) + tenths * Duration::from_millis(100);
+        sender.send(Placement::whole(0), turn(1, 10), sent_at);
+        let changes = sender.take_changes().unwrap();
+        receiver.apply_changes(1, &changes, sent_at + Duration::from_millis(20));
+    }
+
+    let unheard = at_engine(&mut receiver, 0, second(100)).unheard;
+    assert!((unheard - 0.2).abs() < 0.01, "{unheard}");
+    assert!(at_engine(&mut receiver, 0, second(200)).unheard < 0.001);
+    assert_eq!(at_engine(&mut sender, 0, second(100)).unheard, 0.0);
+}
+
+#[test]
 fn a_whole_part_ends_what_it_lacks() {
     let mut sender = ledger();
     let mut receiver = ledger();
@@ -285,7 +326,7 @@ fn a_request_ends_although_its_engine_has_left_the_senders_pool() {
     sender.end(number, second(2));
     let mut changes = sender.take_changes().unwrap();
     changes[0].placement = None;
-    receiver.apply_changes(1, &changes);
+    receiver.apply_changes(1, &changes, second(2));
     assert_eq!(receiver.in_flight(at_rank, None, second(2)).requests, 0);
     assert_eq!(at_engine(&mut receiver, 0, second(2)).requests, 0);
 }

@@ -357,3 +357,35 @@ fn a_speed_follows_a_lasting_change_and_not_one_token() {
     let lucky = speed.after(1.0, 1e-4, 10);
     assert_eq!(usual(&[with(10, lucky), with(9, speed)]).0, 1);
 }
+
+#[test]
+fn unheard_requests_spread_a_choice_only_among_nearly_equal_engines() {
+    let chosen = |unheard: f64| {
+        let with_work = |prefill_work| Candidate {
+            in_flight: InFlight {
+                prefill_work,
+                unheard,
+                recent_tokens: 1_000.0,
+                ..InFlight::default()
+            },
+            ..Candidate::default()
+        };
+        let candidates = [0, 100, 50_000].map(with_work);
+
+        let first_choice = |seed| {
+            let request = SelectionRequest {
+                prompt_tokens: 1_000,
+                priority: 0,
+                seed,
+                choices: 1,
+                others: 0.0,
+            };
+            let selection = select(&Policy::default(), &request, &candidates);
+            selection.unwrap().ranked[0]
+        };
+        std::collections::BTreeSet::from_iter((0..200).map(first_choice))
+    };
+
+    assert_eq!(chosen(0.0), [0].into());
+    assert_eq!(chosen(0.05), [0, 1].into());
+}

@@ -14,6 +14,7 @@ mod questions;
 mod requests;
 mod samples;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -34,7 +35,7 @@ use crate::{PickerSettings, Scorers, stable_hash};
 pub use questions::OtherPickers;
 
 /// A picker without others only follows its pool's name, and discards its news.
-const INTERVAL_ALONE: Duration = Duration::from_millis(500);
+const INTERVAL_ALONE: Duration = Duration::from_millis(100);
 
 /// One kind of news. Each topic has fields of its own in [`PickerNews`].
 pub(crate) trait Topic: Send + 'static {
@@ -103,7 +104,8 @@ pub(crate) fn start(
         return others;
     };
 
-    // The queue is written first. A request that leaves it meanwhile is then told twice, not missed.
+    // The queue is written first and read last. A request that leaves it for an engine may then count twice
+    // for a moment, but is never missed.
     let mut topics = Vec::from_iter(parts.queue);
     topics.push(Box::new(RequestsTopic::new(
         Arc::clone(parts.in_flight),
@@ -129,9 +131,15 @@ pub(crate) fn start(
     others
 }
 
-/// Pickers exchange news if they have the same pool.
+/// Pickers exchange news if they have the same pools. A picker that has yet to read its pools stays apart,
+/// because it could not place the others' requests.
 fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
-    stable_hash(&(cluster, &engines.current().view.pool))
+    let roster = engines.current();
+    let view = &roster.view;
+
+    let mut pools = BTreeSet::from([&view.pool]);
+    pools.extend(view.pools.iter().map(|pool| &pool.pool));
+    stable_hash(&(cluster, pools, view.synced))
 }
 
 struct NewsTask {
@@ -168,7 +176,7 @@ impl NewsTask {
                 continue;
             }
 
-            self.publish();
+            self.publish(is_urgent);
             if std::mem::take(&mut is_urgent) {
                 urgent_not_before = now + URGENT_NEWS_PAUSE;
             }
@@ -179,7 +187,7 @@ impl NewsTask {
         }
     }
 
-    fn publish(&mut self) {
+    fn publish(&mut self, is_urgent: bool) {
         let group = group_of(self.cluster.as_deref(), &self.engines);
         self.exchange.set_group(group);
         self.others.send(&self.exchange);
@@ -200,7 +208,7 @@ impl NewsTask {
         }
 
         let changes = (changes != PickerNews::default()).then(|| changes.encoded());
-        self.exchange.publish(changes, || {
+        self.exchange.publish(changes, is_urgent, || {
             let mut whole = PickerNews::default();
             for topic in &mut self.topics {
                 topic.write_whole(&mut whole);
@@ -240,7 +248,7 @@ impl NewsTask {
             return;
         };
 
-        for topic in &mut self.topics {
+        for topic in self.topics.iter_mut().rev() {
             topic.read(&news, origin);
         }
     }

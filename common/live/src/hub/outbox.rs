@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use proto_api::v1;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -36,8 +36,10 @@ struct Waiting {
     /// Each with the time of its arrival.
     envelopes: VecDeque<(std::time::Instant, v1::Envelope)>,
     bytes: usize,
-    /// The least time between two messages.
+    /// The least time after any message, or for an urgent one after the last urgent one.
     pause: Duration,
+    is_urgent: bool,
+    urgent_sent_at: Option<Instant>,
     refusal: Option<Status>,
 }
 
@@ -59,13 +61,17 @@ impl Outbox {
 
     pub(super) fn push(&self, envelope: v1::Envelope) {
         let mut waiting = self.waiting.lock();
+        let is_due_sooner = waiting.envelopes.is_empty() || (envelope.urgent && !waiting.is_urgent);
+        waiting.is_urgent |= envelope.urgent;
         waiting.bytes += counted_bytes(&envelope);
         waiting
             .envelopes
             .push_back((std::time::Instant::now(), envelope));
 
         if waiting.bytes <= WAITING_BYTES_MAX {
-            self.has_news.notify_one();
+            if is_due_sooner {
+                self.has_news.notify_one();
+            }
             return;
         }
 
@@ -100,21 +106,13 @@ impl Outbox {
 
     /// `sent_at` is the time of the last message.
     async fn next_message(&self, sent_at: Instant) -> v1::ScorerMessage {
-        let heartbeat_at = sent_at + HEARTBEAT;
-        while self.waiting.lock().is_empty() {
-            if timeout_at(heartbeat_at, self.has_news.notified())
-                .await
-                .is_err()
-            {
-                break;
+        loop {
+            let due_at = self.waiting.lock().due_at(sent_at);
+            if due_at <= Instant::now() {
+                return self.waiting.lock().take_message();
             }
+            let _ = timeout_at(due_at, self.has_news.notified()).await;
         }
-
-        let due_at = sent_at + self.waiting.lock().pause;
-        if due_at > Instant::now() {
-            sleep_until(due_at).await;
-        }
-        self.waiting.lock().take_message()
     }
 }
 
@@ -123,7 +121,22 @@ impl Waiting {
         self.pickers.is_none() && self.envelopes.is_empty()
     }
 
+    fn due_at(&self, sent_at: Instant) -> Instant {
+        if self.is_empty() {
+            sent_at + HEARTBEAT
+        } else if self.is_urgent {
+            self.urgent_sent_at
+                .map_or(sent_at, |urgent_sent_at| urgent_sent_at + self.pause)
+        } else {
+            sent_at + self.pause
+        }
+    }
+
     fn take_message(&mut self) -> v1::ScorerMessage {
+        if std::mem::take(&mut self.is_urgent) {
+            self.urgent_sent_at = Some(Instant::now());
+        }
+
         let mut envelopes = Vec::new();
         let mut taken_bytes = 0;
 

@@ -24,6 +24,9 @@ const REJOIN: Backoff = Backoff {
     max: Duration::from_millis(500),
 };
 
+/// So many failures in a row take about five seconds.
+const FAILURES_LOGGED_AT: u32 = 16;
+
 /// The pause after a scorer has answered that it does not take this process.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
@@ -259,19 +262,32 @@ impl Keeper {
 
     /// Returns the pause until the next try.
     fn note_failure(&self, failure: &Status, failures: u32) -> Duration {
-        tracing::debug!(scorer = %self.name, %failure, "no stream to the live view");
-
         if compat::is_from_older_scorer(failure) {
             self.set_state(LinkState::Older, None);
             return REFUSED_PAUSE;
         }
 
-        self.set_state(LinkState::Failed(failure.message().to_owned()), None);
+        let reason = failure.message();
+        self.set_state(LinkState::Failed(reason.to_owned()), None);
+
         if matches!(
             failure.code(),
             Code::Unauthenticated | Code::PermissionDenied
         ) {
+            if failures == 1 {
+                tracing::warn!(
+                    scorer = %self.name,
+                    reason,
+                    "a scorer keeps this process out of the live view: give access.token_file or \
+                     access.certificate the right to write"
+                );
+            }
             return REFUSED_PAUSE;
+        }
+
+        // One failure is usual when a scorer is replaced.
+        if failures == FAILURES_LOGGED_AT {
+            tracing::warn!(scorer = %self.name, reason, "no stream to the live view of this scorer");
         }
 
         if let Some(addresses) = &self.shared.addresses {

@@ -34,7 +34,7 @@ pub(crate) struct NewsOptions {
 impl Default for NewsOptions {
     fn default() -> Self {
         Self {
-            delay_ms: 5.0,
+            delay_ms: 2.0,
             loss: 0.0,
         }
     }
@@ -187,7 +187,7 @@ impl LiveView {
             Event::Arrive { from, to, news } => {
                 let ledger = &mut self.pickers[to].ledger;
                 match news {
-                    News::Changes(states) => ledger.apply_changes(from as u64, &states),
+                    News::Changes(states) => ledger.apply_changes(from as u64, &states, now),
                     News::Whole(states) => ledger.apply_whole(from as u64, &states, now),
                     News::Break => ledger.end_part(from as u64, now),
                 }

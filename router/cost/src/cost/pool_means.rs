@@ -75,9 +75,7 @@ impl PoolMeans {
             reply_tokens: replies.tokens,
             reply_seconds: replies.seconds,
             context_tokens: prompts.tokens,
-            uncached_tokens: prompts
-                .uncached_tokens
-                .max(f64::from(policy.waiting_tokens)),
+            uncached_tokens: prompts.uncached_tokens,
             requests: mean(sampled().map(Candidate::requests)),
             others: mean(sampled().map(|candidate| candidate.others() as f64)),
             others_waiting: mean(sampled().map(Candidate::others_waiting)),

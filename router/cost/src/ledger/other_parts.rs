@@ -6,6 +6,7 @@ use std::time::Instant;
 use hashbrown::{HashMap, HashSet};
 
 use super::{Entry, IDLE_TTL, Ledger, Placement, PrefillEnd, Records, RequestState};
+use crate::SentRequests;
 
 /// Further requests of one picker count only through the engines' metrics.
 const IN_FLIGHT_MAX: usize = 1 << 17;
@@ -13,6 +14,8 @@ const IN_FLIGHT_MAX: usize = 1 << 17;
 #[derive(Debug)]
 pub(super) struct OtherPart<E> {
     in_flight: HashMap<u64, Entry<E>>,
+    /// The requests that were in flight when the part ended. They count again if the picker was only cut off.
+    interrupted: HashMap<u64, Entry<E>>,
     /// Ended requests up to this number have been counted, and may come again in a whole part.
     highest_number: u64,
     /// Set while the picker is gone. It may be only cut off, so `highest_number` is kept for a while.
@@ -29,9 +32,25 @@ enum Step {
 
 impl<E: Copy + Eq + Hash> Ledger<E> {
     /// Counts what another picker's [`take_changes`](Self::take_changes) has returned.
-    pub fn apply_changes(&mut self, picker: u64, states: &[RequestState<E>]) {
+    pub fn apply_changes(&mut self, picker: u64, states: &[RequestState<E>], now: Instant) {
+        let highest_before = self
+            .others
+            .get(&picker)
+            .map_or(0, |part| part.highest_number);
+        self.apply(picker, states);
+
+        for state in states.iter().filter(|state| state.number > highest_before) {
+            let delay = now.duration_since(state.sent_at);
+            if let Some(record) = state.placement.and_then(|placement| self.record(placement)) {
+                record.note_delay(delay, now);
+            }
+        }
+    }
+
+    fn apply(&mut self, picker: u64, states: &[RequestState<E>]) {
         let part = self.others.entry(picker).or_insert_with(|| OtherPart {
             in_flight: HashMap::new(),
+            interrupted: HashMap::new(),
             highest_number: 0,
             ended_at: None,
         });
@@ -48,11 +67,12 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
 
     /// Counts another picker's [`whole_part`](Self::whole_part), in place of what was known of it.
     pub fn apply_whole(&mut self, picker: u64, states: &[RequestState<E>], now: Instant) {
-        self.apply_changes(picker, states);
+        self.apply(picker, states);
 
         let listed: HashSet<_> = states.iter().map(|state| state.number).collect();
         if let Some(part) = self.others.get_mut(&picker) {
             part.end_all_but(&listed, &mut self.records, now);
+            part.interrupted = HashMap::new();
         }
     }
 
@@ -119,7 +139,11 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
                     && self.in_flight.len() < IN_FLIGHT_MAX
                     && !self.in_flight.contains_key(&number)
                 {
-                    resume_as_sender(records, placement, state);
+                    match self.interrupted.remove(&number) {
+                        // The request brings its context again.
+                        Some(entry) => records.update(&entry, SentRequests::refuse, time),
+                        None => resume_as_sender(records, placement, state),
+                    }
                     self.in_flight
                         .insert(number, records.enter(placement, state));
                 }
@@ -146,11 +170,12 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
         let mut ended: Vec<_> = ended.collect();
         ended.sort_unstable_by_key(|(number, _)| *number);
 
-        for (_, mut entry) in ended {
+        for (number, mut entry) in ended {
             if entry.prefill.is_none() {
                 records.end_prefill(&mut entry, PrefillEnd::Refused, now);
             }
             records.end(&entry, now);
+            self.interrupted.insert(number, entry);
         }
     }
 }

@@ -40,7 +40,8 @@ struct Context {
     tokens: f64,
     /// `tokens` times the chance that the conversation goes on.
     live_tokens: f64,
-    /// When its last request began or ended.
+    begun_at: Instant,
+    /// When its request began or ended.
     seen_at: Instant,
     is_paused: bool,
 }
@@ -97,7 +98,8 @@ impl Conversations {
         let is_running = contexts.clone().any(|(_, context)| !context.is_paused);
 
         let replaced = contexts
-            .filter(|(_, context)| context.is_paused && context.may_grow_into(tokens))
+            .filter(|(_, context)| context.is_paused && context.seen_at <= now)
+            .filter(|(_, context)| context.may_grow_into(tokens))
             .min_by_key(|(_, context)| (context.tokens - tokens).abs() as u64);
         let Some((&id, context)) = replaced else {
             return Resumed {
@@ -139,6 +141,7 @@ impl Conversations {
         let context = Context {
             tokens,
             live_tokens: tokens,
+            begun_at: now,
             seen_at: now,
             is_paused: false,
         };
@@ -156,9 +159,8 @@ impl Conversations {
 
         // Another picker's news may come when the conversation's next turn has already begun.
         let ended = *context;
-        let is_next_turn = |other: &Context| {
-            other.seen_at > now && !other.is_paused && ended.may_grow_into(other.tokens)
-        };
+        let is_next_turn =
+            |other: &Context| other.begun_at > now && ended.may_grow_into(other.tokens);
         let mut others = self.contexts.range(ids_of(id.0));
         if others.any(|(_, other)| is_next_turn(other)) {
             self.remove(id);

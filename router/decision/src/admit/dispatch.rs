@@ -94,12 +94,8 @@ impl Dispatcher {
         self.clock
     }
 
-    /// Whether no request waits at any picker.
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.requests() == 0 && self.others.waiting().next().is_none()
-    }
-
-    /// Admits a request that has not waited, if its tenant and the capacity allow it.
+    /// Admits a request that has not waited, if its tenant and the capacity allow it, and no request at another
+    /// picker waits for the same engines.
     pub(super) fn try_admit(
         &mut self,
         number: u64,
@@ -116,6 +112,14 @@ impl Dispatcher {
             .all_admitted()
             .filter(|endpoints| *endpoints == capacity.endpoints);
         if capacity.requests <= taken.count() {
+            return None;
+        }
+
+        let competes = |other: &Contender| {
+            other.endpoints == capacity.endpoints
+                && self.tenants.allowance(other.turn.flow.tenant).in_cluster > 0
+        };
+        if self.others.waiting().any(competes) {
             return None;
         }
 
@@ -139,8 +143,7 @@ impl Dispatcher {
     /// Admits every waiting request for which there is capacity, in the order of the cluster. Returns
     /// whether there is news for the other pickers.
     pub(super) fn admit_waiting(&mut self, capacity_of: &CapacityOf<'_>) -> bool {
-        let now = Instant::now();
-        let mut pass = self.others.begin_pass(now);
+        let mut pass = self.others.begin_pass();
         let mut capacities = self.capacities(capacity_of);
         let tenants = Arc::clone(&self.tenants);
 
@@ -178,7 +181,7 @@ impl Dispatcher {
                 }
             }
         }
-        self.others.end_pass(&pass, now);
+        self.others.end_pass(&pass, Instant::now());
 
         if self.others.is_alone() {
             return false;

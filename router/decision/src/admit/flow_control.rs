@@ -107,7 +107,7 @@ impl FlowControl {
             dispatcher.admit_waiting(capacity_of);
         }
 
-        if (may_overtake || dispatcher.is_empty())
+        if (may_overtake || dispatcher.queue.requests() == 0)
             && let Some(permit) =
                 dispatcher.try_admit(number, arrival.tenant, &arrival.requirements, capacity_of)
         {

@@ -13,13 +13,15 @@ use tokio::time::Instant;
 
 use super::request_queue::{FlowId, Turn};
 
-/// A picker that leaves its turn unused for this long is passed over, until it admits a request again. It
-/// may be frozen, or see other engines than this one.
+/// A picker that leaves a request's turn unused for this long is passed over, until it admits requests
+/// again. It may be frozen, or see less capacity than this one.
 const TURN_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct OtherQueues {
     by_picker: BTreeMap<u64, OtherQueue>,
+    /// The time of the last pass, if it has left capacity to another picker.
+    granted_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -27,8 +29,10 @@ struct OtherQueue {
     waiting: Vec<Contender>,
     /// The engines of each request that is admitted and not in flight yet.
     admitted: Vec<u64>,
-    /// Since then every pass has left capacity to this picker.
-    has_turn_since: Option<Instant>,
+    /// For how long capacity has been left to the picker in vain, and the arrival of the request that it was
+    /// left for.
+    unused: Duration,
+    granted: Option<u64>,
 }
 
 /// A waiting request of any picker. Contenders compare in the order of admission.
@@ -63,8 +67,13 @@ impl OtherQueues {
         let queue = self.by_picker.entry(picker).or_default();
         queue.waiting = news.waiting.iter().map(contender).collect();
         queue.admitted.clone_from(&news.admitted);
-        if !news.served.is_empty() || queue.waiting.is_empty() {
-            queue.has_turn_since = None;
+
+        // A request whose client has left passes the time on to the next one.
+        let is_waiting =
+            |arrival: &u64| queue.waiting.iter().any(|other| other.arrival == *arrival);
+        queue.granted = queue.granted.filter(is_waiting);
+        if queue.granted.is_none() && (!news.served.is_empty() || queue.waiting.is_empty()) {
+            queue.unused = Duration::ZERO;
         }
     }
 
@@ -94,10 +103,10 @@ impl OtherQueues {
         of_flow.map(|other| other.turn.turn).max()
     }
 
-    pub(super) fn begin_pass(&self, now: Instant) -> Pass {
+    pub(super) fn begin_pass(&self) -> Pass {
         let mut pass = Pass::default();
         for queue in self.by_picker.values() {
-            if !queue.is_passed_over(now) {
+            if queue.unused < TURN_TIMEOUT {
                 pass.waiting.extend(&queue.waiting);
             }
         }
@@ -110,20 +119,17 @@ impl OtherQueues {
     }
 
     pub(super) fn end_pass(&mut self, pass: &Pass, now: Instant) {
+        let granted_for = self
+            .granted_at
+            .map(|granted_at| (now - granted_at).min(TURN_TIMEOUT / 2));
+        self.granted_at = (!pass.granted.is_empty()).then_some(now);
+
         for (picker, queue) in &mut self.by_picker {
-            if pass.granted.iter().any(|other| other.picker == *picker) {
-                queue.has_turn_since.get_or_insert(now);
-            } else if !queue.is_passed_over(now) {
-                queue.has_turn_since = None;
+            if let Some(first) = pass.granted.iter().find(|other| other.picker == *picker) {
+                queue.granted.get_or_insert(first.arrival);
+                queue.unused += granted_for.unwrap_or_default();
             }
         }
-    }
-}
-
-impl OtherQueue {
-    fn is_passed_over(&self, now: Instant) -> bool {
-        self.has_turn_since
-            .is_some_and(|since| now - since >= TURN_TIMEOUT)
     }
 }
 

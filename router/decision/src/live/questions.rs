@@ -22,7 +22,7 @@ use super::NewsBell;
 /// Answers take milliseconds. After this time the asker goes on without one.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The ids and reports of all open questions together. It bounds the size of a message.
+/// The ids of all open questions together, and likewise their reports. It bounds the size of a message.
 const SUBJECTS_MAX: usize = PICK_REPORTS;
 
 type ObjectFinder = dyn Fn(&str) -> Option<EngineId> + Send + Sync;
@@ -32,7 +32,8 @@ type TicketTaker = dyn Fn(&v1::PickReport, bool) -> bool + Send + Sync;
 pub struct OtherPickers {
     own_tag: u32,
     questions: Mutex<Questions>,
-    subjects: Semaphore,
+    ids: Semaphore,
+    reports: Semaphore,
     keys: Mutex<EngineKeys>,
     bell: Arc<NewsBell>,
     find_object: OnceLock<Box<ObjectFinder>>,
@@ -66,7 +67,8 @@ impl OtherPickers {
         Arc::new(Self {
             own_tag: tag_of(own_id),
             questions: Mutex::default(),
-            subjects: Semaphore::new(SUBJECTS_MAX),
+            ids: Semaphore::new(SUBJECTS_MAX),
+            reports: Semaphore::new(SUBJECTS_MAX),
             keys: Mutex::new(keys),
             bell,
             find_object: OnceLock::new(),
@@ -104,7 +106,7 @@ impl OtherPickers {
     /// The engine that keeps the object, if another picker knows it.
     pub async fn locate_object(&self, id: &str) -> Option<EngineId> {
         let subject = Subject::StoredObject(id.to_owned());
-        let answer = self.ask(|_| true, subject, 1).await?;
+        let answer = self.ask(|_| true, subject).await?;
 
         let mut keys = self.keys.lock();
         keys.refresh();
@@ -119,9 +121,8 @@ impl OtherPickers {
         reports: Vec<v1::PickReport>,
         trusted: bool,
     ) -> Option<Vec<bool>> {
-        let count = u32::try_from(reports.len()).ok()?;
         let subject = Subject::Tickets(v1::TicketReports { reports, trusted });
-        let answer = self.ask(|id| tag_of(id) == tag, subject, count).await?;
+        let answer = self.ask(|id| tag_of(id) == tag, subject).await?;
         Some(answer.were_open)
     }
 
@@ -130,10 +131,14 @@ impl OtherPickers {
         &self,
         is_asked: impl Fn(u64) -> bool,
         subject: Subject,
-        subjects: u32,
     ) -> Option<v1::PickerAnswer> {
+        let (budget, count) = match &subject {
+            Subject::StoredObject(_) => (&self.ids, 1),
+            Subject::Tickets(tickets) => (&self.reports, tickets.reports.len()),
+        };
+
         let answered = async {
-            let _permit = self.subjects.acquire_many(subjects).await.ok()?;
+            let _permit = budget.acquire_many(count.try_into().ok()?).await.ok()?;
             let (number, answer) = self.questions.lock().open(is_asked, subject)?;
             let _asking = Asking {
                 questions: &self.questions,

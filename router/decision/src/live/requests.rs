@@ -1,6 +1,7 @@
 //! Connects the ledger of requests in flight to the other pickers. On the wire engines are keys, and times
 //! are ages, because the pickers' clocks differ.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +14,18 @@ use super::{ChangesLost, Origin, Topic};
 use crate::history::Placement;
 use crate::history::in_flight::InFlightTracker;
 
+/// What news is taken to spend on the network, which no age shows.
+const NETWORK_TIME: Duration = Duration::from_millis(1);
+
+const UNPLACED_MAX: usize = 4_096;
+
 pub(super) struct RequestsTopic {
     tracker: Arc<InFlightTracker>,
     keys: EngineKeys,
     others_in_flight: Gauge,
+    /// By picker and number: requests in flight at engines that this picker has not discovered yet, each
+    /// with the time of its news.
+    unplaced: BTreeMap<(u64, u64), (v1::RequestNews, Instant)>,
 }
 
 impl RequestsTopic {
@@ -29,11 +38,48 @@ impl RequestsTopic {
             tracker,
             keys,
             others_in_flight,
+            unplaced: BTreeMap::new(),
         }
     }
 
+    /// Follows the pool, and counts the requests at engines that have joined it.
+    fn refresh(&mut self) {
+        if !self.keys.refresh() {
+            return;
+        }
+
+        for ((picker, _), (request, sent_at)) in std::mem::take(&mut self.unplaced) {
+            let state = self.decode(&request, sent_at);
+            self.note_if_unplaced(picker, &request, &state, sent_at);
+            self.tracker
+                .lock()
+                .ledger
+                .apply_changes(picker, &[state], sent_at);
+        }
+    }
+
+    fn note_if_unplaced(
+        &mut self,
+        picker: u64,
+        request: &v1::RequestNews,
+        state: &RequestState<EngineId>,
+        sent_at: Instant,
+    ) {
+        let key = (picker, request.number);
+        self.unplaced.remove(&key);
+
+        let is_unplaced = state.placement.is_none() && state.ended_at.is_none();
+        if is_unplaced && self.unplaced.len() < UNPLACED_MAX {
+            self.unplaced.insert(key, (request.clone(), sent_at));
+        }
+    }
+
+    fn forget_unplaced(&mut self, picker: u64) {
+        self.unplaced.retain(|(sender, _), _| *sender != picker);
+    }
+
     fn write(&mut self, states: &[RequestState<EngineId>], news: &mut PickerNews) {
-        self.keys.refresh();
+        self.refresh();
         let now = Instant::now();
         news.requests = states.iter().map(|state| self.encode(state, now)).collect();
     }
@@ -134,9 +180,17 @@ impl Topic for RequestsTopic {
             return;
         }
 
-        self.keys.refresh();
-        let decode = |request| self.decode(request, origin.sent_at);
-        let states: Vec<_> = news.requests.iter().map(decode).collect();
+        if origin.is_whole {
+            self.forget_unplaced(origin.picker);
+        }
+        self.refresh();
+
+        let mut states = Vec::with_capacity(news.requests.len());
+        for request in &news.requests {
+            let state = self.decode(request, origin.sent_at);
+            self.note_if_unplaced(origin.picker, request, &state, origin.sent_at);
+            states.push(state);
+        }
 
         let mut records = self.tracker.lock();
         if origin.is_whole {
@@ -144,13 +198,18 @@ impl Topic for RequestsTopic {
                 .ledger
                 .apply_whole(origin.picker, &states, records.now);
         } else {
-            records.ledger.apply_changes(origin.picker, &states);
+            let heard_at = records.now + NETWORK_TIME;
+            records
+                .ledger
+                .apply_changes(origin.picker, &states, heard_at);
         }
         self.others_in_flight
             .set(records.ledger.others_in_flight() as u64);
     }
 
     fn end_part(&mut self, picker: u64) {
+        self.forget_unplaced(picker);
+
         let mut records = self.tracker.lock();
         records.ledger.end_part(picker, records.now);
         self.others_in_flight

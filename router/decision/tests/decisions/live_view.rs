@@ -133,10 +133,34 @@ async fn pickers_of_another_pool_count_once_the_pools_are_the_same() {
 
     let _request = first.route(chat()).await.unwrap();
     eventually("news", || in_flight(&third) == 1).await;
+    assert!(
+        !first
+            .decider
+            .others()
+            .has_tag(second.decider.others().own_tag())
+    );
     assert_eq!(in_flight(&second), 0);
 
     second.view.send_replace(Arc::new(view));
     eventually("whole part", || in_flight(&second) == 1).await;
+}
+
+#[tokio::test]
+async fn a_request_counts_once_its_engine_is_discovered() {
+    let hub = Hub::new(drop);
+    let first = picker(&hub);
+    let _request = first.route(chat()).await.unwrap();
+
+    let empty = pool(Strategy::LoadOnly, &[]);
+    let pickers = [first, joined(&hub, empty, PickerSettings::default())];
+    hear_each_other(&pickers).await;
+
+    // An answer follows the whole part on the same stream.
+    pickers[1].decider.others().locate_object("resp_1").await;
+    pickers[1]
+        .view
+        .send_replace(Arc::new(pool(Strategy::LoadOnly, &ENGINES)));
+    eventually("the request", || in_flight(&pickers[1]) == 1).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -89,6 +89,11 @@ impl Gateway {
             return Ok(Location::At(engine));
         }
 
+        // A route such as `count_tokens` must not wait for the other gateways. Ids have digits.
+        if paths.is_empty() && !id.bytes().any(|byte| byte.is_ascii_digit()) {
+            return Ok(Location::Unknown);
+        }
+
         // The futures are boxed because they are large, and few requests need them.
         if let Some(engine) = Box::pin(self.ask_other_gateways(&id, &roster)).await {
             return Ok(Location::At(engine));

@@ -29,11 +29,11 @@ impl EngineKeys {
         }
     }
 
-    /// Follows the pool. Cheap while it is unchanged.
-    pub fn refresh(&mut self) {
+    /// Follows the pool, and returns whether it may have changed. Cheap while it has not.
+    pub fn refresh(&mut self) -> bool {
         let roster = self.engines.current();
         if Arc::ptr_eq(&roster, &self.roster) {
-            return;
+            return false;
         }
 
         self.by_key.clear();
@@ -44,6 +44,7 @@ impl EngineKeys {
             self.by_id.insert(engine.id, key);
         }
         self.roster = roster;
+        true
     }
 
     #[must_use]

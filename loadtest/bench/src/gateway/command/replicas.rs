@@ -48,7 +48,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
     /// Also joins the live view as a picker, and measures how soon a request is news there.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "trace")]
     news_delay: bool,
     /// A setting of the gateways, as `section.key=value`.
     #[arg(long = "set")]

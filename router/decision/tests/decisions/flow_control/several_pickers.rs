@@ -20,21 +20,23 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// The engine is saturated with `capacity` requests.
-    async fn new(pickers: usize, capacity: u32, flow_control: &FlowControlSettings) -> Self {
+    /// For each picker, the number of requests with which it takes the engine to be saturated.
+    async fn new(capacities: &[u32], flow_control: &FlowControlSettings) -> Self {
         let hub = Hub::new(drop);
         let view = PoolView {
             objectives: [("urgent".to_owned(), 1)].into(),
             ..pool(Strategy::LoadOnly, &[A])
         };
-        let mut settings = PickerSettings {
-            flow_control: flow_control.clone(),
-            ..PickerSettings::default()
+        let picker = |capacity: &u32| {
+            let mut settings = PickerSettings {
+                flow_control: flow_control.clone(),
+                ..PickerSettings::default()
+            };
+            settings.policy.saturated_waiting = capacity - 1;
+            joined(&hub, view.clone(), settings)
         };
-        settings.policy.saturated_waiting = capacity - 1;
 
-        let picker = |_| joined(&hub, view.clone(), settings.clone());
-        let pickers: Vec<_> = (0..pickers).map(picker).collect();
+        let pickers: Vec<_> = capacities.iter().map(picker).collect();
         hear_each_other(&pickers).await;
         Self {
             pickers,
@@ -89,7 +91,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
-    let cluster = Cluster::new(3, 1, &enabled()).await;
+    let cluster = Cluster::new(&[1; 3], &enabled()).await;
     let flood = [0, 1, 2, 0, 1, 2].map(|picker| (picker, "flood"));
     let quiet = [(0, "quiet"); 3];
 
@@ -103,7 +105,7 @@ async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
 
 #[tokio::test(start_paused = true)]
 async fn a_higher_priority_at_another_picker_goes_first() {
-    let cluster = Cluster::new(2, 1, &enabled()).await;
+    let cluster = Cluster::new(&[1; 2], &enabled()).await;
     let requests = [(0, "usual"), (0, "usual"), (1, "urgent"), (1, "urgent")];
     assert_eq!(
         cluster.order_of(&requests).await,
@@ -113,15 +115,13 @@ async fn a_higher_priority_at_another_picker_goes_first() {
 
 #[tokio::test(start_paused = true)]
 async fn a_picker_that_does_not_take_its_turn_is_passed_over() {
-    let cluster = Cluster::new(2, 1, &enabled()).await;
-    cluster.sampled(9);
+    let cluster = Cluster::new(&[1, 6], &enabled()).await;
+    cluster.sampled(5);
 
-    // Only the second picker learns that the engine has capacity.
+    // Only the second picker thinks that the engine has capacity, and for one request.
     let stuck = cluster.serve(0, 0, "first");
     let passing = async {
-        sleep(STEP).await;
-        cluster.pickers[1].sampled(&EngineLoad::of(Load::default()));
-        cluster.serve(0, 1, "second").await;
+        cluster.serve(1, 1, "second").await;
         cluster.sampled(0);
     };
 
@@ -131,7 +131,7 @@ async fn a_picker_that_does_not_take_its_turn_is_passed_over() {
 
 /// The most requests of one tenant that four pickers have at an engine with capacity for all.
 async fn most_at_engine(flow_control: &FlowControlSettings) -> usize {
-    let cluster = Cluster::new(4, 100, flow_control).await;
+    let cluster = Cluster::new(&[100; 4], flow_control).await;
     cluster.sampled(0);
 
     let arriving = (0..24).map(async |number: u32| {

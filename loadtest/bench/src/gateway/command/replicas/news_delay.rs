@@ -61,7 +61,8 @@ impl NewsListener {
         })
     }
 
-    /// Seconds from a client's sending to the news. They include the gateway's whole decision.
+    /// Seconds from a client's sending to the news. They include the gateway's whole decision. Requests
+    /// are recognised by their lengths, which without a trace repeat only after a hundred others.
     pub(super) fn delays(&self, served: &[Served]) -> Quantiles {
         let heard = lock(&self.heard);
         let delay = |request: &Served| {
