@@ -52,7 +52,8 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
     let mut metrics = node.cluster.raft.server_metrics();
     while node.cluster.health.cluster().is_none() {
         let leads = metrics.wait_for(|metrics| metrics.state == ServerState::Leader);
-        if leads.await.is_err() {
+        // Another leader may have begun the history during the wait.
+        if leads.await.is_err() || node.cluster.health.cluster().is_some() {
             return;
         }
 
