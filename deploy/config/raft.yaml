@@ -23,5 +23,9 @@ ingest:
   # The engines' replay_endpoint: without it an ingestor that was away is suspect
   # of having missed something.
   replay_port: 5558
+epp:
+  # Every role reports to the scorers, so that any page shows the whole cluster. A name
+  # stands for all its addresses.
+  scorers: [scorer:50051]
 telemetry:
   log_format: json

@@ -225,7 +225,7 @@ spec:
   - {name: http, port: 9090, targetPort: http}
 ---
 # Source: kvatlas/templates/scorer.yaml
-# Pickers know every scorer by this name, and choose among them.
+# All processes know every scorer by this name, and pickers choose among them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -322,7 +322,6 @@ spec:
         # For commands in this container.
         - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
         - {name: KVATLAS_HTTP, value: "http://127.0.0.1:7501"}
-        - {name: KVATLAS_INGESTORS, value: "http://127.0.0.1:7501"}
         ports:
         - {name: events, containerPort: 5557}
         - {name: http, containerPort: 7501}
@@ -411,7 +410,6 @@ spec:
         # For commands in this container.
         - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
         - {name: KVATLAS_HTTP, value: "http://127.0.0.1:9090"}
-        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-ext-proc, containerPort: 9002}
         - {name: grpc-health, containerPort: 9003}
@@ -497,7 +495,6 @@ spec:
         # For commands in this container.
         - {name: KVATLAS_SERVER, value: "http://127.0.0.1:50051"}
         - {name: KVATLAS_HTTP, value: "http://127.0.0.1:8090"}
-        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-scorer, containerPort: 50051}
         - {name: http, containerPort: 8090}
@@ -587,7 +584,6 @@ spec:
         # For commands in this container.
         - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
         - {name: KVATLAS_HTTP, value: "http://127.0.0.1:7401"}
-        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-store, containerPort: 7400}
         - {name: http, containerPort: 7401}

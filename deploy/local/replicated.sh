@@ -26,6 +26,7 @@ trap 'trap - EXIT; kill $(jobs -p) 2>/dev/null; wait' EXIT INT TERM
 
 peers='{1: "127.0.0.1:7400", 2: "127.0.0.1:7410", 3: "127.0.0.1:7420"}'
 store=(--store 127.0.0.1:7400 --store 127.0.0.1:7410 --store 127.0.0.1:7420)
+export KVATLAS__EPP__SCORERS='[127.0.0.1:50051, 127.0.0.1:50052]'
 for id in 1 2 3; do
   port=$((7390 + 10 * id))
   run "store-$id" store --node-id "$id" --listen "127.0.0.1:$port" --http "127.0.0.1:$((port + 1))" \

@@ -8,6 +8,7 @@ use tonic_prost_build::Builder;
 
 const FILES: &[&str] = &[
     "kvatlas/v1/scorer.proto",
+    "kvatlas/v1/operators.proto",
     "kvatlas/v1/pick.proto",
     "kvatlas/v1/drains.proto",
     "kvatlas/v1/index.proto",
@@ -203,6 +204,8 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.ReportDecisionsRequest")
         .bytes(".kvatlas.v1.SharedReadings")
         .bytes(".kvatlas.v1.ProcessMessage")
+        .bytes(".kvatlas.v1.RelayRequest")
+        .bytes(".kvatlas.v1.RelayResponse")
         .bytes(".kvatlas.v1.Envelope")
         .bytes(".kvatlas.v1.PickerNews")
         .bytes(".kvatlas.v1.Decision.marks")

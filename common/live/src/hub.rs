@@ -18,12 +18,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::outbox::Outbox;
-use crate::{SILENCE_MAX, ScorerStream};
+use crate::{SILENCE_MAX, ScorerStream, StatusSections};
 
 const PROCESSES_MAX: usize = 1_024;
 
 /// The statuses of all processes together.
 const STATUS_BYTES_MAX: usize = 256 << 20;
+
+/// The sections of one status.
+const SECTIONS_MAX: usize = 64;
 
 const HOST_BYTES_MAX: usize = 256;
 
@@ -52,7 +55,7 @@ pub struct KnownProcess {
     pub id: u64,
     pub host: String,
     /// The latest [`Member::set_status`](crate::Member::set_status). Empty before the first.
-    pub status: Bytes,
+    pub status: StatusSections,
     pub departure: Option<Departure>,
 }
 
@@ -182,8 +185,8 @@ impl Hub {
             return Err(Status::aborted("the process has opened another stream"));
         }
 
-        if let Some(status) = message.status {
-            state.set_status(id, &status)?;
+        if !message.status.is_empty() {
+            state.set_status(id, message.status)?;
         }
         if let Some(group) = message.group {
             state.set_group(id, group);
@@ -224,6 +227,13 @@ impl Hub {
     }
 }
 
+fn size(status: &StatusSections) -> usize {
+    let sections = status.iter();
+    sections
+        .map(|(name, content)| name.len() + content.len())
+        .sum()
+}
+
 impl HubState {
     /// Returns the process's id. A process that joins again replaces its old stream.
     fn admit(
@@ -253,7 +263,7 @@ impl HubState {
             process: KnownProcess {
                 id,
                 host,
-                status: Bytes::new(),
+                status: StatusSections::new(),
                 departure: None,
             },
             outbox: Some(Arc::clone(outbox)),
@@ -276,18 +286,33 @@ impl HubState {
         Arc::ptr_eq(entry.outbox.as_ref()?, outbox).then_some(entry)
     }
 
-    fn set_status(&mut self, id: u64, status: &[u8]) -> Result<(), Status> {
+    fn set_status(
+        &mut self,
+        id: u64,
+        changes: impl IntoIterator<Item = (String, Bytes)>,
+    ) -> Result<(), Status> {
         let others = self.processes.iter().filter(|(other, _)| **other != id);
-        let others_bytes: usize = others.map(|(_, entry)| entry.process.status.len()).sum();
-        if others_bytes + status.len() > STATUS_BYTES_MAX {
+        let others_bytes: usize = others.map(|(_, entry)| size(&entry.process.status)).sum();
+        let Some(entry) = self.processes.get_mut(&id) else {
+            return Ok(());
+        };
+
+        // Copies, because a slice would keep the whole buffer in which it arrived.
+        let mut status = entry.process.status.clone();
+        for (name, content) in changes {
+            status.insert(name, Bytes::copy_from_slice(&content));
+        }
+
+        if status.len() > SECTIONS_MAX {
+            let text = format!("a status may have at most {SECTIONS_MAX} sections");
+            return Err(Status::invalid_argument(text));
+        }
+        if others_bytes + size(&status) > STATUS_BYTES_MAX {
             let text = format!("the statuses of all processes exceed {STATUS_BYTES_MAX} bytes");
             return Err(Status::resource_exhausted(text));
         }
 
-        // A copy, because a slice would keep the whole buffer in which it arrived.
-        if let Some(entry) = self.processes.get_mut(&id) {
-            entry.process.status = Bytes::copy_from_slice(status);
-        }
+        entry.process.status = status;
         Ok(())
     }
 

@@ -20,8 +20,10 @@ mod exchange;
 mod hub;
 mod member;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use proto_api::v1;
 use tonic::Status;
@@ -40,6 +42,9 @@ const HEARTBEAT: Duration = Duration::from_millis(400);
 /// A stream that has been silent for this long is ended. So long do the requests of a picker count after
 /// its machine has failed.
 const SILENCE_MAX: Duration = Duration::from_millis(1_500);
+
+/// A process's status, by the names of its sections. Only sections that have changed are sent.
+pub type StatusSections = BTreeMap<String, Bytes>;
 
 /// What a scorer sends to one process.
 pub type ScorerStream = BoxStream<'static, Result<v1::ScorerMessage, Status>>;

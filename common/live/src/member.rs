@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::link::{Link, LinkEvent, Target};
-use crate::{Exchange, Hub, ScorerAddresses, ScorerChannel};
+use crate::{Exchange, Hub, ScorerAddresses, ScorerChannel, StatusSections};
 
 /// Messages of all scorers that wait for the [`Exchange`]. Beyond this the streams are not read.
 const EVENTS_MAX: usize = 256;
@@ -44,7 +44,7 @@ pub enum LinkState {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) identity: v1::ProcessIdentity,
-    status: watch::Sender<Option<Bytes>>,
+    status: watch::Sender<StatusSections>,
     /// `None` unless the process is a picker.
     pub(crate) group: watch::Sender<Option<u64>>,
     events: mpsc::Sender<LinkEvent>,
@@ -125,12 +125,12 @@ impl Member {
         self.shared.addresses.as_ref()
     }
 
-    /// Sends the status to every scorer, unless it is equal to the last one. Scorers that are joined later
-    /// get it too.
-    pub fn set_status(&self, status: Bytes) {
+    /// Sends the sections that have changed to every scorer, in one message. Scorers that are joined later
+    /// get all of them. A process cannot withdraw a section.
+    pub fn set_status(&self, status: StatusSections) {
         self.shared.status.send_if_modified(|known| {
-            let is_new = known.as_ref() != Some(&status);
-            *known = Some(status);
+            let is_new = *known != status;
+            *known = status;
             is_new
         });
     }

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common_live::{Exchange, Hub, LinkState, Member, Received, ScorerAddresses, ScorerStream};
+use common_live::{
+    Exchange, Hub, LinkState, Member, Received, ScorerAddresses, ScorerStream, StatusSections,
+};
 use common_server::tls::ClientTls;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -207,14 +209,19 @@ async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
 async fn a_scorer_keeps_the_last_status_and_knows_who_has_left_in_order() {
     let scorer = scorer();
     let member = member("ingestor-0", &[&scorer]);
-    member.set_status("old".into());
-    member.set_status("new".into());
-
     let process = || scorer.hub.processes().pop();
-    eventually("status", || {
-        process().is_some_and(|known| known.status == "new")
-    })
-    .await;
+    let status = |count: &'static str| {
+        let sections = [("list", "long"), ("count", count)];
+        StatusSections::from(sections.map(|(name, content)| (name.to_owned(), content.into())))
+    };
+
+    for count in ["old", "new"] {
+        member.set_status(status(count));
+        eventually(count, || {
+            process().is_some_and(|known| known.status == status(count))
+        })
+        .await;
+    }
     assert_eq!(process().unwrap().host, "ingestor-0");
 
     member.leave().await;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
@@ -41,12 +41,28 @@ static FINDINGS: Mutex<ByPart> = Mutex::new(BTreeMap::new());
 
 static COUNT: LazyLock<Gauge> = LazyLock::new(Gauge::default);
 
+/// The findings that are not in [`FINDINGS`], as of the last [`count_in_all`].
+static UNREGISTERED: AtomicUsize = AtomicUsize::new(0);
+
 pub(crate) fn register(registry: &mut Registry) {
     registry.register(
         "kvatlas_process_findings",
-        "What is wrong with this process now; kvatlas doctor and the log say what to do",
+        "What kvatlas doctor finds: in the cluster if the process has a scorer, else in its own part",
         COUNT.clone(),
     );
+}
+
+/// Tells the gauge how many findings an examination has had in all, with those of this registry.
+pub fn count_in_all(findings: usize) {
+    let by_part = FINDINGS.lock();
+    let registered = by_subject(&by_part).len();
+    UNREGISTERED.store(findings.saturating_sub(registered), Ordering::Relaxed);
+    set_gauge(registered);
+}
+
+fn set_gauge(registered: usize) {
+    let findings = registered + UNREGISTERED.load(Ordering::Relaxed);
+    COUNT.set(i64::try_from(findings).unwrap_or(i64::MAX));
 }
 
 /// The current findings of all parts.
@@ -128,7 +144,7 @@ impl Diagnoses {
             by_part.insert(self.part, found);
         }
         let after = by_subject(&by_part);
-        COUNT.set(i64::try_from(after.len()).unwrap_or(i64::MAX));
+        set_gauge(after.len());
         drop(by_part);
 
         let mended = before

@@ -62,4 +62,4 @@
 - alert: KVAtlasFinding
   expr: max(kvatlas_process_findings{OURS}) > 0
   for: 5m
-  summary: A file, a certificate or a node of the store is not as it should be. The log and `kvatlas doctor` say which, and what to do.
+  summary: The cluster has a finding. The page, or `kvatlas doctor` in any pod, says which and what to do.

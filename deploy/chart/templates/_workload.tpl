@@ -88,10 +88,6 @@ spec:
     {{- $scorer := hasKey .ports "grpc-scorer" | ternary "127.0.0.1" (printf "%s-scorer" $name) }}
     - {name: KVATLAS_SERVER, value: "{{ $scheme }}://{{ $scorer }}:50051"}
     - {name: KVATLAS_HTTP, value: "{{ $scheme }}://127.0.0.1:{{ .ports.http }}"}
-    {{- if eq $values.size "replicated" }}
-    {{- $ingestor := eq .role "ingestor" | ternary "127.0.0.1" (printf "%s-ingestor" $name) }}
-    - {name: KVATLAS_INGESTORS, value: "{{ $scheme }}://{{ $ingestor }}:7501"}
-    {{- end }}
     {{- $token := $values.hub.tokenSecret }}
     {{- if and $token.name (or (eq .role "scorer") (eq $values.size "small")) }}
     - name: HF_TOKEN

@@ -48,6 +48,7 @@ gateway:
   {{- end }}
 epp:
   {{- if not $small }}
+  {{- /* Every role reports to the scorers, and passes its operators' questions on to them. */}}
   scorers: ["{{ if $access }}https://{{ end }}{{ $name }}-scorer:50051"]
   {{- end }}
   {{- if eq (include "kvatlas.discovery" .) "dns" }}

@@ -5,7 +5,7 @@
 ---
 {{ include "kvatlas.budget" $role }}
 ---
-# Pickers know every scorer by this name, and choose among them.
+# All processes know every scorer by this name, and pickers choose among them.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,8 +1,9 @@
-//! The answer of `GET /v1/pool`.
+//! The answer of `GET /v1/pool`, and that of `GET /v1/pools`, which adds up all pickers.
 //!
 //! Commands also read the answers of older processes, so fields that release 3e1403b lacks have
 //! defaults.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 
 use common_engine::EngineKind;
@@ -16,7 +17,21 @@ pub struct PoolListing {
     pub troubles: Vec<String>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+impl PoolListing {
+    /// Has an engine of several pools once: as it is in the first pool in which it is not drained.
+    pub fn distinct_endpoints(&self) -> impl Iterator<Item = &EndpointListing> {
+        let open = self.endpoints.iter().filter(|endpoint| !endpoint.drained);
+        let drained = self.endpoints.iter().filter(|endpoint| endpoint.drained);
+
+        let mut listed = HashSet::new();
+        open.chain(drained).filter(move |endpoint| {
+            let peer_url = endpoint.peer.as_ref().map(|_| &endpoint.url);
+            listed.insert((&endpoint.cluster, endpoint.address, peer_url))
+        })
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EndpointListing {
     pub name: String,
     pub address: SocketAddr,
@@ -55,12 +70,33 @@ pub struct EndpointListing {
     pub ranks: Vec<u32>,
     #[serde(default)]
     pub models: Vec<String>,
+    /// `models` without adapters.
+    #[serde(default)]
+    pub base_models: Vec<String>,
+    /// The pool's `namespace/name`. Set in the list of all pickers' pools, like the next two fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The pickers' `epp.cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// Each state with the pickers that see it, if they do not all see the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disagreement: Option<String>,
     /// Set for another cluster. `load` is then that of the cluster's mean engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<ListedPeer>,
 }
 
 impl EndpointListing {
+    /// The name, after the cluster if the pickers name one.
+    #[must_use]
+    pub fn qualified_name(&self) -> String {
+        match &self.cluster {
+            Some(cluster) => format!("{cluster}/{}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
     /// Whether stopping the engine would break a request or a KV transfer.
     #[must_use]
     pub fn is_needed(&self) -> bool {
@@ -75,7 +111,7 @@ impl EndpointListing {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListedPeer {
     pub region: Option<String>,
     pub round_trip_ms: Option<f64>,
@@ -83,7 +119,7 @@ pub struct ListedPeer {
     pub ranks: u32,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListedCause {
     pub level: Level,
     pub seen: String,
@@ -91,7 +127,7 @@ pub struct ListedCause {
 }
 
 /// An engine's latest metrics sample.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListedLoad {
     pub waiting: u32,
     pub running: u32,

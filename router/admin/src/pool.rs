@@ -95,9 +95,19 @@ impl PoolAdmin {
             version,
             ranks,
             models,
+            base_models: base_models(&engine),
+            pool: None,
+            cluster: None,
+            disagreement: None,
             peer: listed_peer(&engine),
         }
     }
+}
+
+fn base_models(engine: &Engine) -> Vec<String> {
+    let list = engine.models();
+    let models = list.iter().flat_map(|list| list.base_models());
+    models.map(|model| model.id.clone()).collect()
 }
 
 fn listed_load(engine: &Engine) -> Option<ListedLoad> {

@@ -3,6 +3,7 @@
 mod dispatch;
 mod flow_control;
 mod other_queues;
+mod queued_models;
 mod request_queue;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::request::{ParsedRequest, Parsing, Purpose, Requirements};
 use crate::{DecisionStats, PickerSettings, RouteRequest};
 
 pub(crate) use dispatch::Capacity;
+pub use queued_models::QueuedModel;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
@@ -128,6 +130,11 @@ impl Admitter {
             began,
             admission,
         })
+    }
+
+    pub(crate) fn queued(&self) -> Vec<QueuedModel> {
+        let flow_control = self.flow_control.as_deref();
+        flow_control.map(FlowControl::queued).unwrap_or_default()
     }
 
     async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {

@@ -21,8 +21,8 @@ use crate::live::{self, LiveParts, OtherPickers};
 use crate::prefix::PrefixMatcher;
 use crate::request::Requirements;
 use crate::{
-    Decide, DecisionStats, EngineUse, KnownClient, PickerSettings, RouteRequest, Routed,
-    ScoreError, Scorers,
+    Decide, DecisionStats, EngineUse, KnownClient, PickerSettings, QueuedModel, RouteRequest,
+    Routed, ScoreError, Scorers,
 };
 
 /// Picks endpoints among the engines of one or several pools. The pools share scorers, in-flight
@@ -151,6 +151,12 @@ impl Decider {
             let placement = Placement::whole(engine.id);
             tracker.lock().in_flight(placement, None).requests
         }
+    }
+
+    /// The requests that wait in this picker's flow control, by model.
+    #[must_use]
+    pub fn queued(&self) -> Vec<QueuedModel> {
+        self.admitter.queued()
     }
 
     /// What the pickers would lose if the engine went.

@@ -46,6 +46,7 @@ mod scorer_client;
 mod settings;
 mod stats;
 
+pub use admit::QueuedModel;
 pub use decide::{
     ClusterHop, Decide, KnownClient, P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS,
     REGIONS_HEADER, RouteRequest, Routed, SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt,

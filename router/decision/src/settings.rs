@@ -36,7 +36,8 @@ pub struct PickerSettings {
     /// over HTTP.
     pub pick_grpc: Option<ListenAddress>,
     /// Scorers as `host:port`, or `https://host:port` where they use TLS. A name stands for all its
-    /// addresses. A standalone uses its own scorer. None: requests are routed by load.
+    /// addresses. Every role [reports to them](operations.md#one-view-of-the-cluster). A standalone
+    /// uses its own scorer. None: requests are routed by load.
     #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
     /// Manifest files, folders of them ([picker.md](picker.md#manifests)), and files with one

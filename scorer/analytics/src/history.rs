@@ -45,7 +45,16 @@ struct Step {
     start: u64,
     /// The moment with the most engines missing.
     engines: Option<EngineCount>,
+    /// The moment with the most requests waiting.
+    under_way: Option<RequestCount>,
     traffic: Traffic,
+}
+
+/// The requests at pickers and in engines at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct RequestCount {
+    pub waiting: u64,
+    pub running: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -87,6 +96,7 @@ struct Traffic {
 pub struct Figures {
     seconds: f64,
     engines: Option<EngineCount>,
+    under_way: Option<RequestCount>,
     #[serde(flatten)]
     traffic: Traffic,
 }
@@ -143,12 +153,22 @@ impl History {
 
     /// Notes the engines of a model, or with `None` those of the fleet.
     pub fn note_engines(&mut self, now: u64, model: Option<&str>, count: EngineCount) {
-        let series = match model {
+        if let Some(series) = self.series(model) {
+            series.change(now, |step| step.engines = worse(step.engines, Some(count)));
+        }
+    }
+
+    /// Notes the requests under way for a model, or with `None` for the fleet.
+    pub fn note_requests(&mut self, now: u64, model: Option<&str>, count: RequestCount) {
+        if let Some(series) = self.series(model) {
+            series.change(now, |step| step.under_way = step.under_way.max(Some(count)));
+        }
+    }
+
+    fn series(&mut self, model: Option<&str>) -> Option<&mut Series> {
+        match model {
             None => Some(&mut self.fleet),
             Some(model) => self.model(model),
-        };
-        if let Some(series) = series {
-            series.change(now, |step| step.engines = worse(step.engines, Some(count)));
         }
     }
 
@@ -169,6 +189,7 @@ impl History {
         let mut figures = Figures {
             seconds: (to - from as f64).max(0.0),
             engines: None,
+            under_way: None,
             traffic: Traffic::default(),
         };
 
@@ -190,6 +211,7 @@ impl History {
             .take_while(|step| (step.start as f64) < to)
         {
             figures.engines = worse(figures.engines, step.engines);
+            figures.under_way = figures.under_way.max(step.under_way);
             figures.traffic.add(&step.traffic);
         }
         figures

@@ -40,7 +40,7 @@ pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;
-pub use listing::index_listing;
+pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
 pub use peer_sync::{PeerGateways, PeerSampleCollector, follow_peer};

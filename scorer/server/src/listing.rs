@@ -196,7 +196,7 @@ fn endpoint_info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
     }
 }
 
-pub(crate) fn stats(scoring: &Scoring) -> StatsResponse {
+pub fn stats(scoring: &Scoring) -> StatsResponse {
     let replicas = scoring.replicas();
     let view = View::of(replicas);
     let models = models(scoring, &view.directories());

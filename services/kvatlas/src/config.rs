@@ -73,6 +73,11 @@ pub(crate) enum Role {
 }
 
 impl Role {
+    /// The subcommand that runs it.
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
     /// Whether the role includes a scorer.
     pub(crate) fn scores(self) -> bool {
         matches!(self, Self::Standalone | Self::Scorer | Self::Gateway)

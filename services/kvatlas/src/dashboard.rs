@@ -1,7 +1,9 @@
-//! The page for operators, served on the HTTP port of every role that has something to show. The
-//! page queries the JSON routes of the same port, and hides the parts whose routes are missing.
+//! The page for operators, served on the HTTP port of every role. The page queries the JSON routes of the
+//! same port, and hides the parts that need a scorer while there is none.
 
+mod answers;
 mod api;
+mod fleet;
 mod overview;
 
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
 
-pub(crate) use self::overview::{Overview, PoolParts};
+pub(crate) use self::answers::{FindingsAnswer, IndexSummary, ListedProcess, Scope};
+pub(crate) use self::overview::Overview;
 use crate::config::Config;
 use crate::roles::Process;
 
@@ -20,7 +23,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and content of each file. The files are public, because they contain no data.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", HTML, include_str!("dashboard/page.html")),
     ("/page.css", CSS, include_str!("dashboard/page.css")),
     ("/table.js", SCRIPT, include_str!("dashboard/table.js")),
@@ -30,6 +33,11 @@ const FILES: [(&str, &str, &str); 9] = [
         "/overview.js",
         SCRIPT,
         include_str!("dashboard/overview.js"),
+    ),
+    (
+        "/processes.js",
+        SCRIPT,
+        include_str!("dashboard/processes.js"),
     ),
     ("/savings.js", SCRIPT, include_str!("dashboard/savings.js")),
     (
@@ -46,7 +54,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// The overview, and the page unless it is turned off. Starts the overview's history.
+/// The routes for operators, and the page unless it is turned off. Starts the overview's history. The
+/// process's scorer and picker must have been built by now.
 pub(crate) fn routes(config: &Config, process: &Process) -> Router {
     let recording = Arc::clone(&process.overview).record_history();
     tokio::spawn(process.roles.stop().run_until_cancelled_owned(recording));

@@ -1,14 +1,18 @@
 //! What is wrong with a running KVAtlas, and how to mend it.
 //!
 //! Each finding says what was seen, what was expected and what to do. The checks are functions of
-//! the reports of processes. `kvatlas doctor` fetches those reports, and the dashboard collects them
-//! within its process.
+//! the reports of processes. A scorer has the reports of all of them, and `kvatlas doctor` fetches those
+//! of the processes that it is given.
 
+mod backlog;
 mod ingestors;
 mod pool;
+mod processes;
 mod publishers;
 mod scorer;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use common_server::admin::NotReady;
@@ -18,37 +22,64 @@ use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, StatsResponse};
 use router_admin::PoolListing;
 
+pub(crate) use self::pool::{of_pool_troubles, refuses_all_requests};
+pub(crate) use self::processes::{of_processes, reaches_no_scorer};
 pub(crate) use self::publishers::address_of;
+use crate::cluster::Backlog;
 
 /// Seconds after which a silent publisher is worth a finding.
 pub(crate) const SILENT_AFTER_S: u64 = 300;
+
+/// A longer list of names in a finding is cut.
+const NAMES_MAX: usize = 3;
 
 /// What findings are made from.
 #[derive(Default)]
 pub(crate) struct Evidence {
     /// `None` without a scorer.
     pub(crate) index: Option<(Vec<EndpointInfo>, StatsResponse)>,
-    pub(crate) ingestors: Vec<IngestReport>,
+    pub(crate) ingestors: Vec<Arc<IngestReport>>,
     /// What processes say of themselves.
     pub(crate) of_processes: Vec<Diagnosis>,
     pub(crate) pool: Option<PoolListing>,
+    pub(crate) backlog: Backlog,
     pub(crate) silent_after_s: u64,
 }
 
-pub(crate) fn examine(evidence: Evidence) -> Vec<Diagnosis> {
+impl Evidence {
+    /// The publishers that were connected to an ingestor, and are to none.
+    pub(crate) fn disconnected_publishers(&self) -> BTreeSet<&str> {
+        ingestors::publisher_context(&self.ingestors, false).disconnected
+    }
+}
+
+pub(crate) fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
-        found.extend(scorer::index(stats));
-        found.extend(examine_publishers(&evidence, endpoints, stats));
-        found.extend(scorer::models(stats));
+        found.extend(examine_publishers(evidence, endpoints, stats));
     }
 
-    found.extend(evidence.of_processes);
+    found.extend_from_slice(&evidence.of_processes);
     found.extend(ingestors::diagnose(&evidence.ingestors));
-    if let Some(pool) = evidence.pool {
-        found.extend(pool::diagnose(pool));
-    }
+    found.extend(evidence.pool.iter().flat_map(pool::diagnose));
+    found.extend(backlog::diagnose(&evidence.backlog));
     found
+}
+
+/// What is wrong with one scorer's replicas and models.
+pub(crate) fn of_scorer(stats: &StatsResponse) -> Vec<Diagnosis> {
+    let mut found = scorer::index(stats);
+    found.extend(scorer::models(stats));
+    found
+}
+
+/// Such as `a, b, c and 14 more`.
+pub(crate) fn some_names(names: &[&str]) -> String {
+    let (named, rest) = names.split_at(names.len().min(NAMES_MAX));
+    match rest.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
 }
 
 fn examine_publishers(
@@ -110,11 +141,8 @@ mod tests {
                 json!({"name": role, "address": "10.0.0.1:8000", "url": "", "listed_by": "pool",
                     "role": role, "drained": drained, "requests": 0})
             }));
-            let pool = serde_json::from_value(json!({ "endpoints": endpoints, "troubles": [] }));
-            let mut found = pool::diagnose(pool.unwrap()).into_iter();
-            found
-                .find(|finding| finding.subject == "pool")
-                .map(|finding| finding.seen)
+            let endpoints: Vec<_> = serde_json::from_value(json!(endpoints)).unwrap();
+            refuses_all_requests(&endpoints).map(|finding| finding.seen)
         };
         assert_eq!(seen(&[("prefill", true), ("decode", false)]), None);
         assert_eq!(seen(&[]), None);
@@ -135,7 +163,7 @@ mod tests {
                 ..Default::default()
             };
             let pool = json!({ "endpoints": endpoints, "troubles": [] });
-            examine(Evidence {
+            examine(&Evidence {
                 index: Some((Vec::new(), stats)),
                 pool: Some(serde_json::from_value(pool).unwrap()),
                 ..Evidence::default()

@@ -1,6 +1,7 @@
 //! The program `kvatlas`. It reads the command line and the configuration, and then either runs one
 //! of the `commands` or starts one of the `roles`.
 
+mod cluster;
 mod commands;
 mod compat;
 mod config;

@@ -6,7 +6,8 @@ info:
   license: {name: Apache 2.0, identifier: Apache-2.0}
   description: >-
     The HTTP port of a KVAtlas process: 8090, or 9090 of `kvatlas epp`. A route's tag names the part
-    that a process needs to have it. Answers may gain fields. The clients' port of a gateway speaks
+    that a process needs to have it. A process without a scorer passes a GET of `/v1/decisions`,
+    `/v1/savings`, `/v1/endpoints`, `/v1/stats` or `/v1/sharing` on to one. Answers may gain fields. The clients' port of a gateway speaks
     the engines' API and is not described here.
 security: [{}, {token: []}]
 paths:
@@ -267,18 +268,35 @@ paths:
         default: *error
   /v1/findings:
     get:
-      tags: [scorer, picker]
+      tags: [every process]
       operationId: findings
-      summary: What `kvatlas doctor` finds in this process
-      responses: &findings
+      summary: What `kvatlas doctor` finds in the cluster
+      parameters:
+        - {in: query, name: silent_after, schema: *count, description: "Seconds after which a publisher that no ingestor hears is a finding. Default: 300, if an ingestor reports"}
+        - {in: query, name: publishers, schema: *flag, description: "`false` leaves out the findings about publishers and those of ingestors' reports"}
+      responses:
         "200":
           description: The findings
-          content: {application/json: {schema: {type: object, properties: {findings: &diagnoses {type: array, items: {type: object,
-            properties: {level: &level {enum: [warning, error]}, subject: *text, seen: *text, expected: *text, advice: *text}}}}}}}
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  findings: &diagnoses {type: array, items: {type: object,
+                    properties: {level: &level {enum: [warning, error]}, subject: *text, seen: *text, expected: *text, advice: *text}}}
+                  processes: &processes
+                    type: array
+                    description: Every process that reports to the scorer, and those that have gone lately
+                    items:
+                      type: object
+                      properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
+                        started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
+                  index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}}}}
+                  own_part_only: &ownPartOnly {type: [string, "null"], description: "Why no scorer has answered, if the answer has only the part of this process"}
         default: *error
   /v1/overview:
     get:
-      tags: [scorer, picker]
+      tags: [every process]
       operationId: overview
       summary: The page's first view, with findings, states and the last hour
       parameters:
@@ -293,17 +311,24 @@ paths:
                 type: object
                 properties:
                   findings: *diagnoses
-                  engines: &members {type: array, items: {type: object, properties: {name: *text, state: *text, models: *texts}}}
-                  has_pool: {type: boolean, description: Otherwise the engines are those of the index}
+                  engines: &members {type: array, items: {type: object, properties: {name: *text, state: *text, models: *texts, disagreement: *text}}}
+                  has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index}
                   peers: *members
                   stores: {type: array, items: *members, description: The nodes of each Raft store}
                   index: {type: [object, "null"], properties: {state: *text, blocks: *count}}
+                  processes: *processes
+                  under_way: {type: [object, "null"], description: "The requests at this moment, of `model` if that is given",
+                    properties: {waiting_at_pickers: *count, longest_wait_seconds: *count, waiting_in_engines: *count, running: *count}}
+                  saturated: {type: array, description: The models whose working engines are all saturated, items: {type: object, properties: {model: *text, pool: *text}}}
+                  is_relayed: {type: boolean, description: "This process has no scorer, and has asked one"}
+                  own_part_only: *ownPartOnly
                   source: {enum: [decisions, engines], description: "Without a decision in the last hour, engines' counters stand in"}
                   range: *range
                   now: &figures
                     type: object
                     description: A span of time. `now` is the last 30 s, `total` the range, and a step 5 s or 30 s.
                     properties: {seconds: *number, engines: {type: [object, "null"], properties: {up: *count, all: *count}}, requests: *count, failed: *count, rejected: *count,
+                      under_way: {type: [object, "null"], description: The moment with the most requests waiting, properties: {waiting: *count, running: *count}},
                       prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, saved_seconds: *number,
                       first_token: &latency {type: [object, "null"], properties: {mean: *number, p50: {type: [number, "null"]}, p95: {type: [number, "null"]}}}, answer: *latency}
                   total: *figures
@@ -312,7 +337,11 @@ paths:
                   models: {type: array, items: {type: object, properties: {name: *text, now: *figures, total: *figures}}}
         default: *error
   /v1/process:
-    get: {tags: [every process], operationId: process, summary: What is wrong with the process itself, responses: *findings}
+    get:
+      tags: [every process]
+      operationId: process
+      summary: What is wrong with the process itself
+      responses: {"200": {description: The findings, content: {application/json: {schema: {type: object, properties: {findings: *diagnoses}}}}}, default: *error}
   /v1/ports:
     get:
       tags: [scorer]
@@ -323,10 +352,18 @@ paths:
     get:
       tags: [picker]
       operationId: listPool
-      summary: The endpoints that requests go to
+      summary: The endpoints that this picker's requests go to
+      description: A process without a picker answers as for `/v1/pools`.
       responses: &pool
         "200": {description: Endpoints of the pool, content: {application/json: {schema: {$ref: "#/components/schemas/Pool"}}}}
         default: *error
+  /v1/pools:
+    get:
+      tags: [every process]
+      operationId: listPools
+      summary: The endpoints of all pickers, once for each pool
+      description: Where pickers disagree, `state` is the trouble that one of them sees, and `disagreement` has all states.
+      responses: *pool
   /v1/pool/{change}:
     post:
       tags: [picker]
@@ -585,12 +622,13 @@ components:
       type: object
       properties:
         troubles: *texts
+        own_part_only: *ownPartOnly
         endpoints:
           type: array
           items:
             type: object
             properties: {name: *text, address: *text, url: *text, listed_by: *text, role: *text, drained: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, state: *text, kind: *text, version: *textOrNull,
-              ranks: {type: array, items: *count}, models: *texts,
+              ranks: {type: array, items: *count}, models: *texts, base_models: *texts, pool: *text, cluster: *text, disagreement: *text,
               load: {type: [object, "null"], properties: {waiting: *count, running: *count, kv_usage: *number}},
               peer: {type: object, properties: {region: *textOrNull, round_trip_ms: {type: [number, "null"]}, ranks: *count}},
               cause: {type: [object, "null"], properties: {level: *level, seen: *text, advice: *text}}}

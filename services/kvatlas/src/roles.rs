@@ -20,5 +20,5 @@ pub(crate) mod scorer;
 pub(crate) mod standalone;
 pub(crate) mod store;
 
-pub(crate) use picker::Pool;
+pub(crate) use picker::{FIXED_POOL, Pool, host_name};
 pub(crate) use process::{Process, run};

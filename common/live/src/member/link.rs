@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use bytes::Bytes;
 use common_server::backoff::Backoff;
 use futures::{StreamExt, stream};
 use proto_api::v1;
@@ -14,7 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::{LinkSlot, LinkState, Member, Shared};
-use crate::{HEARTBEAT, Hub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream};
+use crate::{
+    HEARTBEAT, Hub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream, StatusSections,
+};
 
 /// A stream with this many unsent messages counts as broken.
 const UNSENT_MAX: usize = 512;
@@ -176,9 +179,10 @@ impl Keeper {
     async fn run(&self, link: &Arc<Link>, incoming: &mut ScorerStream) -> Result<(), Status> {
         let mut status = self.shared.status.subscribe();
         let mut group = self.shared.group.subscribe();
+        let mut sent_status = StatusSections::new();
         link.send(v1::ProcessMessage {
             identity: Some(self.shared.identity.clone()),
-            status: status.borrow_and_update().clone(),
+            status: changes(&mut sent_status, &status.borrow_and_update()).collect(),
             group: *group.borrow_and_update(),
             ..v1::ProcessMessage::default()
         });
@@ -191,7 +195,9 @@ impl Keeper {
             loop {
                 let mut message = v1::ProcessMessage::default();
                 tokio::select! {
-                    _ = status.changed() => message.status = status.borrow_and_update().clone(),
+                    _ = status.changed() => {
+                        message.status = changes(&mut sent_status, &status.borrow_and_update()).collect();
+                    }
                     _ = group.changed() => message.group = *group.borrow_and_update(),
                     _ = tick.tick() => {
                         if link.has_sent.swap(false, Relaxed) {
@@ -300,6 +306,16 @@ impl Keeper {
         let mut links = self.shared.links.lock();
         links.insert(self.name.clone(), LinkSlot { state, link });
     }
+}
+
+/// The sections of `status` that differ from those in `sent`, which is updated.
+fn changes(
+    sent: &mut StatusSections,
+    status: &StatusSections,
+) -> impl Iterator<Item = (String, Bytes)> + use<> {
+    let before = std::mem::replace(sent, status.clone());
+    let sections = status.clone().into_iter();
+    sections.filter(move |(name, content)| before.get(name) != Some(content))
 }
 
 /// The scorer ends the stream when it has read the last message.

@@ -44,6 +44,7 @@ pub(crate) type CapacityOf<'a> = dyn Fn(&Requirements, usize) -> Capacity + Sync
 pub(super) struct WaitingRequest {
     pub(super) requirements: Requirements,
     pub(super) requirements_hash: u64,
+    pub(super) since: Instant,
     pub(super) admit: oneshot::Sender<TenantPermit>,
 }
 

@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dispatch::{CapacityOf, Dispatcher, WaitingRequest};
+use super::queued_models::{QueuedModel, by_model};
 use super::request_queue::{FlowId, Queued};
 use crate::history::tenants::{TenantPermit, Tenants};
 use crate::live::{ChangesLost, NewsBell, Origin, Topic};
@@ -158,6 +159,7 @@ impl FlowControl {
         let (admit, admitted) = oneshot::channel();
         let content = WaitingRequest {
             requirements_hash: stable_hash(&requirements),
+            since: Instant::now(),
             requirements,
             admit,
         };
@@ -175,6 +177,12 @@ impl FlowControl {
             since: Instant::now(),
             bytes,
         })
+    }
+
+    pub(super) fn queued(&self) -> Vec<QueuedModel> {
+        let dispatcher = self.dispatcher.lock();
+        let requests = dispatcher.queue.contents();
+        by_model(requests.map(|request| (&*request.requirements.model, request.since)))
     }
 
     /// Whether the queue has no place for one more request of this size.

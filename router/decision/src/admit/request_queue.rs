@@ -72,6 +72,12 @@ impl<T> RequestQueue<T> {
         self.bytes
     }
 
+    /// In no order.
+    pub(super) fn contents(&self) -> impl Iterator<Item = &T> {
+        let requests = self.flows.values().flat_map(|flow| &flow.requests);
+        requests.map(|request| &request.content)
+    }
+
     /// A flow that has no request yet gets `first_turn`.
     pub(super) fn push(&mut self, flow: FlowId, first_turn: u64, request: Queued<T>) {
         self.requests += 1;

@@ -2,6 +2,7 @@
 
 mod administer;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use crate::commands::progress::Progress;
 use crate::commands::table::{Table, escaped};
 use crate::compat;
 use crate::config::cli::{AskArgs, PoolAction, PoolArgs};
+use crate::dashboard::Scope;
 
 /// How often `drain --wait` asks.
 const WAIT_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,7 +28,7 @@ pub(crate) async fn run(PoolArgs { ask, action }: PoolArgs) -> Result<ExitCode> 
 
     let is_whole_pool = action.is_none();
     let answer = match action {
-        None => client.list().await?,
+        None => client.list_all_pools().await?,
         Some(PoolAction::Add { endpoint }) => client.change("add", &endpoint).await?,
         Some(PoolAction::Remove { endpoint }) => client.change("remove", &endpoint).await?,
         Some(PoolAction::Drain { endpoint, wait }) => {
@@ -63,6 +65,22 @@ struct PoolAnswer {
 }
 
 impl PoolClient<'_> {
+    /// The pools of all pickers. A process of an older release lists only its own.
+    #[expect(clippy::print_stderr, reason = "the note is not part of the list")]
+    async fn list_all_pools(&self) -> Result<PoolAnswer> {
+        let url = format!("{}/v1/pools", self.ask.http_url());
+        let (status, text) = self.ask.get(&url).await?;
+        if status == 404 {
+            return self.list().await;
+        }
+
+        let scope: Scope = serde_json::from_str(&text).unwrap_or_default();
+        if let Some(note) = scope.note() {
+            eprintln!("kvatlas: {}", escaped(&note));
+        }
+        self.parse(status, text)
+    }
+
     async fn list(&self) -> Result<PoolAnswer> {
         let (status, text) = self.ask.get(&self.url).await?;
         self.parse(status, text)
@@ -121,8 +139,8 @@ impl PoolClient<'_> {
         let url = &self.url;
         if status == 404 && !json.contains("endpoint") {
             bail!(
-                "{url}: no pool there; ask a gateway, a picker (--http http://PICKER:9090), or a \
-                 standalone with endpoints"
+                "{url}: no pool there; ask a gateway, a picker (--http http://PICKER:9090), a \
+                 standalone with endpoints, or a scorer to which one of them reports"
             );
         }
         if status != 200 {
@@ -135,6 +153,27 @@ impl PoolClient<'_> {
 }
 
 fn as_table(pool: &PoolListing) -> String {
+    let mut endpoints_by_pool: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for endpoint in &pool.endpoints {
+        let key = (&endpoint.cluster, &endpoint.pool);
+        endpoints_by_pool.entry(key).or_default().push(endpoint);
+    }
+    if endpoints_by_pool.len() < 2 {
+        return table_of(&pool.endpoints);
+    }
+
+    let mut tables = Vec::new();
+    for ((cluster, name), endpoints) in endpoints_by_pool {
+        let mut heading = format!("pool {}", name.as_deref().unwrap_or_default());
+        if let Some(cluster) = cluster {
+            heading += &format!(" in {cluster}");
+        }
+        tables.push(format!("{}\n{}", escaped(&heading), table_of(endpoints)));
+    }
+    tables.join("\n")
+}
+
+fn table_of<'a>(endpoints: impl IntoIterator<Item = &'a EndpointListing>) -> String {
     let mut table = Table::new([
         "endpoint",
         "address",
@@ -144,7 +183,7 @@ fn as_table(pool: &PoolListing) -> String {
         "requests",
         "engine",
     ]);
-    for endpoint in &pool.endpoints {
+    for endpoint in endpoints {
         table.row([
             endpoint.name.clone(),
             endpoint.address.to_string(),
@@ -198,6 +237,9 @@ fn notes(pool: PoolListing, is_whole_pool: bool) -> Vec<String> {
         if let Some(cause) = &endpoint.cause {
             lines.push(format!("{}: {}", endpoint.name, cause.seen));
         }
+        if let Some(states) = &endpoint.disagreement {
+            lines.push(format!("{}: pickers disagree: {states}", endpoint.name));
+        }
     }
 
     if is_whole_pool {
@@ -234,6 +276,7 @@ fn is_replaceable(engine: &EndpointListing, engines: &[&EndpointListing]) -> boo
     engine.models.iter().all(|model| {
         let alike = engines
             .iter()
+            .filter(|other| (&other.cluster, &other.pool) == (&engine.cluster, &engine.pool))
             .filter(|other| other.decodes() == engine.decodes() && other.models.contains(model));
         alike.count() > 1
     })

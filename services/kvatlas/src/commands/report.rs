@@ -20,8 +20,7 @@ pub(crate) async fn run(args: ReportArgs) -> Result<()> {
             serde_json::from_str(&text).with_context(|| format!("the answer of {url}"))?
         }
         (404, _) => bail!(
-            "{url}: no report there; ask a scorer, a standalone, or a gateway without --scorer, \
-             of this version"
+            "{url}: no report there; ask a scorer of this version, or give this process --scorer"
         ),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
     };

@@ -89,9 +89,7 @@ async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
 
     match args.ask.get(&url).await? {
         (200, text) => serde_json::from_str(&text).with_context(|| format!("the answer of {url}")),
-        (404, _) => bail!(
-            "{url}: no decisions there; ask a scorer, a standalone, or a gateway without --scorer"
-        ),
+        (404, _) => bail!("{url}: no decisions there; ask a scorer, or give this process --scorer"),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
     }
 }

@@ -1,19 +1,24 @@
-//! The JSON routes behind the page: `GET /v1/overview` and `GET /v1/findings`.
+//! The JSON routes behind the page and the commands. A process without a scorer passes them on to one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
+use axum::middleware::from_fn_with_state;
 use axum::response::Json;
 use axum::routing::get;
+use axum::{Extension, Router};
 use common_server::diagnosis::Diagnosis;
 use proto_api::Failure;
 use scorer_analytics::history::{COARSE_S, FINE_S, Figures, HOUR_S, History, STEPS};
 use serde::{Deserialize, Serialize};
 
-use super::overview::{Component, Overview, engines_and_peers, indexed_engines};
+use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
+use super::fleet::{Component, Fleet};
+use super::overview::Overview;
+use crate::cluster::relay::{AskingProcess, NoScorer, SCORER_ROUTES, ask_scorer};
+use crate::cluster::{RequestFigures, SaturatedModel};
 use crate::findings::examine;
 
 /// The span of the figures that stand for the present, without the step that has begun.
@@ -22,10 +27,29 @@ const RECENT_S: u64 = 30;
 type HttpError = (StatusCode, String);
 
 pub(super) fn routes(overview: Arc<Overview>) -> Router {
-    Router::new()
+    let mut router = Router::new()
         .route("/v1/overview", get(get_overview))
         .route("/v1/findings", get(get_findings))
-        .with_state(overview)
+        .route("/v1/pools", get(get_pools));
+
+    if overview.pool.get().is_none() {
+        router = router.route("/v1/pool", get(get_pools));
+    }
+    if overview.scorer.get().is_none() {
+        let refuse = async |Extension(no_scorer): Extension<NoScorer>| no_scorer.refusal();
+        for path in SCORER_ROUTES {
+            router = router.route(path, get(refuse));
+        }
+        router = router.route_layer(from_fn_with_state(Arc::clone(&overview), ask_scorer));
+    }
+    router.with_state(overview)
+}
+
+#[derive(Deserialize)]
+struct FindingsParameters {
+    /// `false` leaves out the findings that are made of ingestors' reports.
+    publishers: Option<bool>,
+    silent_after: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -47,12 +71,19 @@ enum Range {
 struct OverviewAnswer {
     findings: Vec<Diagnosis>,
     engines: Vec<Component>,
-    /// The engines are those of a pool. Otherwise they are the index's.
+    /// A picker is known, and the engines are those of pools. Otherwise they are the index's.
     has_pool: bool,
     peers: Vec<Component>,
     /// The nodes of each Raft store.
     stores: Vec<Vec<Component>>,
     index: Option<IndexFigures>,
+    processes: Vec<ListedProcess>,
+    under_way: Option<RequestFigures>,
+    saturated: Vec<SaturatedModel>,
+    /// The process that was asked has no scorer, and has passed the question on.
+    is_relayed: bool,
+    #[serde(flatten)]
+    scope: Scope,
     #[serde(flatten)]
     traffic: TrafficFigures,
 }
@@ -85,44 +116,94 @@ struct ModelFigures {
 
 async fn get_findings(
     State(overview): State<Arc<Overview>>,
-) -> Result<Json<serde_json::Value>, HttpError> {
-    let evidence = overview.evidence().await.map_err(internal_error)?;
-    Ok(Json(serde_json::json!({ "findings": examine(evidence) })))
+    Query(parameters): Query<FindingsParameters>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
+) -> Result<Json<FindingsAnswer>, HttpError> {
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+    let mut evidence = overview
+        .evidence(&processes, asking)
+        .map_err(internal_error)?;
+    let index = evidence.index.as_ref().map(IndexSummary::of);
+
+    if let Some(seconds) = parameters.silent_after {
+        evidence.silent_after_s = seconds;
+    }
+    if parameters.publishers == Some(false) {
+        evidence.index = None;
+        evidence.ingestors.clear();
+    }
+
+    Ok(Json(FindingsAnswer {
+        findings: examine(&evidence),
+        processes: ListedProcess::all(&processes),
+        index,
+        scope: Scope::of(no_scorer.as_deref()),
+    }))
+}
+
+async fn get_pools(
+    State(overview): State<Arc<Overview>>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
+) -> Result<Json<PoolsAnswer>, HttpError> {
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+
+    match (overview.pools(&processes, asking), no_scorer.as_deref()) {
+        (Some(pools), no_scorer) => Ok(Json(PoolsAnswer {
+            pools,
+            scope: Scope::of(no_scorer),
+        })),
+        (None, Some(no_scorer)) => Err(no_scorer.refusal()),
+        (None, None) => {
+            let message = "no picker or gateway reports to this scorer";
+            Err((StatusCode::NOT_FOUND, message.to_owned()))
+        }
+    }
 }
 
 async fn get_overview(
     State(overview): State<Arc<Overview>>,
     Query(parameters): Query<Parameters>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
 ) -> Result<Json<OverviewAnswer>, HttpError> {
     overview.looked_at.notify_one();
-    let evidence = overview.evidence().await.map_err(internal_error)?;
 
-    let pool = overview.pool.get();
-    let (engines, peers) = match pool {
-        Some(pool) => engines_and_peers(&pool.admin.engines),
-        None => (indexed_engines(&evidence), Vec::new()),
-    };
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+    let evidence = overview
+        .evidence(&processes, asking)
+        .map_err(internal_error)?;
+    let fleet = Fleet::of(&evidence);
+
+    // The first seconds after a start say nothing about the engines.
+    let uptime = overview.counter.started_at.elapsed();
+    if uptime.as_secs() >= FINE_S && asking.is_none() {
+        fleet.note(uptime.as_secs(), &overview.counter.history);
+    }
+    let traffic = traffic_figures(&overview.counter.history.lock(), uptime, &parameters);
+
     let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
         state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
         blocks: stats.blocks,
     });
-    let findings = examine(evidence);
     let stores = overview.store_nodes.lock().values().cloned().collect();
 
-    // The first seconds after a start say nothing about the engines.
-    let uptime = overview.counter.started_at.elapsed();
-    if uptime.as_secs() >= FINE_S {
-        overview.note_engines(uptime.as_secs(), &engines);
-    }
-    let traffic = traffic_figures(&overview.counter.history.lock(), uptime, &parameters);
-
     Ok(Json(OverviewAnswer {
-        findings,
-        engines,
-        has_pool: pool.is_some(),
-        peers,
+        findings: examine(&evidence),
+        under_way: fleet.requests(parameters.model.as_deref()),
+        engines: fleet.engines,
+        has_pool: evidence.pool.is_some(),
+        peers: fleet.peers,
         stores,
         index,
+        processes: ListedProcess::all(&processes),
+        saturated: evidence.backlog.saturated.iter().cloned().collect(),
+        is_relayed: asking.is_some(),
+        scope: Scope::of(no_scorer.as_deref()),
         traffic,
     }))
 }

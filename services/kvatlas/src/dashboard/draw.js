@@ -5,10 +5,11 @@ import { count, make, plain } from './table.js';
 
 /** @typedef {'good' | 'warn' | 'bad' | 'idle'} Tone */
 
-/** @type {Record<string, Tone>} Any other state of an engine, a peer or a store is bad. */
+/** @type {Record<string, Tone>} Any other state of an engine, a peer, a store or a process is bad. */
 const TONES = {
   up: 'good', indexed: 'good', live: 'good', leader: 'good', follower: 'good', learner: 'good',
   starting: 'warn', asleep: 'warn', candidate: 'warn', disconnected: 'warn', draining: 'idle', removed: 'idle',
+  ready: 'good', reconnecting: 'warn', vanished: 'warn', stopping: 'idle', left: 'idle', replaced: 'idle',
 };
 
 /** @param {string} state @returns {Tone} */

@@ -1,19 +1,24 @@
 // @ts-check
-// The first view: six figures with their history, the models, and the state of every member.
+// The first view: eight figures with their history, the models, and the state of every member and process.
 
 import { address, box, changed, chart, clock, duration, link, percent, place, rankOf, redraw, short, toneOf } from './draw.js';
+import { showProcesses } from './processes.js';
 import { count, find, make, plain, sortKey, Table } from './table.js';
-import { enginesOf, FAILING } from './trouble.js';
+import { enginesOf, FAILING, LONG_WAIT_S } from './trouble.js';
 
 /**
  * The answer of `GET /v1/overview`; `openapi.yaml` describes it.
  * @typedef {{mean: number, p50: number | null, p95: number | null} | null} Latency
- * @typedef {{seconds: number, engines: {up: number, all: number} | null, requests: number, failed: number, rejected: number,
+ * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number,
  *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, saved_seconds: number, first_token: Latency, answer: Latency}} Figures
- * @typedef {{name: string, state: string, models: string[]}} Member
+ * @typedef {{name: string, state: string, models: string[], disagreement?: string}} Member
  * @typedef {{level: string, subject: string, seen: string, expected: string, advice: string}} Finding
+ * @typedef {{name: string, role: string, version: string, state: string, started_at_ms: number, gone_seconds: number | null,
+ *   pools: string[], findings: Finding[]}} Process
+ * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay
  * @typedef {{name: string, now: Figures, total: Figures}} Model
  * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, peers: Member[], stores: Member[][], index: {state: string, blocks: number} | null,
+ *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[]}} Overview
  *
  * @typedef {(figures: Figures) => number | undefined} Measure
@@ -51,6 +56,27 @@ let latest;
 /** The time that pointer or keys have chosen in the charts. @type {number | undefined} */
 let pointedAt;
 
+/** The requests that wait and those that run. @param {Overview} overview @param {string} model @returns {Panel[]} */
+function underWayPanels({ under_way: underWay, saturated }, model) {
+  const isSaturated = saturated.some((full) => !model || full.model === model);
+  const waitsLong = (underWay?.longest_wait_seconds ?? 0) >= LONG_WAIT_S;
+
+  /** The large figure is that of this moment. @param {number | undefined} present @returns {Panel['figure']} */
+  const latestFigure = (present) => (_figures, isStep) => (isStep ? undefined : written(present, short));
+  const waiting = underWay ? underWay.waiting_at_pickers + underWay.waiting_in_engines : undefined;
+
+  return [{
+    name: 'Requests waiting', lines: [(figures) => figures.under_way?.waiting], unit: short, least: 2,
+    figure: latestFigure(waiting),
+    note: underWay && waiting ? `${short(underWay.waiting_at_pickers)} at pickers, ${short(underWay.waiting_in_engines)} in engines` : '',
+    tone: isSaturated && waitsLong ? 'bad' : (isSaturated || waitsLong) && 'warn',
+  }, {
+    name: 'Requests running', lines: [(figures) => figures.under_way?.running], unit: short, least: 2,
+    figure: latestFigure(underWay?.running),
+    note: underWay?.running ? 'as the engines say' : '',
+  }];
+}
+
 /** @param {Overview} overview @param {string} model @returns {Panel[]} */
 function panels(overview, model) {
   const { now, total, source } = overview;
@@ -71,7 +97,7 @@ function panels(overview, model) {
   }, {
     name: 'Requests per second', lines: [isCounted ? rate : () => undefined], unit: short, least: 1,
     note: isCounted ? `${short(total.requests)} ${within}` : '',
-  }, {
+  }, ...underWayPanels(overview, model), {
     name: 'Errors', lines: [source === 'decisions' ? errors : () => undefined], unit: percent, least: 0.02,
     note: source === 'decisions' ? `${short(total.failed)} ${within}${total.rejected ? `, and ${short(total.rejected)} invalid (4xx)` : ''}` : total.requests ? 'only the router sees them' : '',
     tone: `errors ${(errors(now) ?? 0) >= FAILING ? 'bad' : total.failed ? 'past' : 'idle'}`,
@@ -145,9 +171,10 @@ const models = new Table(find('#by-model .rows'), [
 function group(title, members, isListed) {
   if (members.length === 0) return false;
   const isLarge = members.length > NAMED;
-  const keyed = members.filter((it) => !isLarge || toneOf(it.state) !== 'good').map((it) => ({ ...it, key: `${rankOf(it.state)}${sortKey(it.name)}` }));
-  const named = keyed.sort((a, b) => (a.key < b.key ? -1 : 1)).slice(0, NAMED).map(({ name, state }) =>
-    box('li', '', isListed ? link(address('endpoints', { q: name }), name) : box('span', '', plain(name)), box('span', `state ${toneOf(state)}`, state)));
+  const keyed = members.filter((it) => !isLarge || toneOf(it.state) !== 'good' || it.disagreement).map((it) => ({ ...it, key: `${rankOf(it.state)}${sortKey(it.name)}` }));
+  const named = keyed.sort((a, b) => (a.key < b.key ? -1 : 1)).slice(0, NAMED).map(({ name, state, disagreement }) =>
+    box('li', '', isListed ? link(address('endpoints', { q: name }), name) : box('span', '', plain(name)),
+      make('span', { className: `state ${toneOf(state)}`, title: plain(disagreement, 300) }, plain(disagreement ? `${state}, disputed` : state))));
   const kinds = [...new Set(members.map((it) => it.state))].sort().sort((a, b) => rankOf(a) - rankOf(b));
   const states = kinds.map((state) => ({ state, number: members.filter((it) => it.state === state).length }));
   // Characters, because thousands of elements would slow the page.
@@ -174,7 +201,7 @@ export function showOverview(overview) {
   find('#model').value = model;
   redraw(find('#range'), ...[['10m', '10 min'], ['1h', '1 hour']].map(([range, text]) =>
     Object.assign(link(changed({ range }), text), { ariaCurrent: range === overview.range ? 'true' : null })));
-  redraw(find('#source'), source === 'decisions' ? `Large figures are of the last 30 s.${index ? '' : ' Only this picker’s requests count; a scorer’s page has all, and explains them.'}`
+  redraw(find('#source'), source === 'decisions' ? `Rates, shares and latencies are of the last 30 s.${index ? '' : ' Only this picker’s requests count.'}`
     : total.requests ? 'Another router sends the requests. These figures come from the engines’ own metrics.'
       : overview.has_pool ? 'No request has been seen yet.' : 'No picker has reported a request. Beside another router, kvatlas standalone --endpoint shows the engines’ own figures.');
 
@@ -184,6 +211,7 @@ export function showOverview(overview) {
   redraw(find('#members'),
     group('Engines', overview.engines.filter((it) => !model || it.models.includes(model)), true),
     group('Peers', overview.peers, true), group('Store', [...overview.stores.flat(), ...copy], false));
+  showProcesses(overview);
 }
 
 find('#model').addEventListener('change', () => (location.hash = changed({ model: find('#model').value })));

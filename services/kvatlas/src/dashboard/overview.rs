@@ -1,10 +1,12 @@
-//! What one process knows of the fleet. Roles attach their parts while they start, and a part that
-//! the process lacks is left out.
+//! What one process knows. Roles attach their parts while they start. A process with a scorer knows the
+//! whole cluster, and any other only itself.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use common_live::Member;
 use common_server::admin::Readiness;
 use common_server::diagnosis;
 use indexer_ingest::{IngestReport, Monitor};
@@ -12,32 +14,47 @@ use indexer_store_raft::{ClusterStatus, member_state};
 use parking_lot::Mutex;
 use proto_api::v1::Decision;
 use proto_api::{DecisionCounter, Failure};
-use router_admin::PoolAdmin;
-use router_monitor::{EngineId, Engines, Served};
-use scorer_analytics::history::{EngineCount, EngineCounters, FINE_S, History};
-use scorer_server::{Scorer, index_listing};
-use serde::Serialize;
+use router_admin::PoolListing;
+use router_monitor::{EngineId, Served};
+use scorer_analytics::history::{EngineCounters, FINE_S, History};
+use scorer_server::{Scorer, index_listing, index_stats};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio_util::sync::CancellationToken;
 
-use crate::findings::{Evidence, SILENT_AFTER_S, address_of, not_ready};
+use super::fleet::{Component, Fleet};
+use crate::cluster::relay::AskingProcess;
+use crate::cluster::{
+    Backlog, ClusterProcess, Disagreements, Identity, OtherProcesses, Phase, PoolParts,
+    ProcessStatus, Processes, Status, merge_pools,
+};
+use crate::findings::{self, Evidence, SILENT_AFTER_S, examine, not_ready};
+
+/// A process that has never been ready counts as starting for this long, and then as not ready.
+const START_MAX: Duration = Duration::from_secs(120);
+
+/// A new process gets this long to find its scorers.
+const JOIN_GRACE: Duration = Duration::from_secs(5);
 
 pub(crate) struct Overview {
     readiness: Readiness,
+    draining: CancellationToken,
+    was_ready: AtomicBool,
+    pub(crate) identity: OnceLock<Identity>,
+    /// Set if `epp.scorers` names any.
+    pub(crate) member: OnceLock<Arc<Member>>,
+
     pub(crate) counter: Arc<HistoryCounter>,
     pub(crate) scorer: OnceLock<Arc<Scorer>>,
     pub(crate) ingestor: OnceLock<Monitor>,
     pub(crate) pool: OnceLock<PoolParts>,
+
+    others: OtherProcesses,
+    disagreements: Disagreements,
     /// The nodes of each Raft store, by its configured addresses.
     pub(super) store_nodes: Mutex<BTreeMap<Vec<String>, Vec<Component>>>,
     /// Notified when somebody looks at the page, so that stores are checked more often.
     pub(crate) looked_at: Notify,
-}
-
-pub(crate) struct PoolParts {
-    pub(crate) admin: Arc<PoolAdmin>,
-    /// `epp.policy.prefill_rate`.
-    pub(crate) prefill_rate: u32,
 }
 
 /// Counts decisions into the history, whose times are seconds since `started_at`.
@@ -54,18 +71,14 @@ impl DecisionCounter for HistoryCounter {
     }
 }
 
-/// An engine, a peer or a store's node, as the page shows it.
-#[derive(Debug, Clone, Serialize)]
-pub(super) struct Component {
-    name: String,
-    state: String,
-    models: Vec<String>,
-}
-
 impl Overview {
-    pub(crate) fn new(readiness: Readiness) -> Arc<Self> {
+    pub(crate) fn new(readiness: Readiness, draining: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             readiness,
+            draining,
+            was_ready: AtomicBool::new(false),
+            identity: OnceLock::new(),
+            member: OnceLock::new(),
             counter: Arc::new(HistoryCounter {
                 started_at: Instant::now(),
                 history: Mutex::default(),
@@ -73,33 +86,138 @@ impl Overview {
             scorer: OnceLock::new(),
             ingestor: OnceLock::new(),
             pool: OnceLock::new(),
+            others: OtherProcesses::default(),
+            disagreements: Disagreements::default(),
             store_nodes: Mutex::default(),
             looked_at: Notify::new(),
         })
     }
 
+    /// What this process says of itself at this moment.
+    pub(crate) async fn own_status(&self) -> Status {
+        let readiness = self.readiness.report();
+        let picker = self.pool.get().map(PoolParts::status);
+
+        let mut found = Vec::new();
+        if let Some(scorer) = self.scorer.get() {
+            found.extend(findings::of_scorer(&index_stats(scorer.scoring())));
+        } else if let Some(member) = self.member.get()
+            && self.counter.started_at.elapsed() > JOIN_GRACE
+        {
+            found.extend(findings::reaches_no_scorer(&member.links()));
+        }
+        found.extend(readiness.waiting.into_iter().map(not_ready));
+        found.extend(diagnosis::current());
+        found.extend(picker.iter().flat_map(|picker| picker.findings()));
+
+        let mut status = Status::of(ProcessStatus {
+            identity: self.identity.get().cloned().unwrap_or_default(),
+            phase: self.phase(readiness.ready),
+            findings: found,
+        });
+        if let Some(picker) = picker {
+            picker.add_to(&mut status);
+        }
+        if let Some(ingestor) = self.ingestor.get() {
+            status.set_ingestor(IngestReport::of(ingestor).await);
+        }
+        status
+    }
+
+    fn phase(&self, is_ready: bool) -> Phase {
+        let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
+        if self.draining.is_cancelled() {
+            Phase::Stopping
+        } else if is_ready {
+            Phase::Ready
+        } else if was_ready || self.counter.started_at.elapsed() > START_MAX {
+            Phase::NotReady
+        } else {
+            Phase::Starting
+        }
+    }
+
+    /// This process, and with a scorer all that have joined it.
+    pub(super) async fn processes(&self, asking: Option<&AskingProcess>) -> Processes {
+        let mut processes = vec![ClusterProcess::present(self.own_status().await)];
+        let mut listed_ids = Vec::from_iter(self.member.get().map(|member| member.id()));
+
+        if let Some(asking) = asking
+            && let Some(status) = &asking.status
+        {
+            processes.push(ClusterProcess::present(status.clone()));
+            listed_ids.push(asking.id);
+        }
+        if let Some(scorer) = self.scorer.get() {
+            processes.extend(self.others.except(scorer.hub(), &listed_ids));
+        }
+        Processes::new(processes)
+    }
+
+    /// The pools of all `processes`. The status of an `asking` process counts for one answer, and leaves
+    /// nothing behind, because that process needs only the right to ask.
+    pub(super) fn pools(
+        &self,
+        processes: &Processes,
+        asking: Option<&AskingProcess>,
+    ) -> Option<PoolListing> {
+        let mut pools = merge_pools(processes)?;
+        if asking.is_none() {
+            self.disagreements.note(&pools.endpoints);
+        }
+        self.disagreements.keep_lasting(&mut pools.endpoints);
+        Some(pools)
+    }
+
+    pub(super) fn evidence(
+        &self,
+        processes: &Processes,
+        asking: Option<&AskingProcess>,
+    ) -> Result<Evidence, Failure> {
+        let index = self
+            .scorer
+            .get()
+            .map(|scorer| index_listing(scorer.scoring()));
+        let reports = processes
+            .present()
+            .flat_map(|process| process.status.ingest_reports());
+        let ingestors: Vec<_> = reports.cloned().collect();
+
+        // Only an ingestor knows which of the silent engines are idle.
+        let silent_after_s = if ingestors.is_empty() {
+            u64::MAX
+        } else {
+            SILENT_AFTER_S
+        };
+
+        Ok(Evidence {
+            index: index.transpose()?,
+            ingestors,
+            of_processes: findings::of_processes(processes),
+            pool: self.pools(processes, asking),
+            backlog: Backlog::of(processes),
+            silent_after_s,
+        })
+    }
+
     /// Notes the nodes of the Raft store at `addresses`. Without a status, none of them has answered.
     pub(crate) fn note_store(&self, addresses: &[String], status: Option<&ClusterStatus>) {
-        let node = |address: &str, state: String| Component {
-            name: address.to_owned(),
-            state,
-            models: Vec::new(),
-        };
         let nodes = match status {
             Some(status) => status
                 .nodes
                 .iter()
-                .map(|member| node(&member.address, member_state(status, member)))
+                .map(|member| Component::new(&member.address, &member_state(status, member)))
                 .collect(),
             None => addresses
                 .iter()
-                .map(|address| node(address, "silent".to_owned()))
+                .map(|address| Component::new(address, "silent"))
                 .collect(),
         };
         self.store_nodes.lock().insert(addresses.to_vec(), nodes);
     }
 
-    /// Notes the engines and their counters at the end of each fine step. Never returns.
+    /// At the end of each fine step, notes the fleet for the history and counts the findings for their
+    /// gauge. A scrape therefore examines nothing. Never returns.
     pub(super) async fn record_history(self: Arc<Self>) {
         let started_at = self.counter.started_at;
         let step = Duration::from_secs(FINE_S);
@@ -113,33 +231,14 @@ impl Overview {
             self.counter.history.lock().forget_idle_models(last_second);
 
             if let Some(pool) = self.pool.get() {
-                let (engines, _peers) = engines_and_peers(&pool.admin.engines);
-                self.note_engines(last_second, &engines);
                 counters = self.note_counters(last_second, pool, &counters);
-            } else if let Ok(evidence) = self.evidence().await {
-                self.note_engines(last_second, &indexed_engines(&evidence));
             }
-        }
-    }
 
-    /// Notes how many engines there are and how many are up, in all and for each model.
-    pub(super) fn note_engines(&self, second: u64, engines: &[Component]) {
-        let mut counts = BTreeMap::from([(None, EngineCount::default())]);
-        for engine in engines.iter().filter(|engine| engine.state != "draining") {
-            let is_up = matches!(engine.state.as_str(), "up" | "indexed");
-            let models = engine.models.iter().map(|model| Some(model.as_str()));
-            for model in models.chain([None]) {
-                let count = counts.entry(model).or_default();
-                count.all += 1;
-                if is_up {
-                    count.up += 1;
-                }
+            let processes = self.processes(None).await;
+            if let Ok(evidence) = self.evidence(&processes, None) {
+                Fleet::of(&evidence).note(last_second, &self.counter.history);
+                diagnosis::count_in_all(examine(&evidence).len());
             }
-        }
-
-        let mut history = self.counter.history.lock();
-        for (model, count) in counts {
-            history.note_engines(second, model, count);
         }
     }
 
@@ -180,90 +279,4 @@ impl Overview {
         }
         current
     }
-
-    /// What `kvatlas doctor` would fetch from this process.
-    pub(super) async fn evidence(&self) -> Result<Evidence, Failure> {
-        let mut evidence = Evidence {
-            // Only an ingestor knows which of the silent engines are idle.
-            silent_after_s: u64::MAX,
-            ..Evidence::default()
-        };
-
-        if let Some(scorer) = self.scorer.get() {
-            evidence.index = Some(index_listing(scorer.scoring())?);
-        }
-        if let Some(ingestor) = self.ingestor.get() {
-            evidence.ingestors.push(IngestReport::of(ingestor).await);
-            evidence.silent_after_s = SILENT_AFTER_S;
-        }
-
-        let waiting = self.readiness.report().waiting;
-        evidence
-            .of_processes
-            .extend(waiting.into_iter().map(not_ready));
-        evidence.of_processes.extend(diagnosis::current());
-        evidence.pool = self.pool.get().map(|pool| pool.admin.listing());
-        Ok(evidence)
-    }
-}
-
-pub(super) fn engines_and_peers(pool: &Engines) -> (Vec<Component>, Vec<Component>) {
-    let mut engines = Vec::new();
-    let mut peers = Vec::new();
-
-    for engine in pool.current().all() {
-        let list = engine.models();
-        let base_models = list.iter().flat_map(|list| list.base_models());
-        let mut component = Component {
-            name: engine.endpoint.name.clone(),
-            state: engine.state().as_str().to_owned(),
-            models: base_models.map(|model| model.id.clone()).collect(),
-        };
-        if engine.peer().is_none() {
-            engines.push(component);
-            continue;
-        }
-
-        if component.state == "up" && engine.mean_load("").is_none_or(|mean| mean.ranks == 0) {
-            "without engines".clone_into(&mut component.state);
-        }
-        peers.push(component);
-    }
-    (engines, peers)
-}
-
-/// The index's endpoints, for a process without a pool. It does not probe them, so none is `up`.
-pub(super) fn indexed_engines(evidence: &Evidence) -> Vec<Component> {
-    let Some((endpoints, _stats)) = &evidence.index else {
-        return Vec::new();
-    };
-    let disconnected: BTreeSet<&str> = evidence
-        .ingestors
-        .iter()
-        .flat_map(|report| &report.publishers)
-        .filter(|reported| reported.connections == 0)
-        .map(|reported| address_of(&reported.publisher))
-        .collect();
-
-    // The index lists each rank, and the page shows each engine once.
-    let mut engines = BTreeMap::new();
-    for endpoint in endpoints {
-        let state = if disconnected.contains(endpoint.address.as_str()) {
-            "disconnected"
-        } else {
-            "indexed"
-        };
-        let mut models = Vec::new();
-        if !endpoint.model.is_empty() {
-            models.push(endpoint.model.clone());
-        }
-
-        let key = (&endpoint.cluster, &endpoint.address);
-        engines.entry(key).or_insert_with(|| Component {
-            name: endpoint.address.clone(),
-            state: state.to_owned(),
-            models,
-        });
-    }
-    engines.into_values().collect()
 }

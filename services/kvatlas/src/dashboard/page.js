@@ -40,7 +40,7 @@ async function send(path, body) {
   return send(path, body);
 }
 
-// Null for a route that this process does not have: a picker has no index, a scorer has no pool.
+// Null for a route that has nothing: a picker without scorers has no index, a scorer without pickers no pool.
 async function get(path) {
   const answer = await send(path).catch(() => Promise.reject(new Error(`${location.host} does not answer`)));
   if (answer.status === 404) return null;
@@ -58,6 +58,7 @@ const blocksOf = (row) => row.blocks && MEDIA.reduce((sum, medium) => sum + row.
 const load = (name, field, hint) => ({ name, hint, of: (row) => row.pooled?.load?.[field] });
 
 let endpoints = [];
+let hasSeveralPools = false;
 let largest = 1;
 let rates = new Map();
 let states = new Map();
@@ -71,12 +72,14 @@ const fleet = new Table(find('#endpoints .rows'), [
   { name: 'last event', of: secondsSince, text: (row) => (row.last_event_us ? ago(secondsSince(row)) : '') },
   { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the endpoint' },
   { name: 'requests/s', of: (row) => rates.get(row.address), hint: 'from all pickers, over the last 10 s' },
-  { name: 'in flight', of: (row) => row.pooled?.requests, hint: 'requests that this process has sent and that are not finished' },
+  { name: 'in flight', of: (row) => row.pooled?.requests, hint: 'requests that pickers have sent and that are not finished' },
   load('waiting', 'waiting', 'requests, as the engine says'),
   load('running', 'running', 'requests, as the engine says'),
   { name: 'KV use', of: (row) => row.pooled?.load?.kv_usage, text: (row) => (row.pooled?.load ? `${Math.round(100 * row.pooled.load.kv_usage)} %` : '') },
   { name: 'model', of: modelOf },
   { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
+  { name: 'pool', of: (row) => (hasSeveralPools ? row.pooled?.pool : undefined) },
+  { name: 'pickers disagree', of: (row) => row.pooled?.disagreement, look: 'long' },
   { name: 'kind', of: (row) => (row.pooled?.peer ? `peer ${row.pooled.peer.region ?? ''}` : row.pooled && `${row.pooled.kind} ${row.pooled.version ?? ''}`) },
 ], 1, true);
 
@@ -97,21 +100,25 @@ function byAddress(entries) {
 }
 
 async function showEndpoints(overview) {
-  const [known, pool, traffic] = await Promise.all([listed(), get('v1/pool'), get('v1/decisions?limit=0')]);
+  const { index, has_pool: hasPool, engines } = await overview;
+  const [known, pool, traffic] = await Promise.all([index ? listed() : [], hasPool ? get('v1/pools') : null, index && get('v1/decisions?limit=0')]);
   rates = byAddress(Object.entries(traffic?.requests_per_second ?? {}));
-  states = new Map((await overview).engines.map((engine) => [engine.name, engine.state]));
-  const pooled = byAddress((pool?.endpoints ?? []).map((entry) => [entry.address, entry]));
-  endpoints = known.map((endpoint) => ({ ...endpoint, pooled: pooled.get(endpoint.address) }));
+  states = new Map(engines.map((engine) => [engine.name, engine.state]));
+  const entries = pool?.endpoints ?? [];
+  hasSeveralPools = entries.some((entry) => entry.pool !== entries[0].pool);
+  // Pickers name their cluster only where addresses overlap.
+  const pooled = byAddress(entries.map((entry) => [`${entry.cluster ?? ''}/${entry.address}`, entry]));
+  endpoints = known.map((endpoint) => ({ ...endpoint, pooled: pooled.get(`${endpoint.cluster}/${endpoint.address}`) ?? pooled.get(`/${endpoint.address}`) }));
   const heard = new Set(endpoints.map((endpoint) => endpoint.pooled));
-  const silent = (pool?.endpoints ?? []).filter((entry) => !heard.has(entry));
-  endpoints.push(...silent.map((entry) => ({ address: entry.address, pooled: entry })));
+  const silent = entries.filter((entry) => !heard.has(entry));
+  endpoints.push(...silent.map((entry) => ({ cluster: entry.cluster, address: entry.address, pooled: entry })));
   largest = Math.max(1, ...endpoints.map((row) => blocksOf(row) ?? 0));
   filter();
 }
 
 function filter() {
   const wanted = (place().wanted.get('q') ?? '').toLowerCase();
-  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.pooled?.name ?? ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''}`.toLowerCase().includes(wanted));
+  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''}`.toLowerCase().includes(wanted));
   find('#endpoints .faint').textContent = `${count(rows.length)} of ${count(endpoints.length)}`;
   fleet.show(rows);
 }
@@ -122,8 +129,8 @@ const groups = new Table(find('#sharing .rows'), [
   { name: 'held by', of: (row) => row.named.join(), text: (row) => some([...row.named, ...Array(row.endpoints - row.named.length)]), look: 'long' },
 ], 0);
 
-async function showSharing() {
-  const sharing = await get('v1/sharing');
+async function showSharing(overview) {
+  const sharing = (await overview).index && await get('v1/sharing');
   onlyHere.clear();
   for (const endpoint of sharing?.endpoints ?? []) onlyHere.set(nameOf(endpoint), endpoint.only_here ?? undefined);
   groups.show(sharing?.groups ?? []);
@@ -278,6 +285,8 @@ async function followOverview() {
   if (!overview) throw new Error('v1/overview answers 404');
   isLarge = overview.engines.length > LARGE_FLEET;
   for (const link of document.querySelectorAll('nav a:nth-child(n+3)')) link.hidden = !overview.index;
+  // Only a scorer's own port takes prompts.
+  find('nav a[href="#ask"]').hidden ||= overview.is_relayed;
   document.body.classList.remove('stale');
   showTrouble(overview);
   if (shown() === 'overview' && hash === location.hash) showOverview(overview);

@@ -1,7 +1,7 @@
 // @ts-check
 // The verdict on the fleet, and doctor's findings below it.
 
-import { box, counted, link, percent, redraw, toneOf } from './draw.js';
+import { box, counted, duration, link, percent, redraw, toneOf } from './draw.js';
 import { count, find, plain, some } from './table.js';
 
 /**
@@ -15,6 +15,9 @@ const SHOWN = 3;
 /** A smaller share of failed requests is no trouble of the fleet. */
 export const FAILING = 0.01;
 
+/** Requests that have waited for this many seconds are part of the verdict, as they are of doctor's findings. */
+export const LONG_WAIT_S = 5;
+
 const ICONS = { good: '1a7f4b', warn: 'd98a00', bad: 'd1242f', idle: '6b7580' };
 
 /** @param {Overview} overview @param {string} model Empty: all. */
@@ -23,8 +26,43 @@ export function enginesOf({ engines }, model = '') {
   return { up: serving.filter((it) => toneOf(it.state) === 'good').length, all: serving.length };
 }
 
+/** @typedef {[unknown, Tone, string]} Check Whether it holds, and what the verdict then says. */
+
+/** @param {Overview} overview @returns {Check[]} */
+function overloadChecks({ saturated, under_way: underWay }) {
+  const models = [...new Set(saturated.map(({ model }) => model))].filter(Boolean);
+  const waiting = underWay?.waiting_at_pickers ?? 0;
+  const longest = underWay?.longest_wait_seconds ?? 0;
+  const waitsLong = longest >= LONG_WAIT_S;
+  const tone = waitsLong && saturated.length ? 'bad' : 'warn';
+
+  return [
+    [saturated.length, tone, `All engines ${models.length ? `of ${some(models)} ` : ''}are saturated`],
+    [waitsLong, tone, `${counted(waiting, 'request')} waiting, the oldest for ${duration(longest)}`],
+  ];
+}
+
+/** @param {Overview} overview @returns {Check[]} */
+function clusterChecks({ engines, peers, processes }) {
+  const disputed = [...engines, ...peers].filter((member) => member.disagreement);
+  const vanished = processes.filter((process) => process.state === 'vanished');
+  const names = vanished.map((process) => `${process.role} ${process.name}`);
+
+  return [
+    [disputed.length, 'warn', `Pickers disagree about ${counted(disputed.length, 'endpoint')}`],
+    [vanished.length, 'warn', vanished.length > 1 ? `${vanished.length} processes have vanished` : `The ${some(names)} has vanished`],
+  ];
+}
+
+/** @param {Overview} overview */
+function showScope({ own_part_only: reason }) {
+  find('#scope').hidden = !reason;
+  redraw(find('#scope'), reason ? `This page has only the part of this process, because ${plain(reason, 400)}.` : '');
+}
+
 /** @param {Overview} overview */
 export function showTrouble(overview) {
+  showScope(overview);
   const { findings, now, peers, stores } = overview;
   const { up, all } = enginesOf(overview);
   const peersUp = peers.filter((peer) => peer.state === 'up').length;
@@ -35,14 +73,16 @@ export function showTrouble(overview) {
   const failing = Math.min(1, now.failed / Math.max(1, now.requests));
   const isServed = (/** @type {string} */ model) => enginesOf(overview, model).up > 0;
   const unserved = [...new Set(overview.engines.flatMap((it) => (/^(up|indexed|draining)$/.test(it.state) ? [] : it.models)))].filter((it) => !isServed(it));
-  /** @type {[unknown, Tone, string][]} */
+  /** @type {Check[]} */
   const checks = [
-    [all === 0 && peers.length === 0, overview.has_pool ? 'bad' : 'warn', `No engine is ${verb}`],
+    [all === 0 && peers.length === 0, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
     [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],
     [lost, 'bad', `${stores.length > 1 ? 'A' : 'The'} store has no majority: ${lost?.up} of ${counted(lost?.all ?? 0, 'node')} up`],
+    ...overloadChecks(overview),
+    ...clusterChecks(overview),
   ];
   const troubles = checks.filter(([holds]) => holds).sort(([, a], [, b]) => Number(b === 'bad') - Number(a === 'bad'));
   const errors = findings.filter((finding) => finding.level === 'error');
@@ -51,7 +91,7 @@ export function showTrouble(overview) {
   const kinds = alike(findings);
   const fine = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
   const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
-  const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Whether they answer is on the page of a gateway or picker.';
+  const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether they answer, and none reports here.';
   const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (kinds.length ? `${fine}.` : calm);
   showVerdict(tone, said.join('. '), aside);
   // Warnings are often the consequences of an error.

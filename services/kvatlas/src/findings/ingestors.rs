@@ -1,6 +1,7 @@
 //! Checks of the ingestors' reports.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
@@ -19,7 +20,7 @@ const EXPLAINS_TRUST: [&str; 6] = [
 
 /// What all ingestors together know of publishers.
 pub(super) fn publisher_context(
-    reports: &[IngestReport],
+    reports: &[Arc<IngestReport>],
     is_index_full: bool,
 ) -> PublisherContext<'_> {
     let mut context = PublisherContext {
@@ -58,7 +59,7 @@ pub(super) fn publisher_context(
 }
 
 /// The ingestors' findings, and the publishers that are connected to none of them.
-pub(super) fn diagnose(reports: &[IngestReport]) -> Vec<Diagnosis> {
+pub(super) fn diagnose(reports: &[Arc<IngestReport>]) -> Vec<Diagnosis> {
     let mut found = Vec::new();
 
     // Several ingestors may subscribe to the same engine, and then have the same findings.
@@ -132,6 +133,7 @@ mod tests {
             findings: vec![finding],
             ..IngestReport::default()
         });
+        let reports = reports.map(Arc::new);
         assert_eq!(diagnose(&reports).len(), 1);
         assert_eq!(
             publisher_context(&reports, false).explained,
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn a_publisher_is_gone_only_if_no_ingestor_hears_it() {
         let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
-        let found = diagnose(&reports);
+        let found = diagnose(&reports.map(Arc::new));
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
         assert_eq!(subjects, ["b"]);
     }

@@ -1,41 +1,68 @@
-//! Checks of a picker's pool.
+//! Checks of pickers' pools.
 
 use common_server::diagnosis::{Diagnosis, Level};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
 use crate::compat;
 
-/// Findings for engines that are not up or hide their load, and the pool's own problems.
-pub(super) fn diagnose(pool: PoolListing) -> Vec<Diagnosis> {
-    let mut found = Vec::from_iter(refuses_all_requests(&pool));
+/// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
+pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
 
-    for endpoint in pool.endpoints.iter().filter(|endpoint| !endpoint.drained) {
+    for endpoint in pool
+        .distinct_endpoints()
+        .filter(|endpoint| !endpoint.drained)
+    {
         found.extend(match &endpoint.peer {
             Some(peer) => diagnose_peer(endpoint, peer),
             None => diagnose_engine(endpoint),
         });
     }
 
-    for trouble in pool.troubles {
-        found.push(Diagnosis {
-            level: Level::Warning,
-            subject: "pool".to_owned(),
-            seen: trouble,
-            expected: "a pool that is known as it is".to_owned(),
-            advice: "mend what is named; it is looked at again by itself".to_owned(),
-        });
-    }
+    found.extend(pool.endpoints.iter().filter_map(disagreement));
     found
 }
 
+/// The problems of a pool's source and of host name lookups.
+pub(crate) fn of_pool_troubles(troubles: &[String]) -> Vec<Diagnosis> {
+    let finding = |trouble: &String| Diagnosis {
+        level: Level::Warning,
+        subject: "pool".to_owned(),
+        seen: trouble.clone(),
+        expected: "a pool that is known as it is".to_owned(),
+        advice: "mend what is named; it is looked at again by itself".to_owned(),
+    };
+    troubles.iter().map(finding).collect()
+}
+
+fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
+    let states = endpoint.disagreement.as_ref()?;
+    let kind = if endpoint.peer.is_some() {
+        "peer"
+    } else {
+        "endpoint"
+    };
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("{kind} {}", endpoint.qualified_name()),
+        seen: format!("pickers disagree: {states}"),
+        expected: "one state at all pickers of its pool".to_owned(),
+        advice:
+            "check the network between these pickers and the endpoint, and whether it was added or \
+                 drained at only some of them"
+                .to_owned(),
+    })
+}
+
 /// The finding for a pool that refuses every request, although its engines may all work.
-fn refuses_all_requests(pool: &PoolListing) -> Option<Diagnosis> {
+pub(crate) fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> {
     let takes_requests = |endpoint: &EndpointListing| endpoint.decodes() && !endpoint.drained;
-    if pool.endpoints.is_empty() || pool.endpoints.iter().any(takes_requests) {
+    if endpoints.is_empty() || endpoints.iter().any(takes_requests) {
         return None;
     }
 
-    let (seen, advice) = if pool.endpoints.iter().any(EndpointListing::decodes) {
+    let (seen, advice) = if endpoints.iter().any(EndpointListing::decodes) {
         (
             "all engines that answer are drained",
             "kvatlas pool add ENDPOINT",
@@ -64,7 +91,7 @@ fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagno
     };
     Some(Diagnosis {
         level: Level::Warning,
-        subject: format!("peer {}", endpoint.name),
+        subject: format!("peer {}", endpoint.qualified_name()),
         seen,
         expected: format!("a cluster that serves at {}", endpoint.url),
         advice: "check the link, and run kvatlas doctor in that cluster".to_owned(),
@@ -72,7 +99,7 @@ fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagno
 }
 
 fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
-    let subject = format!("endpoint {}", endpoint.name);
+    let subject = format!("endpoint {}", endpoint.qualified_name());
     let url = &endpoint.url;
 
     if let Some(cause) = &endpoint.cause {
@@ -107,7 +134,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
         level: Level::Warning,
         subject,
         seen: format!("no load from {url}{path} at {}", endpoint.address),
-        expected: "metrics, without which only this picker's requests count as load".to_owned(),
+        expected: "metrics, without which only KVAtlas's own requests count as load".to_owned(),
         advice: "start SGLang with --enable-metrics, llama-server with --metrics; \
                  epp.scrape.key_file names the key that engines want"
             .to_owned(),

@@ -223,7 +223,7 @@ fn lack_of_trust(
         Trust::Suspect => {
             let seen = match endpoint.lost {
                 0 => "trust suspect: its connection was renewed, what it sent contradicts itself, \
-                      or the store was full (--process asks a store node)"
+                      or the store was full"
                     .to_owned(),
                 lost => format!("trust suspect: {lost} messages lost"),
             };

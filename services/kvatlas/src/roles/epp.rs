@@ -16,8 +16,8 @@ use tokio::net::TcpListener;
 use super::Process;
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
-use crate::config::Config;
-use crate::dashboard;
+use crate::config::{Config, Role};
+use crate::{cluster, dashboard};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let pool = Pool::open(config).await?;
@@ -29,6 +29,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_http(config, &config.epp.http).await?;
     let http_url = bound_url(&http)?;
+    cluster::join(config, process, Role::Epp, http.address()?.port());
     let page = dashboard::routes(config, process);
     process.serve_http(http, epp.picker.routes().merge(page));
     let grpc = epp.picker.serve_grpc(config, process).await?;

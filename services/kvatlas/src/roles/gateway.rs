@@ -26,8 +26,8 @@ use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::scorer::Tokenizers;
 use super::{Process, standalone};
-use crate::config::Config;
-use crate::dashboard;
+use crate::config::{Config, Role};
+use crate::{cluster, dashboard};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -48,6 +48,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_http(config, &config.scorer.http).await?;
     let http_url = bound_url(&http)?;
+    cluster::join(config, process, Role::Gateway, http.address()?.port());
     let page = dashboard::routes(config, process);
     process.serve_http(http, gateway.picker.routes().merge(page));
     let grpc = gateway.picker.serve_grpc(config, process).await?;

@@ -21,7 +21,8 @@ pub(super) use self::pool_engines::follow_engines;
 use super::Process;
 use super::open_store::OpenStore;
 use super::process::ports::{bind_http, bound_url};
-use crate::config::{Config, wiring};
+use crate::config::{Config, Role, wiring};
+use crate::{cluster, dashboard};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.
@@ -52,9 +53,13 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
     let ingestor = IngestorRole::start(settings, store, None, &process.metrics, gate).await?;
 
+    process.overview.ingestor.get_or_init(|| ingestor.monitor());
+    cluster::join(config, process, Role::Ingestor, http.address()?.port());
+
     let claimant = Claimant::default();
     let claims_route = claimant.routes(ingestor.monitor(), process.readiness.clone());
-    process.serve_http(http, ingestor.routes().merge(claims_route));
+    let page = dashboard::routes(config, process);
+    process.serve_http(http, ingestor.routes().merge(claims_route).merge(page));
     if config.epp.is_used() {
         share_pool(config, claimant, ingestor.monitor(), process);
     }

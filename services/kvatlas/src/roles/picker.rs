@@ -22,11 +22,11 @@ use scorer_server::{GrpcSettings, MoreServices};
 use tokio::sync::{mpsc, watch};
 
 pub(super) use self::pick_http::routes_without_picker;
-pub(crate) use self::pool::Pool;
+pub(crate) use self::pool::{FIXED_POOL, Pool};
 use super::Process;
 use super::process::ports::{bind_grpc, bound_url};
+use crate::cluster::PoolParts;
 use crate::config::Config;
-use crate::dashboard::PoolParts;
 
 pub(super) struct Picker {
     pool: Pool,
@@ -54,6 +54,10 @@ impl Picker {
         }
 
         scorers.count_into(Arc::clone(&process.overview.counter) as _);
+        if !section.scorers.is_empty() {
+            let member = &process.overview.member;
+            member.get_or_init(|| Arc::clone(scorers.member()));
+        }
         let scorers = Arc::new(scorers);
 
         let decider_settings = PickerSettings {
@@ -246,7 +250,7 @@ pub(super) fn picker_settings(config: &Config) -> PickerSettings {
 }
 
 /// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
 }

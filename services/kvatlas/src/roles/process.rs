@@ -35,8 +35,7 @@ pub(crate) async fn run(
     start: impl AsyncFnOnce(&Config, &mut Process) -> Result<()>,
 ) -> Result<ExitCode> {
     let config = config::load(source, flags.settings, Some(role))?;
-    let name = format!("{role:?}").to_lowercase();
-    let telemetry = common_server::telemetry::init(&config.telemetry, &name)?;
+    let telemetry = common_server::telemetry::init(&config.telemetry, &role.name())?;
 
     let _open_ports_finding = open_ports::report(&config, role);
     if !flags.ignored.is_empty() {
@@ -122,7 +121,7 @@ impl Process {
         let readiness = Readiness::until(&draining);
         Self {
             metrics: Metrics::default(),
-            overview: Overview::new(readiness.clone()),
+            overview: Overview::new(readiness.clone(), draining.clone()),
             readiness,
             roles: Roles::new(CancellationToken::new()),
             draining,

@@ -29,7 +29,8 @@ use super::Process;
 use super::open_store::{OpenStore, watch_members};
 use super::picker::routes_without_picker;
 use super::process::ports::{answer_http, bind_grpc, bind_http, bound_url};
-use crate::config::{Config, wiring};
+use crate::cluster::{self, relay};
+use crate::config::{Config, Role, wiring};
 use crate::dashboard;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
@@ -48,7 +49,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     }
 
     let http = bind_http(config, &config.scorer.http).await?;
+    let http_port = http.address()?.port();
     let role = ScorerRole::build(config, stores, http, process).await?;
+    cluster::join(config, process, Role::Scorer, http_port);
     let (grpc, http) = role.urls()?;
     let scorer = Arc::clone(&role.scorer);
 
@@ -90,6 +93,8 @@ pub(crate) struct ScorerRole {
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
+    /// Its ports answer callers on other machines that they do not know.
+    admits_strangers: bool,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -146,6 +151,7 @@ impl ScorerRole {
             watches,
             routes,
             route_writing,
+            admits_strangers: config.access.clients.is_none() && !config.access.is_private(),
             replica_gates,
             models_gate: process.readiness.gate("models"),
             descriptions: None,
@@ -199,7 +205,7 @@ impl ScorerRole {
         self,
         process: &mut Process,
         more_routes: Router,
-        more_services: MoreServices,
+        mut more_services: MoreServices,
     ) {
         let stop = process.roles.stop();
 
@@ -220,12 +226,21 @@ impl ScorerRole {
             process.roles.spawn("routes", writing.run(stop.clone()));
         }
 
+        // Commands ask this route for the gRPC port, so that they need only the HTTP address.
         let grpc_port = self.grpc.address().ok().map(|address| address.port());
+        let ports = get(async move || Json(serde_json::json!({ "grpc": grpc_port })));
+        let router = scorer_server::http_routes(Arc::clone(&self.scorer), self.instances)
+            .merge(scorer_server::record_route(Arc::clone(&self.routes)))
+            .merge(process.routes())
+            .route("/v1/ports", ports)
+            .merge(more_routes);
+        relay::add_service(&mut more_services, router.clone(), self.admits_strangers);
+
         let grpc = Box::pin(scorer_server::serve_grpc(
             self.grpc,
-            Arc::clone(&self.scorer),
+            self.scorer,
             self.watches,
-            Arc::clone(&self.routes),
+            self.routes,
             more_services,
             Default::default(),
             stop.clone(),
@@ -236,13 +251,6 @@ impl ScorerRole {
             .roles
             .spawn("gRPC", async move { grpc_runtime.run(grpc).await });
 
-        // Commands ask this route for the gRPC port, so that they need only the HTTP address.
-        let ports = get(async move || Json(serde_json::json!({ "grpc": grpc_port })));
-        let router = scorer_server::http_routes(self.scorer, self.instances)
-            .merge(scorer_server::record_route(self.routes))
-            .merge(process.routes())
-            .route("/v1/ports", ports)
-            .merge(more_routes);
         let http = answer_http(self.http, router, stop);
         process
             .roles

@@ -32,9 +32,9 @@ use super::open_store::{OpenStore, watch_members};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
 use super::process::ports::bind_http;
 use super::scorer::{ScorerRole, Tokenizers};
-use crate::config::Config;
 use crate::config::wiring::{self, policy_model};
-use crate::dashboard;
+use crate::config::{Config, Role};
+use crate::{cluster, dashboard};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,6 +58,15 @@ pub(crate) enum FrontEnd {
     ExtProc,
     /// Clients connect directly.
     Gateway,
+}
+
+impl FrontEnd {
+    fn role(self) -> Role {
+        match self {
+            Self::ExtProc => Role::Standalone,
+            Self::Gateway => Role::Gateway,
+        }
+    }
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
@@ -139,6 +148,7 @@ pub(crate) async fn start_all(
             Some(PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?);
     }
     let addresses = Addresses::of(&ingestor, &scorer, picker.as_ref())?;
+    cluster::join(config, process, front_end.role(), http_port);
 
     let (picker_routes, picker_services) = match &picker {
         Some(role) => (role.picker().routes(), role.picker().grpc_services()),

@@ -28,6 +28,7 @@ use super::process::ports::{allowed_clients, bind_http, bound_url};
 use crate::config::cli::{ConfigArgs, RoleFlags};
 use crate::config::wiring::stores;
 use crate::config::{Config, Role};
+use crate::{cluster, dashboard};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.
@@ -65,6 +66,7 @@ async fn start(
     let http = bind_http(config, &config.store.http).await?;
     let grpc_address = grpc.address()?.to_string();
     let http_url = bound_url(&http)?;
+    cluster::join(config, process, Role::Store, http.address()?.port());
 
     let (http, node) = process
         .answer_probes_while(http, &gate, &settings.disk.progress, open(&settings))
@@ -79,7 +81,8 @@ async fn start(
         service.register(registry);
     });
 
-    process.serve_http(http, indexer_store_raft::http_routes(&node));
+    let page = dashboard::routes(config, process);
+    process.serve_http(http, indexer_store_raft::http_routes(&node).merge(page));
     process.spawn_until_stop("readiness", report_readiness(gate, Arc::clone(&node)));
 
     let stop = process.roles.stop();

@@ -144,6 +144,12 @@ fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
     let browser = Browser::open(&gateway.at("http"));
     browser.shows("#panels .panel:nth-child(2)", "1 in ");
     browser.shows("#source", "Only this picker");
+    browser.shows(
+        "#scope",
+        "only the part of this process, because no scorer answers",
+    );
+    browser.click("a[href='#endpoints']");
+    browser.shows("#endpoints tbody", &engine);
 }
 
 #[test]

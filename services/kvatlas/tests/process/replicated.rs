@@ -5,6 +5,7 @@ mod findings;
 mod healing;
 mod membership;
 mod mistakes;
+mod one_view;
 mod redis;
 pub(crate) mod role;
 mod rolling;

@@ -1,4 +1,6 @@
-//! Fetches the reports that processes serve over HTTP.
+//! Fetches the reports of single processes, for those that no scorer speaks for.
+
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
@@ -8,40 +10,80 @@ use router_admin::PoolListing;
 
 use crate::compat;
 use crate::config::cli::{AskArgs, DoctorArgs};
-use crate::findings::not_ready;
+use crate::findings::{self, Evidence, not_ready};
 
-/// The findings of each process, and the ingestors' reports. A process that does not answer is a
-/// finding too.
-pub(super) async fn fetch_reports(args: &DoctorArgs) -> (Vec<Diagnosis>, Vec<IngestReport>) {
-    // Without `--ingestor`, the scorer's address is taken for a standalone, which has an ingestor.
-    let scorer_url = args.ask.http_url();
-    let mut processes = vec![(&scorer_url, args.ingestor.is_empty())];
-    processes.extend(args.ingestor.iter().map(|url| (url, true)));
-    processes.extend(args.process.iter().map(|url| (url, false)));
+/// Adds the findings of the processes of `--process`.
+pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Diagnosis>) {
+    for url in &args.process {
+        add_findings(&args.ask, url, found).await;
+    }
+}
 
-    let mut found = Vec::new();
-    let mut reports = Vec::new();
-    for (url, has_ingestor) in processes {
-        match fetch_findings(&args.ask, url).await {
-            Ok(of_process) => found.extend(of_process),
-            Err(error) => {
-                found.push(silent_process(url, &error));
-                continue;
-            }
-        }
-
-        if has_ingestor {
-            match fetch_ingest_report(&args.ask, url).await {
-                Ok(report) => reports.push(report),
-                Err(error) => found.push(silent_ingestor(url, &error)),
-            }
+/// Adds the findings and the reports of the processes of `--ingestor`.
+pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut Evidence) {
+    for url in &args.ingestor {
+        if add_findings(&args.ask, url, &mut evidence.of_processes).await {
+            add_ingest_report(&args.ask, url, evidence).await;
         }
     }
-    (found, reports)
+}
+
+/// Adds all that the process of `--http` has, route by route.
+pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut Evidence) {
+    let url = args.ask.http_url();
+    if !add_findings(&args.ask, &url, &mut evidence.of_processes).await {
+        return;
+    }
+
+    // Without `--ingestor`, the process is taken for a standalone, which has an ingestor.
+    if args.ingestor.is_empty() {
+        add_ingest_report(&args.ask, &url, evidence).await;
+    }
+
+    evidence.pool = fetch_pool(&args.ask).await;
+    if let Some(pool) = &evidence.pool {
+        let found = &mut evidence.of_processes;
+        found.extend(findings::refuses_all_requests(&pool.endpoints));
+        found.extend(findings::of_pool_troubles(&pool.troubles));
+    }
+}
+
+/// Returns false if the process does not answer, which is a finding too.
+async fn add_findings(ask: &AskArgs, url: &str, found: &mut Vec<Diagnosis>) -> bool {
+    let of_process = match fetch_findings(ask, url).await {
+        Ok(of_process) => of_process,
+        Err(error) => {
+            found.push(silent_process(url, &error));
+            return false;
+        }
+    };
+
+    // The process may report to the scorers too, whose subjects end with its name.
+    let is_known = |finding: &&Diagnosis| {
+        let mut known = found.iter();
+        known.any(|known| known.subject.starts_with(&finding.subject) && known.seen == finding.seen)
+    };
+    let new = of_process.iter().filter(|finding| !is_known(finding));
+    let new: Vec<_> = new
+        .map(|finding| Diagnosis {
+            subject: format!("{} ({url})", finding.subject),
+            ..finding.clone()
+        })
+        .collect();
+
+    found.extend(new);
+    true
+}
+
+async fn add_ingest_report(ask: &AskArgs, url: &str, evidence: &mut Evidence) {
+    match fetch_ingest_report(ask, url).await {
+        Ok(report) => evidence.ingestors.push(Arc::new(report)),
+        Err(error) => evidence.of_processes.push(silent_ingestor(url, &error)),
+    }
 }
 
 /// `None` if the process has no pool.
-pub(super) async fn fetch_pool(ask: &AskArgs) -> Option<PoolListing> {
+async fn fetch_pool(ask: &AskArgs) -> Option<PoolListing> {
     let url = format!("{}/v1/pool", ask.http_url());
     let (_status, text) = ask.get(&url).await.ok()?;
     serde_json::from_str(&text).ok()
@@ -64,10 +106,7 @@ async fn fetch_findings(ask: &AskArgs, url: &str) -> Result<Vec<Diagnosis>> {
     ensure!(status == 200, "{status}: {}", text.trim());
 
     let report: ProcessReport = serde_json::from_str(&text).context("/v1/process")?;
-    found.extend(report.findings.into_iter().map(|finding| Diagnosis {
-        subject: format!("{} ({url})", finding.subject),
-        ..finding
-    }));
+    found.extend(report.findings);
     Ok(found)
 }
 

@@ -7,14 +7,13 @@ use clap::{Args, Subcommand};
 use common_server::config::host_port;
 
 use super::EngineAction;
-use crate::findings::SILENT_AFTER_S;
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AskArgs {
     /// The HTTP address of the process to ask; default: port 8090 of this machine.
-    /// A standalone answers everything; else `pool` asks a gateway or a picker (port 9090),
-    /// `forget` an ingestor (port 7501), the others a scorer.
+    /// Any process answers `doctor`, `why`, `report` and `pool`. `forget` needs an ingestor (port
+    /// 7501) or a standalone.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
     pub(crate) http: Option<String>,
     /// The scorer's gRPC address; default: the one that --http tells, or port 50051 of this machine.
@@ -136,8 +135,8 @@ pub(crate) struct ForgetArgs {
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// An ingestor's HTTP address, for what it found; default: the scorer's, as in
-    /// a standalone. May be repeated.
+    /// The HTTP address of an ingestor, if the ingestors do not report to the scorers. Repeat it for
+    /// each of them.
     #[arg(
         long,
         env = "KVATLAS_INGESTORS",
@@ -146,8 +145,8 @@ pub(crate) struct DoctorArgs {
         value_delimiter = ','
     )]
     pub(crate) ingestor: Vec<String>,
-    /// The HTTP address of another process, such as a store's node (port 7401) or a picker (port
-    /// 9090), for what is wrong with it. May be repeated.
+    /// The HTTP address of another process that does not report to the scorers, such as a store's
+    /// node (port 7401). May be repeated.
     #[arg(
         long,
         env = "KVATLAS_PROCESSES",
@@ -165,9 +164,9 @@ pub(crate) struct DoctorArgs {
     /// The model to compare on that engine.
     #[arg(long, requires = "engine")]
     pub(crate) model: Option<String>,
-    /// Report publishers that have been silent for longer than this many seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = SILENT_AFTER_S)]
-    pub(crate) silent_after: u64,
+    /// Report publishers that have been silent for longer than this many seconds; default: 300.
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) silent_after: Option<u64>,
 }
 
 /// Accepts what [`host_port::tidy`] does. Paths can be appended to the result.

@@ -294,6 +294,14 @@ const FLAGS: &[Flag] = &[
         help: "Ask this scorer, and run none here",
     },
     Flag {
+        commands: "ingestor scorer store",
+        name: "scorer",
+        value_name: "HOST:PORT",
+        setting: "epp.scorers",
+        arity: List(text),
+        help: "Report to this scorer, so that the page and the commands know every process",
+    },
+    Flag {
         commands: "standalone gateway",
         name: "data",
         value_name: "DIR",

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::Config;
 
 /// The name of a pool without manifests.
-const FIXED: &str = "default/fixed";
+pub(crate) const FIXED_POOL: &str = "default/fixed";
 
 /// The engines' port if `epp.pool.selector` is set and `epp.pool.ports` is not.
 const DEFAULT_ENGINE_PORT: u16 = 8000;
@@ -131,7 +131,7 @@ async fn follow_source(
             .context("epp.manifests")?
     } else {
         let view = PoolView {
-            pool: FIXED.to_owned(),
+            pool: FIXED_POOL.to_owned(),
             synced: true,
             strategy: strategy(section.strategy),
             ..PoolView::default()

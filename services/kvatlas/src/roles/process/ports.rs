@@ -95,7 +95,7 @@ pub(crate) fn answer_http(
 /// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
 /// The operator page's files need none either: the page asks for a token itself.
 fn needed_right(method: &Method, path: &str) -> Option<Right> {
-    const READS: [&str; 11] = [
+    const READS: [&str; 12] = [
         "/v1/score",
         "/v1/pick",
         "/kvatlas.v1.Picker/",
@@ -103,6 +103,7 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
         "/query_by_hash",
         "/kvatlas.v1.Scorer/",
         "/kvatlas.v1.Index/",
+        "/kvatlas.v1.Operators/Relay",
         "/kvatlas.v1.Store/Watch",
         "/kvatlas.v1.StoreAdmin/Status",
         "/indexer.v1.IndexerService/",

@@ -106,14 +106,14 @@ impl Cluster {
 
     /// A scorer, with the model's tokenizer.
     pub(super) fn scorer(&self, more: &[&str]) -> Role {
+        let [grpc, http] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        self.scorer_at(&grpc, &http, more)
+    }
+
+    /// The same at these addresses.
+    pub(super) fn scorer_at(&self, grpc: &str, http: &str, more: &[&str]) -> Role {
         let model = format!("{MODEL}={}", recordings().join("model").display());
-        let (grpc, http) = (
-            format!("127.0.0.1:{}", free_port()),
-            format!("127.0.0.1:{}", free_port()),
-        );
-        let args = [
-            "scorer", "--grpc", &grpc, "--http", &http, "--model", &model,
-        ];
+        let args = ["scorer", "--grpc", grpc, "--http", http, "--model", &model];
         let stores = self.addresses();
         self.start(&[&args, &stores[..], more].concat())
     }

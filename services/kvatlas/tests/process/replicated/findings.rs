@@ -28,11 +28,12 @@ fn nodes_that_are_away_are_named_with_the_reason_until_they_are_back() {
     let logged = cluster.nodes[0].role.logged(&names[2]).to_string();
     assert!(logged.contains("refused"), "{logged}");
     let metrics = format!("{}/metrics", cluster.nodes[0].role.at("http"));
-    let (_, metrics) = http("GET", &metrics);
-    assert!(
-        metrics.contains("\nkvatlas_process_findings 1\n"),
-        "{metrics}"
-    );
+    wait_for("one finding in the gauge", || {
+        let (_, metrics) = http("GET", &metrics);
+        metrics
+            .contains("\nkvatlas_process_findings 1\n")
+            .then_some(())
+    });
 
     cluster.nodes[1].role.kill();
     let command = format!("--node-id 1 --advertise {}", cluster.nodes[0].address);

@@ -1,0 +1,314 @@
+//! The page and the commands give one answer at every process of a cluster.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use serde_json::{Value, json};
+
+use super::cluster::Cluster;
+use super::role::{Role, curl, free_port, http, ready};
+use crate::browser::Browser;
+use crate::epp::value;
+use crate::running::{parsed, run, text, wait_for};
+
+const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "hi"}]}"#;
+
+const ANY_PORT: &str = "127.0.0.1:0";
+
+/// An engine of the model `q`, whose queue the test sets.
+struct LoadedEngine {
+    address: String,
+    waiting: Arc<AtomicU32>,
+}
+
+impl LoadedEngine {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let engine = Self {
+            address: listener.local_addr().expect("an address").to_string(),
+            waiting: Arc::default(),
+        };
+
+        let waiting = Arc::clone(&engine.waiting);
+        std::thread::spawn(move || {
+            for (number, stream) in listener.incoming().flatten().enumerate() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+
+                // The count of tokens grows, so that the engine does not look stalled.
+                let body = if head.iter().any(|line| line.starts_with("GET /metrics")) {
+                    format!(
+                        "vllm:num_requests_waiting {}\nvllm:num_requests_running 2\n\
+                         vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total {number}\n",
+                        waiting.load(Ordering::Relaxed)
+                    )
+                } else {
+                    let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
+                    json!({"data": [{"id": "q"}], "usage": usage}).to_string()
+                };
+
+                let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
+                let _ = write!(
+                    &stream,
+                    "{head}\r\ncontent-length: {}\r\n\r\n{body}",
+                    body.len()
+                );
+            }
+        });
+        engine
+    }
+}
+
+/// Two processes of every role.
+struct Deployment {
+    store: Cluster,
+    ingestors: [Role; 2],
+    scorers: [Role; 2],
+    gateways: [Role; 2],
+}
+
+impl Deployment {
+    fn start(engine: &LoadedEngine, gateway_flags: &[&str]) -> Self {
+        let scorers = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        let to_scorers = ["--scorer", &scorers[0], "--scorer", &scorers[1]];
+
+        let store = Cluster::of(vec![free_port(), free_port()], &to_scorers);
+        let gateway_flags = [&to_scorers, gateway_flags].concat();
+        let deployment = Self {
+            ingestors: [(); 2].map(|()| store.ingestor(&["--endpoint", &engine.address])),
+            scorers: [0, 1].map(|index| store.scorer_at(&scorers[index], ANY_PORT, &[])),
+            gateways: [(); 2].map(|()| gateway(&engine.address, &gateway_flags)),
+            store,
+        };
+
+        for url in deployment.urls() {
+            wait_for("eight ready processes", || {
+                (states(&url) == ["ready"; 8]).then_some(())
+            });
+        }
+        deployment
+    }
+
+    /// The HTTP address of every process.
+    fn urls(&self) -> Vec<String> {
+        let nodes = self.store.nodes.iter().map(|node| &node.role);
+        let others = [&self.ingestors, &self.scorers, &self.gateways]
+            .into_iter()
+            .flatten();
+        nodes.chain(others).map(|role| role.at("http")).collect()
+    }
+
+    /// Waits until a command prints the same at every process, and that has all of `wanted`.
+    fn all_print(&self, command: &[&str], wanted: &[&str]) {
+        wait_for(&format!("{wanted:?} from {command:?} everywhere"), || {
+            let urls = self.urls();
+            let mut outputs = urls.iter().map(|url| printed(command, url));
+
+            let first = outputs.next()?;
+            let is_wanted = wanted.iter().all(|part| first.contains(part));
+            (is_wanted && outputs.all(|output| output == first)).then_some(())
+        });
+    }
+}
+
+fn gateway(engine: &str, flags: &[&str]) -> Role {
+    let own = [
+        "gateway",
+        "--listen",
+        ANY_PORT,
+        "--http",
+        ANY_PORT,
+        "--endpoint",
+        engine,
+    ];
+    let gateway = Role::start(&[&own, flags, &["--set", "gateway.drain_delay=1ms"]].concat());
+    ready(&gateway.at("http"));
+    gateway
+}
+
+fn printed(command: &[&str], url: &str) -> String {
+    text(&run(&[command, &["--http", url]].concat()).stdout)
+}
+
+fn overview(url: &str) -> Value {
+    let (status, answer) = http("GET", &format!("{url}/v1/overview"));
+    assert_eq!(status, 200, "{answer}");
+    answer.parse().expect("JSON")
+}
+
+/// The states of the processes that the page at `url` lists, in the order of the alphabet.
+fn states(url: &str) -> Vec<String> {
+    let overview = overview(url);
+    let processes = overview["processes"].as_array().expect("a list").iter();
+
+    let states = processes.filter_map(|process| process["state"].as_str());
+    let mut states: Vec<_> = states.map(str::to_owned).collect();
+    states.sort();
+    states
+}
+
+/// The port of a process, with which its name ends.
+fn name_end(role: &Role) -> String {
+    let url = role.at("http");
+    url[url.rfind(':').expect("a port")..].to_owned()
+}
+
+#[test]
+fn every_process_answers_the_commands_for_the_whole_cluster() {
+    let engine = LoadedEngine::start();
+    let deployment = Deployment::start(&engine, &[]);
+
+    for (gateway, id) in deployment.gateways.iter().zip(["first", "second"]) {
+        let url = format!("{}/chat/completions", gateway.at("listen"));
+        let header = format!("x-request-id: {id}");
+        assert_eq!(
+            curl(&url, &["--header", &header, "--data-binary", CHAT]).0,
+            200
+        );
+    }
+    deployment.all_print(&["why", "--json"], &["first", "second"]);
+    deployment.all_print(&["pool"], &[&engine.address, " up "]);
+    let roles = "gateway 2 ready; ingestor 2 ready; scorer 2 ready; store 2 ready";
+    deployment.all_print(&["doctor"], &[roles]);
+
+    for url in deployment.urls() {
+        wait_for("both requests in the report", || {
+            let report = parsed(&run(&["report", "--json", "--http", &url]));
+            (report["fleet"]["requests"] == 2).then_some(())
+        });
+    }
+
+    // Only one gateway gets this engine, at whose address nobody listens.
+    let dead = format!("127.0.0.1:{}", free_port());
+    let [knowing, unaware] = &deployment.gateways;
+    run(&["pool", "add", &dead, "--http", &knowing.at("http")]);
+    assert!(printed(&["pool"], &knowing.at("http")).contains(&dead));
+
+    let trouble = format!("error: endpoint {dead}");
+    let not_listed = format!("{}; starting at ", name_end(unaware));
+    let wanted = [&trouble, "pickers disagree: not listed at ", &not_listed];
+    deployment.all_print(&["doctor"], &wanted);
+
+    let scorer = deployment.scorers[0].at("http");
+    wait_for("doctor's count in the gauge", || {
+        let found = parsed(&run(&["doctor", "--json", "--http", &scorer]));
+        let metrics = http("GET", &format!("{scorer}/metrics")).1;
+        let gauge = value(&metrics, "kvatlas_process_findings")?;
+        (gauge as usize == found.as_array()?.len()).then_some(())
+    });
+
+    for page in [scorer, unaware.at("http")] {
+        let browser = Browser::open(&page);
+        browser.shows("#verdict", "1 of 2 engines up");
+        browser.shows("#verdict", "Pickers disagree about 1 endpoint");
+        browser.shows("#processes h2", "8 of 8 ready");
+        browser.click("a[href='#requests']");
+        browser.shows("#requests tbody", "first");
+        browser.click("a[href='#endpoints']");
+        browser.shows("#endpoints tbody", "not listed at");
+    }
+}
+
+#[test]
+fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is_none() {
+    let engine = LoadedEngine::start();
+    let mut deployment = Deployment::start(&engine, &[]);
+    let node = deployment.store.nodes[0].role.at("http");
+    let count = |state: &str| states(&node).iter().filter(|other| *other == state).count();
+
+    assert_eq!(deployment.gateways[0].terminate(), Some(0));
+    assert_eq!(deployment.ingestors[0].terminate(), Some(0));
+    wait_for("two processes that have left", || {
+        (count("left") == 2).then_some(())
+    });
+
+    deployment.gateways[1].kill();
+    let vanished = format!(
+        "{}\n  seen:     it has vanished",
+        name_end(&deployment.gateways[1])
+    );
+    let found = wait_for("the finding", || {
+        let found = printed(&["doctor"], &node);
+        found.contains(&vanished).then_some(found)
+    });
+    assert_eq!(found.matches("it has vanished").count(), 1, "{found}");
+
+    deployment.gateways[1].again();
+    wait_for("its successor", || (count("replaced") == 1).then_some(()));
+    assert!(!printed(&["doctor"], &node).contains("vanished"));
+
+    // One scorer is enough, and knows that the other has gone.
+    deployment.scorers[0].kill();
+    wait_for("a vanished scorer", || {
+        (count("vanished") == 1).then_some(())
+    });
+
+    deployment.scorers[1].kill();
+    let gateway = deployment.gateways[1].at("http");
+    let listed = run(&["pool", "--http", &gateway]);
+    assert!(text(&listed.stdout).contains(&engine.address));
+    assert!(text(&listed.stderr).contains("because no scorer answers"));
+    assert!(text(&run(&["why", "--http", &node]).stderr).contains("no scorer answers"));
+
+    let no_scorer = format!("127.0.0.1:{}", free_port());
+    wait_for("the node's own part", || {
+        let found = printed(&["doctor", "--server", &no_scorer], &node);
+        found
+            .contains("no scorer takes this process's status")
+            .then_some(())
+    });
+    assert_eq!(states(&node).len(), 1);
+}
+
+#[test]
+fn the_requests_that_wait_at_all_gateways_are_a_figure_and_a_verdict() {
+    let engine = LoadedEngine::start();
+    engine.waiting.store(9, Ordering::Relaxed);
+    let flow_control = ["--set", "epp.flow_control={enabled: true, timeout: 5m}"];
+    let deployment = Deployment::start(&engine, &flow_control);
+    deployment.all_print(
+        &["doctor"],
+        &["warning: requests for q", "all engines are saturated"],
+    );
+
+    let mut clients = Vec::new();
+    for gateway in deployment.gateways.iter().cycle().take(3) {
+        let client = Command::new("curl")
+            .args([
+                "--silent",
+                "--fail",
+                "--max-time",
+                "120",
+                "--data-binary",
+                CHAT,
+            ])
+            .arg(format!("{}/chat/completions", gateway.at("listen")))
+            .stdout(Stdio::null())
+            .spawn();
+        clients.push(client.expect("curl is installed"));
+    }
+
+    let scorer = deployment.scorers[1].at("http");
+    let browser = Browser::open(&scorer);
+    browser.narrow();
+    browser.shows(
+        "#trouble.bad #verdict",
+        "All engines of q are saturated. 3 requests waiting",
+    );
+    browser.shows("#panels .panel:nth-child(3)", "3 at pickers, 9 in engines");
+    let fits = "const view = document.querySelector('#overview');
+        return view.scrollWidth <= view.clientWidth";
+    assert_eq!(browser.run(fits), true);
+    assert!(printed(&["doctor"], &scorer).contains("error: requests for q"));
+
+    engine.waiting.store(0, Ordering::Relaxed);
+    for mut client in clients {
+        assert!(client.wait().expect("curl ends").success());
+    }
+    wait_for("the end of the finding", || {
+        (!printed(&["doctor"], &scorer).contains("requests for q")).then_some(())
+    });
+}
