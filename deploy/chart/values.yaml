@@ -132,6 +132,7 @@ store:
 
 # TLS between all processes, for metrics and for commands, and only for known clients.
 access:
+  # With false, a drain reaches all pickers only if config.epp.operator_networks has the pods' network.
   enabled: true
   # Helm makes the certificate and tokens, and keeps them in the Secret RELEASE-access. Where it
   # cannot look at the cluster, as in Argo CD, name a Secret of the same form

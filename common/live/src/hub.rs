@@ -1,6 +1,7 @@
 //! A scorer's end of the streams. It keeps each process's status, tells pickers of each other, and passes
 //! their envelopes on.
 
+mod drains;
 mod outbox;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,8 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::drains::DrainRelay;
+pub use self::drains::DrainStore;
 use self::outbox::Outbox;
 use crate::{SILENCE_MAX, ScorerStream, StatusSections};
 
@@ -43,6 +46,7 @@ type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
 pub struct Hub {
     pub(crate) id: u64,
     state: Mutex<HubState>,
+    pub(crate) drains: DrainRelay,
     take_decisions: Box<DecisionSink>,
     bytes_received: AtomicU64,
     bytes_sent: AtomicU64,
@@ -65,6 +69,8 @@ pub struct Departure {
     pub at: Instant,
     /// The process has said that it leaves. Otherwise it has died, or is cut off.
     pub is_orderly: bool,
+    /// The stream fell silent. The stream of a process that dies on a working machine is closed instead.
+    pub is_silent: bool,
 }
 
 /// The content of the envelopes so far, and the pickers at present.
@@ -87,6 +93,8 @@ struct Entry {
     outbox: Option<Arc<Outbox>>,
     /// `None` unless the process is a picker with a stream.
     picker: Option<v1::JoinedPicker>,
+    /// A picker's last one, which stays after its stream has ended.
+    drain_report: Option<v1::DrainReport>,
 }
 
 impl std::fmt::Debug for Hub {
@@ -101,6 +109,7 @@ impl Hub {
         Arc::new(Self {
             id: rand::random(),
             state: Mutex::default(),
+            drains: DrainRelay::default(),
             take_decisions: Box::new(take_decisions),
             bytes_received: AtomicU64::new(0),
             bytes_sent: AtomicU64::new(0),
@@ -150,10 +159,13 @@ impl Hub {
         let mut incoming = pin!(incoming);
         let mut sender = None;
         let mut is_leaving = false;
+        let mut is_silent = false;
 
         while !is_leaving {
             let next = timeout(SILENCE_MAX, incoming.next());
-            let Some(Ok(Some(Ok(message)))) = outbox.closed.run_until_cancelled(next).await else {
+            let next = outbox.closed.run_until_cancelled(next).await;
+            is_silent = matches!(next, Some(Err(_)));
+            let Some(Ok(Some(Ok(message)))) = next else {
                 break;
             };
 
@@ -164,7 +176,12 @@ impl Hub {
         }
 
         if let Some(id) = sender {
-            self.state.lock().depart(id, &outbox, is_leaving);
+            let departure = Departure {
+                at: Instant::now(),
+                is_orderly: is_leaving,
+                is_silent,
+            };
+            self.state.lock().depart(id, &outbox, departure);
         }
         outbox.closed.cancel();
     }
@@ -181,8 +198,14 @@ impl Hub {
             Some(id) => id,
             None => *sender.insert(state.admit(message.identity, outbox)?),
         };
-        if state.entry_of(id, outbox).is_none() {
+        let Some(entry) = state.entry_of(id, outbox) else {
             return Err(Status::aborted("the process has opened another stream"));
+        };
+
+        if let Some(report) = message.drains {
+            drains::check_report(&report)?;
+            entry.drain_report = Some(report);
+            self.drains.has_news.notify_one();
         }
 
         if !message.status.is_empty() {
@@ -268,6 +291,7 @@ impl HubState {
             },
             outbox: Some(Arc::clone(outbox)),
             picker: None,
+            drain_report: None,
         };
         if let Some(old) = self.processes.insert(id, entry) {
             if let Some(old_outbox) = old.outbox {
@@ -325,16 +349,13 @@ impl HubState {
         self.announce_pickers();
     }
 
-    fn depart(&mut self, id: u64, outbox: &Arc<Outbox>, is_orderly: bool) {
+    fn depart(&mut self, id: u64, outbox: &Arc<Outbox>, departure: Departure) {
         let Some(entry) = self.entry_of(id, outbox) else {
             return;
         };
 
         entry.outbox = None;
-        entry.process.departure = Some(Departure {
-            at: Instant::now(),
-            is_orderly,
-        });
+        entry.process.departure = Some(departure);
         if entry.picker.take().is_some() {
             self.announce_pickers();
         }

@@ -12,6 +12,8 @@
 //! | [`Hub`] | every scorer | keeps the statuses, and passes envelopes from picker to picker |
 //! | [`Exchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
 //!
+//! A scorer also passes the store's drains on, together with each picker's report about them.
+//!
 //! Only its owner writes a part or a status, and sends it whole again after a break. A scorer therefore
 //! holds nothing that would be lost with it, and scorers need no leader and no agreement.
 
@@ -30,8 +32,8 @@ use tonic::Status;
 
 pub use addresses::{ScorerAddresses, ScorerChannel};
 pub use exchange::{Exchange, News, Received};
-pub use hub::{Departure, Hub, HubTraffic, KnownProcess};
-pub use member::{LinkState, Member};
+pub use hub::{Departure, DrainStore, Hub, HubTraffic, KnownProcess};
+pub use member::{DrainNewsByScorer, LinkState, Member};
 
 /// The largest message of a stream, in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;

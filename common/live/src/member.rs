@@ -1,5 +1,6 @@
 //! A process's end of the streams: one task for each scorer, which joins it and joins again after a break.
 
+mod drains;
 pub(crate) mod link;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::drains::DrainLinks;
+pub use self::drains::DrainNewsByScorer;
 use self::link::{Link, LinkEvent, Target};
 use crate::{Exchange, Hub, ScorerAddresses, ScorerChannel, StatusSections};
 
@@ -47,6 +50,7 @@ pub(crate) struct Shared {
     status: watch::Sender<StatusSections>,
     /// `None` unless the process is a picker.
     pub(crate) group: watch::Sender<Option<u64>>,
+    drains: DrainLinks,
     events: mpsc::Sender<LinkEvent>,
     /// By the scorer's name.
     links: Mutex<BTreeMap<String, LinkSlot>>,
@@ -81,6 +85,7 @@ impl Member {
             },
             status: watch::Sender::default(),
             group: watch::Sender::default(),
+            drains: DrainLinks::new(own_hub.clone()),
             events,
             links: Mutex::default(),
             // No address may lead to the own scorer.

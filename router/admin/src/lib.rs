@@ -2,12 +2,16 @@
 //! read from the pool at each scrape. No request of a client passes through this crate.
 
 mod administer;
+mod drains;
 mod listing;
 mod metrics;
 mod operators;
 mod pool;
 
 pub use administer::Administration;
-pub use listing::{EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing};
+pub use drains::DrainFollower;
+pub use listing::{
+    DrainAnswer, DrainProgress, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
+};
 pub use metrics::register_metrics;
 pub use pool::PoolAdmin;

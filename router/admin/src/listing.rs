@@ -38,6 +38,9 @@ pub struct EndpointListing {
     pub url: String,
     /// `pool` (manifests, Kubernetes), `operator`, `engine` or `caller`.
     pub listed_by: String,
+    /// Kubernetes' UID of the pod, if there is one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pod_uid: String,
     /// The label `llm-d.ai/role`, which `--prefill` and `--decode` set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
@@ -124,6 +127,26 @@ pub struct ListedCause {
     pub level: Level,
     pub seen: String,
     pub advice: String,
+}
+
+/// The answer of `POST /v1/pool/drain` and `GET /v1/pool/drains`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DrainAnswer {
+    /// The selected endpoints. The troubles name the pickers that may not obey.
+    #[serde(flatten)]
+    pub pool: PoolListing,
+    /// `None` from a picker of an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainProgress>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct DrainProgress {
+    /// The store has the drain. Otherwise only the picker that answers obeys it.
+    #[serde(rename = "shared")]
+    pub is_shared: bool,
+    /// Whoever has yet to confirm that the engine can be stopped.
+    pub awaited: Vec<String>,
 }
 
 /// An engine's latest metrics sample.

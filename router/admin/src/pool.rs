@@ -1,9 +1,9 @@
-//! `GET /v1/pool`, and `POST /v1/pool/{add,drain,remove}` with `{"endpoint": "..."}`.
+//! `GET /v1/pool`, `GET /v1/pool/drains`, and `POST /v1/pool/{add,drain,remove}` with `{"endpoint": "..."}`.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
@@ -15,13 +15,17 @@ use router_monitor::{Engine, Engines, Roster};
 use serde::Deserialize;
 
 use crate::administer::administer;
-use crate::listing::{EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing};
+use crate::drains::DrainFollower;
+use crate::listing::{
+    DrainAnswer, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
+};
 use crate::operators::{HttpError, authorize};
 
 /// Lists and changes a picker's pool for operators.
 pub struct PoolAdmin {
     pub control: PoolControl,
     pub decider: Arc<Decider>,
+    pub drains: Arc<DrainFollower>,
     pub engines: Arc<Engines>,
     /// The networks from which the pool may be changed.
     pub operators: Vec<IpNet>,
@@ -33,6 +37,7 @@ impl PoolAdmin {
         Router::new()
             .route("/v1/pool", get(list))
             .route("/v1/pool/administer", post(administer))
+            .route("/v1/pool/drains", get(drain_progress))
             .route("/v1/pool/{change}", post(change))
             .with_state(Arc::clone(self))
     }
@@ -49,12 +54,19 @@ impl PoolAdmin {
         }
     }
 
-    fn describe_all(&self, endpoints: &[ListedEndpoint]) -> Vec<EndpointListing> {
+    pub(crate) fn describe_all(&self, endpoints: &[ListedEndpoint]) -> Vec<EndpointListing> {
         let roster = self.engines.current();
         endpoints
             .iter()
             .map(|listed| self.describe(listed, &roster))
             .collect()
+    }
+
+    fn remove(&self, id: &str) -> Result<PoolListing, PoolControlError> {
+        Ok(PoolListing {
+            endpoints: self.describe_all(&self.control.remove(id)?),
+            troubles: Vec::new(),
+        })
     }
 
     fn describe(&self, listed: &ListedEndpoint, roster: &Roster) -> EndpointListing {
@@ -82,6 +94,7 @@ impl PoolAdmin {
             address: endpoint.address,
             url: endpoint.url.to_string(),
             listed_by: listed.listed_by.as_str().to_owned(),
+            pod_uid: endpoint.pod_uid.clone(),
             role: endpoint.role().map(str::to_owned),
             drained: listed.drained,
             requests: requests_at(&engine),
@@ -143,8 +156,22 @@ async fn list(State(admin): State<Arc<PoolAdmin>>) -> Json<PoolListing> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PoolEdit {
-    endpoint: String,
+pub(crate) struct PoolEdit {
+    pub(crate) endpoint: String,
+    /// Limits a drain to the picker that is asked.
+    #[serde(default)]
+    pub(crate) this_picker: bool,
+}
+
+async fn drain_progress(
+    State(admin): State<Arc<PoolAdmin>>,
+    Query(edit): Query<PoolEdit>,
+) -> Json<DrainAnswer> {
+    if edit.this_picker {
+        Json(admin.own_progress(&edit.endpoint))
+    } else {
+        Json(admin.progress(&edit.endpoint))
+    }
 }
 
 /// Answers with the changed endpoints and their in-flight requests.
@@ -152,14 +179,20 @@ async fn change(
     State(admin): State<Arc<PoolAdmin>>,
     Path(change): Path<String>,
     caller: Caller,
-    Json(PoolEdit { endpoint }): Json<PoolEdit>,
-) -> Result<Json<PoolListing>, HttpError> {
+    Json(edit): Json<PoolEdit>,
+) -> Result<Json<DrainAnswer>, HttpError> {
     authorize(&caller, &admin.operators)?;
+    let endpoint = &edit.endpoint;
+    if edit.this_picker && change != "drain" {
+        let reason = "only /v1/pool/drain takes this_picker\n";
+        return Err((StatusCode::BAD_REQUEST, reason.to_owned()));
+    }
 
+    let without_drain = |pool| DrainAnswer { pool, drain: None };
     let changed = match change.as_str() {
-        "add" => admin.control.add(&endpoint).await,
-        "drain" => admin.control.drain(&endpoint),
-        "remove" => admin.control.remove(&endpoint),
+        "add" => admin.add(endpoint).await.map(without_drain),
+        "drain" => admin.drain(endpoint, edit.this_picker).await,
+        "remove" => admin.remove(endpoint).map(without_drain),
         _ => {
             let known = "there are /v1/pool/add, /v1/pool/drain and /v1/pool/remove\n";
             return Err((StatusCode::NOT_FOUND, known.to_owned()));
@@ -168,10 +201,7 @@ async fn change(
     caller.audit(&format!("pool: {change} {endpoint}"), changed.is_ok());
 
     let changed = changed.map_err(|error| (http_status(&error), format!("{error}\n")))?;
-    Ok(Json(PoolListing {
-        endpoints: admin.describe_all(&changed),
-        troubles: Vec::new(),
-    }))
+    Ok(Json(changed))
 }
 
 fn http_status(error: &PoolControlError) -> StatusCode {

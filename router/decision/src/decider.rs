@@ -159,6 +159,12 @@ impl Decider {
         self.admitter.queued()
     }
 
+    /// The in-flight requests of this picker alone at an engine.
+    pub fn own_in_flight(&self, engine: &Engine) -> u32 {
+        let records = self.history.in_flight.lock();
+        records.ledger.own_requests(engine.id) as u32
+    }
+
     /// What the pickers would lose if the engine went.
     pub fn use_of(&self, engine: &Engine) -> EngineUse {
         self.filter.use_of(engine)

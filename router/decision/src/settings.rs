@@ -57,7 +57,8 @@ pub struct PickerSettings {
     /// from. Both addresses must be in them.
     pub announced_networks: Vec<IpNet>,
     /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
-    /// the local machine.
+    /// the local machine. Scorers and store nodes without `access.clients`
+    /// [take drains](operations.md#rights-for-drains) only from these networks too.
     pub operator_networks: Vec<IpNet>,
     /// Whether pool and endpoints come from Kubernetes. This is implied where a pool is named and
     /// neither manifests nor endpoints are given.

@@ -7,6 +7,7 @@
 //! ```
 
 mod candidates;
+mod drain_target;
 mod drains;
 mod list_file;
 mod named;
@@ -22,7 +23,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::candidates::UnknownCandidates;
+pub use self::drain_target::DrainTarget;
 use self::drains::Drains;
+pub use self::drains::{SightedDrain, Sighting};
 pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorEntry;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
@@ -67,6 +70,8 @@ pub enum ListedBy {
 }
 
 impl ListedBy {
+    const ALL: [Self; 4] = [Self::Pool, Self::Operator, Self::Engine, Self::Caller];
+
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -160,6 +165,22 @@ impl PoolControl {
         self.shared.state().list()
     }
 
+    /// The endpoints whose name, address or URL is `id`.
+    #[must_use]
+    pub fn matching(&self, id: &str) -> Vec<ListedEndpoint> {
+        self.shared.state().matching(id)
+    }
+
+    #[must_use]
+    pub fn view(&self) -> Arc<PoolView> {
+        Arc::clone(&self.shared.views.borrow())
+    }
+
+    #[must_use]
+    pub fn views(&self) -> watch::Receiver<Arc<PoolView>> {
+        self.shared.views.subscribe()
+    }
+
     /// The problems of the source and of host name lookups, one line each.
     #[must_use]
     pub fn troubles(&self) -> Vec<String> {
@@ -172,7 +193,7 @@ impl PoolControl {
         troubles
     }
 
-    /// Adds an endpoint, or puts a drained one back into service.
+    /// Adds an endpoint, or ends this picker's drain of it.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         let existing = self.shared.change(|state| state.keep(wanted));
         if !existing.is_empty() {
@@ -197,7 +218,7 @@ impl PoolControl {
         })
     }
 
-    /// Stops sending new requests to an endpoint, until it is added again or leaves the pool.
+    /// Stops this picker sending new requests to an endpoint, until it is added again or leaves the pool.
     /// In-flight requests continue.
     pub fn drain(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         self.shared.change(|state| state.drain(wanted))
@@ -346,8 +367,7 @@ impl EndpointSources {
     /// Also forgets the drains of endpoints that have left the pool.
     fn view(&mut self) -> PoolView {
         let all = self.list();
-        self.drains.retain_engines(&all, &self.pool.unready);
-        self.drains.retain_peers(|url| self.named.contains_key(url));
+        self.forget_drains(&all);
 
         let (drained, open): (Vec<_>, _) = all.into_iter().partition(|listed| listed.drained);
         let view = PoolView {
@@ -371,7 +391,7 @@ impl EndpointSources {
             return Err(self.unknown(id));
         }
 
-        for listed in matching {
+        for listed in &matching {
             self.drains.begin(listed, id);
         }
         Ok(self.matching(id))

@@ -29,6 +29,9 @@ pub struct PoolEndpoint {
     pub url: BaseUrl,
     /// The pod's labels.
     pub labels: BTreeMap<String, String>,
+    /// Kubernetes' UID of the pod, which tells it from a successor with the same name and address.
+    /// Empty if there is none.
+    pub pod_uid: String,
     /// Set if this is the gateway of another cluster.
     pub peer: Option<Arc<PeerSettings>>,
 }
@@ -44,6 +47,7 @@ impl PoolEndpoint {
             address,
             url: BaseUrl::of(address),
             labels: BTreeMap::new(),
+            pod_uid: String::new(),
             peer: None,
         }
     }
@@ -58,20 +62,29 @@ impl PoolEndpoint {
 
     /// Whether two endpoints at one address differ in their path, or are both named by a host.
     pub fn is_other_engine_than(&self, other: &Self) -> bool {
-        let is_name = |host: &str| host != "localhost" && host.parse::<IpAddr>().is_err();
-        let host = self.url.host();
-        let other_host = other.url.host();
-
-        self.url.path_prefix != other.url.path_prefix
-            || (host != other_host && is_name(host) && is_name(other_host))
+        are_other_engines(&self.url, &other.url)
     }
 
     /// Whether `id` is this endpoint's name, address or URL.
     pub fn matches_id(&self, id: &str) -> bool {
-        // The index names an endpoint `cluster/ip:port`.
-        let address = id.split_once('/').map_or(id, |(_, address)| address);
-        self.name == id || address.parse() == Ok(self.address) || self.url.matches_text(id)
+        is_id_of(id, &self.name, Some(self.address), &self.url)
     }
+}
+
+pub(crate) fn are_other_engines(url: &BaseUrl, other: &BaseUrl) -> bool {
+    let is_name = |host: &str| host != "localhost" && host.parse::<IpAddr>().is_err();
+    let host = url.host();
+    let other_host = other.host();
+
+    url.path_prefix != other.path_prefix
+        || (host != other_host && is_name(host) && is_name(other_host))
+}
+
+pub(crate) fn is_id_of(id: &str, name: &str, address: Option<SocketAddr>, url: &BaseUrl) -> bool {
+    // The index names an endpoint `cluster/ip:port`.
+    let named_address = id.split_once('/').map_or(id, |(_, address)| address);
+    let has_address = address.is_some_and(|address| named_address.parse() == Ok(address));
+    name == id || has_address || url.matches_text(id)
 }
 
 /// An endpoint as an operator names it: `ip:port`, `host:port`, or a URL with an
@@ -208,6 +221,10 @@ impl NamedEndpoint {
         }
     }
 
+    pub(crate) fn is_peer(&self) -> bool {
+        self.peer.is_some()
+    }
+
     /// `role` is a value of the label `llm-d.ai/role`.
     #[must_use]
     pub fn with_role(mut self, role: &str, bootstrap_port: Option<u16>) -> Self {
@@ -248,6 +265,7 @@ impl NamedEndpoint {
                 address: canonical(address),
                 url: self.url.clone(),
                 labels: self.labels.clone(),
+                pod_uid: String::new(),
                 peer: self.peer.clone(),
             })
         };

@@ -23,8 +23,8 @@ mod view;
 
 pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
-    EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError,
-    UnknownCandidates,
+    DrainTarget, EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError,
+    SightedDrain, Sighting, UnknownCandidates,
 };
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};

@@ -6,6 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_live::DrainStore;
+use futures::future::BoxFuture;
 use indexer_store::{AppendError, IndexWriter};
 use proto_api::{Failure, FailureKind, ReplicaState, v1};
 use proto_model::{Batch, Command, DrainChange};
@@ -16,7 +18,7 @@ use crate::replica::{Replica, Replicas};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The drains of the stores that a scorer follows.
-pub struct Drains {
+pub(crate) struct Drains {
     replicas: Replicas,
     /// The cluster of requests that name none.
     cluster: String,
@@ -37,8 +39,7 @@ impl Drains {
         }
     }
 
-    /// Returns the store's drains after the change. The caller must have checked the right.
-    pub async fn change(&self, request: v1::ChangeDrainsRequest) -> Result<v1::DrainSet, Failure> {
+    async fn append(&self, request: v1::ChangeDrainsRequest) -> Result<v1::DrainSet, Failure> {
         let change = DrainChange::try_from(request.change.unwrap_or_default())
             .map_err(|error| Failure::new(FailureKind::InvalidArgument, error.to_string()))?;
         let batch = Batch {
@@ -57,7 +58,7 @@ impl Drains {
         let changed = async {
             let appended = writer.append(&batch).await.map_err(failure)?;
             replica.reached(appended.revision).await;
-            Ok(drain_set(replica))
+            Ok(drain_set(replica, &request.cluster))
         };
         let in_time = tokio::time::timeout(CHANGE_TIMEOUT, changed).await;
         in_time.unwrap_or_else(|_| {
@@ -83,18 +84,33 @@ impl Drains {
     }
 }
 
+impl DrainStore for Drains {
+    fn read(&self, cluster: &str) -> Option<v1::DrainSet> {
+        let (_, replica) = self.store_of(cluster)?;
+        replica.is_complete().then(|| drain_set(replica, cluster))
+    }
+
+    fn change(
+        &self,
+        request: v1::ChangeDrainsRequest,
+    ) -> BoxFuture<'_, Result<v1::DrainSet, Failure>> {
+        Box::pin(self.append(request))
+    }
+}
+
 impl fmt::Debug for Drains {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Drains").finish_non_exhaustive()
     }
 }
 
-fn drain_set(replica: &Replica) -> v1::DrainSet {
+fn drain_set(replica: &Replica, cluster: &str) -> v1::DrainSet {
     let (revision, records) = replica.content().drains();
+    let of_cluster = records.iter().filter(|record| record.cluster == cluster);
     v1::DrainSet {
         revision: revision.0,
         is_live: replica.state() == ReplicaState::Live,
-        drains: records.iter().map(Into::into).collect(),
+        drains: of_cluster.map(Into::into).collect(),
     }
 }
 

@@ -35,7 +35,6 @@ mod scoring;
 mod settings;
 mod tokenize;
 
-pub use drains::Drains;
 pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};

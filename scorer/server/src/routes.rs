@@ -15,6 +15,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_live::DrainStore;
 use futures::future::join_all;
 use indexer_store::IndexWriter;
 use proto_api::{
@@ -45,7 +46,7 @@ pub struct Routes {
     deadline: Duration,
     /// How long an estimated route stays valid after its last use.
     estimated_lifetime: Duration,
-    drains: Drains,
+    drains: Arc<Drains>,
     metrics: RouteMetrics,
 }
 
@@ -78,7 +79,11 @@ impl Routes {
             .unzip();
 
         let routes = Self {
-            drains: Drains::new(replicas.clone(), cluster.clone(), writers.clone()),
+            drains: Arc::new(Drains::new(
+                replicas.clone(),
+                cluster.clone(),
+                writers.clone(),
+            )),
             replicas: replicas.clone(),
             cluster,
             queues,
@@ -95,13 +100,13 @@ impl Routes {
     }
 
     /// Routes that refuse every call, for a scorer that only reads its stores.
-    pub fn refusing(scorer: &Scorer) -> Arc<Self> {
-        Self::new(scorer, String::new(), Vec::new()).0
+    pub fn refusing(scorer: &Scorer, cluster: String) -> Arc<Self> {
+        Self::new(scorer, cluster, Vec::new()).0
     }
 
     /// Writes drains to the same stores.
-    pub fn drains(&self) -> &Drains {
-        &self.drains
+    pub fn drains(&self) -> Arc<dyn DrainStore> {
+        Arc::clone(&self.drains) as _
     }
 
     /// Records where a request was sent. Returns once the store has the route, at the latest after

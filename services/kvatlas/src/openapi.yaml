@@ -374,8 +374,23 @@ paths:
         required: true
         content:
           application/json:
-            schema: {type: object, additionalProperties: false, required: [endpoint], properties: {endpoint: *text}}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [endpoint]
+              properties:
+                endpoint: *text
+                this_picker: {type: boolean, description: Limits a drain to the picker that is asked}
             example: {endpoint: "127.0.0.1:8000"}
+      responses: *pool
+  /v1/pool/drains:
+    get:
+      tags: [picker]
+      operationId: drainProgress
+      summary: How far an endpoint's drain has got. Its engine can be stopped when it is drained, has no requests, is no source, and nobody is awaited
+      parameters:
+      - {in: query, name: endpoint, required: true, schema: *text, example: "127.0.0.1:8000"}
+      - {in: query, name: this_picker, schema: *flag, description: Counts only the picker that is asked}
       responses: *pool
   /v1/pool/administer:
     post:
@@ -621,13 +636,19 @@ components:
     Pool:
       type: object
       properties:
+        drain:
+          type: object
+          description: In answers about a drain
+          properties:
+            shared: {type: boolean, description: "The store has the drain, so all pickers of the pool obey it"}
+            awaited: {type: array, items: *text, description: Whoever has yet to confirm that the engine can be stopped}
         troubles: *texts
         own_part_only: *ownPartOnly
         endpoints:
           type: array
           items:
             type: object
-            properties: {name: *text, address: *text, url: *text, listed_by: *text, role: *text, drained: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, state: *text, kind: *text, version: *textOrNull,
+            properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, state: *text, kind: *text, version: *textOrNull,
               ranks: {type: array, items: *count}, models: *texts, base_models: *texts, pool: *text, cluster: *text, disagreement: *text,
               load: {type: [object, "null"], properties: {waiting: *count, running: *count, kv_usage: *number}},
               peer: {type: object, properties: {region: *textOrNull, round_trip_ms: {type: [number, "null"]}, ranks: *count}},

@@ -33,6 +33,9 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct Waiting {
     pickers: Option<v1::PickerList>,
+    /// The latest news, which stays when it has been sent.
+    drains: Option<Arc<v1::DrainNews>>,
+    has_unsent_drains: bool,
     /// Each with the time of its arrival.
     envelopes: VecDeque<(std::time::Instant, v1::Envelope)>,
     bytes: usize,
@@ -57,6 +60,16 @@ impl Outbox {
         waiting.pickers = Some(pickers);
         waiting.pause = pause;
         self.has_news.notify_one();
+    }
+
+    /// Does nothing if this very news has been set before.
+    pub(super) fn set_drains(&self, news: &Arc<v1::DrainNews>) {
+        let mut waiting = self.waiting.lock();
+        let before = waiting.drains.replace(Arc::clone(news));
+        if before.is_none_or(|before| !Arc::ptr_eq(&before, news)) {
+            waiting.has_unsent_drains = true;
+            self.has_news.notify_one();
+        }
     }
 
     pub(super) fn push(&self, envelope: v1::Envelope) {
@@ -118,7 +131,7 @@ impl Outbox {
 
 impl Waiting {
     fn is_empty(&self) -> bool {
-        self.pickers.is_none() && self.envelopes.is_empty()
+        self.pickers.is_none() && self.envelopes.is_empty() && !self.has_unsent_drains
     }
 
     fn due_at(&self, sent_at: Instant) -> Instant {
@@ -149,7 +162,9 @@ impl Waiting {
         }
         self.bytes -= taken_bytes;
 
+        let has_drains = std::mem::take(&mut self.has_unsent_drains);
         v1::ScorerMessage {
+            drains: self.drains.as_deref().filter(|_| has_drains).cloned(),
             pickers: self.pickers.take(),
             envelopes,
             ..v1::ScorerMessage::default()

@@ -137,6 +137,7 @@ impl Keeper {
         };
 
         let outcome = self.run(&link, &mut incoming).await;
+        self.shared.drains.forget(&self.name);
         self.set_state(LinkState::Joining, None);
         if self.shared.group.borrow().is_some() {
             let ended = self.shared.events.send(LinkEvent::Ended(Arc::clone(&link)));
@@ -179,11 +180,13 @@ impl Keeper {
     async fn run(&self, link: &Arc<Link>, incoming: &mut ScorerStream) -> Result<(), Status> {
         let mut status = self.shared.status.subscribe();
         let mut group = self.shared.group.subscribe();
+        let mut drains = self.shared.drains.report.subscribe();
         let mut sent_status = StatusSections::new();
         link.send(v1::ProcessMessage {
             identity: Some(self.shared.identity.clone()),
             status: changes(&mut sent_status, &status.borrow_and_update()).collect(),
             group: *group.borrow_and_update(),
+            drains: drains.borrow_and_update().clone(),
             ..v1::ProcessMessage::default()
         });
         self.set_state(LinkState::Joined, Some(Arc::clone(link)));
@@ -199,6 +202,7 @@ impl Keeper {
                         message.status = changes(&mut sent_status, &status.borrow_and_update()).collect();
                     }
                     _ = group.changed() => message.group = *group.borrow_and_update(),
+                    _ = drains.changed() => message.drains.clone_from(&drains.borrow_and_update()),
                     _ = tick.tick() => {
                         if link.has_sent.swap(false, Relaxed) {
                             continue;
@@ -220,12 +224,16 @@ impl Keeper {
     /// Passes messages to the exchange until the stream fails.
     async fn listen(&self, link: &Arc<Link>, incoming: &mut ScorerStream) -> Status {
         loop {
-            let message = match timeout(SILENCE_MAX, incoming.next()).await {
+            let mut message = match timeout(SILENCE_MAX, incoming.next()).await {
                 Ok(Some(Ok(message))) => message,
                 Ok(Some(Err(failure))) => return failure,
                 Ok(None) => return ended(),
                 Err(_) => return silent(),
             };
+
+            if let Some(news) = message.drains.take() {
+                self.shared.drains.hear(&self.name, news);
+            }
 
             let is_for_picker = message.pickers.is_some() || !message.envelopes.is_empty();
             if is_for_picker && self.shared.group.borrow().is_some() {

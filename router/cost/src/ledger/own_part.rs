@@ -36,6 +36,15 @@ impl<E> Default for OwnPart<E> {
 }
 
 impl<E: Copy + Eq + Hash> Ledger<E> {
+    /// This picker's requests at an engine. Linear in all its requests.
+    pub fn own_requests(&self, engine: E) -> usize {
+        let entries = self.own.in_flight.values().map(|(_, entry)| entry);
+        let placements = entries.map(|entry| entry.at_engine.0);
+        placements
+            .filter(|placement| placement.engine == engine)
+            .count()
+    }
+
     /// Counts a request of this picker from now until [`end`](Self::end), and returns its number. A request
     /// at a rank counts at the engine as a whole too.
     pub fn send(&mut self, placement: Placement<E>, request: SentRequest, now: Instant) -> u64 {

@@ -1,118 +1,197 @@
-//! The endpoints that operators have drained.
+//! The endpoints that operators have drained, at this picker alone or for all pickers of the pool.
 //!
-//! A drain belongs to the engine that was meant, however the operator spelled it, and ends when that
-//! engine leaves the pool. So a new pod never inherits a drain through an address or a name, and the
-//! number of drains is bounded by the size of the pool. A pod that is not ready has not left.
+//! A drain of this picker ends when its engine leaves the pool. So a new pod never inherits it through an
+//! address or a name, and the number of drains is bounded by the size of the pool. A pod that is not ready
+//! has not left. A drain of the whole pool ends in the store, by what all pickers have sighted.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{ListedBy, ListedEndpoint};
+use super::{DrainTarget, EndpointSources, ListedBy, ListedEndpoint, PoolControl};
 use crate::endpoint::PoolEndpoint;
 
 #[derive(Default)]
 pub(super) struct Drains {
-    /// The drained endpoints at each address, as they were listed when their drain began.
-    engines: BTreeMap<SocketAddr, Vec<ListedEndpoint>>,
-    /// The URLs of peers that are drained as a whole. A peer stays the same cluster when the
-    /// addresses of its gateways change.
-    peers: BTreeSet<String>,
-    /// The URLs of endpoints that an operator has named by a host name, and drained as a whole. A load
-    /// balancer may change its addresses, so only a name without any address has left the pool.
-    hosts: BTreeSet<String>,
+    own: DrainList,
+    shared: DrainList,
+}
+
+/// By [`DrainTarget::address`].
+#[derive(Default, PartialEq)]
+struct DrainList(BTreeMap<Option<SocketAddr>, Vec<DrainTarget>>);
+
+/// What one picker's sources say of a drained engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sighting {
+    /// It is listed, ready or not.
+    Present,
+    /// The source that listed it lists only other engines.
+    LeftOut,
+    /// It is not listed, but it may come from a source that this picker does not have.
+    Unlisted,
+    /// Nothing at all is listed.
+    EmptyPool,
+    /// It is not listed, and the sources have not been read or are out of date.
+    Unknown,
+}
+
+#[derive(Debug)]
+pub struct SightedDrain {
+    pub sighting: Sighting,
+    /// The endpoints through which this picker reaches the engine. One that is not drained has another
+    /// name, so either it or the drain is out of date.
+    pub endpoints: Vec<ListedEndpoint>,
+}
+
+impl PoolControl {
+    /// Replaces the drains that hold for all pickers. They take the place of equal drains of this picker,
+    /// which could otherwise be ended only here.
+    pub fn set_shared_drains(&self, targets: impl IntoIterator<Item = DrainTarget>) {
+        let mut shared = DrainList::default();
+        for target in targets {
+            shared.insert(target);
+        }
+
+        let is_unchanged = self.shared.state().drains.shared == shared;
+        if !is_unchanged {
+            self.shared.change(|state| state.drains.shared = shared);
+        }
+    }
+
+    /// One for each target, in order.
+    pub fn sight<'a>(&self, targets: impl Iterator<Item = &'a DrainTarget>) -> Vec<SightedDrain> {
+        let status = Arc::clone(&self.shared.status.borrow());
+        let is_current = status.stale.is_none() && status.last_error.is_none();
+
+        let state = self.shared.state();
+        let all = state.list();
+        let sighted = targets.map(|target| SightedDrain {
+            sighting: state.sighting(target, &all, is_current),
+            endpoints: reaching(target, &all).cloned().collect(),
+        });
+        sighted.collect()
+    }
+}
+
+impl EndpointSources {
+    /// Forgets this picker's drains of engines that have left. `all` is the [`list`](Self::list).
+    pub(super) fn forget_drains(&mut self, all: &[ListedEndpoint]) {
+        let mut own = std::mem::take(&mut self.drains.own);
+        own.retain(|target| self.has(target, all) && !self.drains.shared.contains(target));
+        self.drains.own = own;
+    }
+
+    fn has(&self, target: &DrainTarget, all: &[ListedEndpoint]) -> bool {
+        let is_covered = |listed: &ListedEndpoint| target.covers(&DrainTarget::of(listed));
+        let is_unready_pod = |pod: &Arc<PoolEndpoint>| {
+            let listed = ListedEndpoint {
+                endpoint: Arc::clone(pod),
+                listed_by: ListedBy::Pool,
+                drained: true,
+            };
+            target.listed_by == ListedBy::Pool && target.is_reached_by(pod) && is_covered(&listed)
+        };
+
+        // A peer stays the same cluster while its gateways have no address.
+        let is_peer = || {
+            let entry = self.named.get(&target.url.to_string());
+            target.address.is_none() && entry.is_some_and(|entry| entry.endpoint.is_peer())
+        };
+        reaching(target, all).any(is_covered)
+            || self.pool.unready.iter().any(is_unready_pod)
+            || is_peer()
+    }
+
+    fn sighting(&self, target: &DrainTarget, all: &[ListedEndpoint], is_current: bool) -> Sighting {
+        if self.has(target, all) {
+            return Sighting::Present;
+        }
+
+        let pools = &self.pool.pools;
+        let is_synced = self.pool.synced && pools.iter().all(|pool| pool.synced);
+        let source_has_others = match target.listed_by {
+            ListedBy::Pool => self.pool.all_endpoints().next().is_some(),
+            ListedBy::Operator => {
+                let entry = self.named.get(&target.url.to_string());
+                entry.is_some_and(|entry| !entry.found.is_empty())
+            }
+            ListedBy::Engine | ListedBy::Caller => false,
+        };
+
+        if !is_current || !is_synced {
+            Sighting::Unknown
+        } else if source_has_others {
+            Sighting::LeftOut
+        } else if all.is_empty() {
+            Sighting::EmptyPool
+        } else {
+            Sighting::Unlisted
+        }
+    }
+}
+
+/// The endpoints that lead to the target's engine. `all` is sorted by address.
+fn reaching<'a>(
+    target: &'a DrainTarget,
+    all: &'a [ListedEndpoint],
+) -> impl Iterator<Item = &'a ListedEndpoint> {
+    let candidates = target.address.map_or(all, |address| {
+        let start = all.partition_point(|listed| listed.endpoint.address < address);
+        let end = all.partition_point(|listed| listed.endpoint.address <= address);
+        &all[start..end]
+    });
+    candidates
+        .iter()
+        .filter(|listed| target.is_reached_by(&listed.endpoint))
 }
 
 impl Drains {
     pub(super) fn covers(&self, listed: &ListedEndpoint) -> bool {
-        let endpoint = &listed.endpoint;
-        if endpoint.peer.is_some() && self.peers.contains(&endpoint.url.to_string()) {
-            return true;
-        }
-
-        if has_host_name(listed) && self.hosts.contains(&endpoint.url.to_string()) {
-            return true;
-        }
-
-        let mut at_address = self.engines.get(&endpoint.address).into_iter().flatten();
-        at_address.any(|drained| is_same_engine(drained, listed))
+        self.own.covers(listed) || self.shared.covers(listed)
     }
 
     /// `id` is the name, address or URL by which the operator has selected the endpoint.
-    pub(super) fn begin(&mut self, listed: ListedEndpoint, id: &str) {
-        let endpoint = &listed.endpoint;
-        let means_all_addresses = endpoint.name == id || endpoint.url.matches_text(id);
-
-        if means_all_addresses && endpoint.peer.is_some() {
-            self.peers.insert(endpoint.url.to_string());
-        } else if means_all_addresses && has_host_name(&listed) {
-            self.hosts.insert(endpoint.url.to_string());
-        } else if !self.covers(&listed) {
-            let at_address = self.engines.entry(endpoint.address).or_default();
-            at_address.push(listed);
-        }
+    pub(super) fn begin(&mut self, listed: &ListedEndpoint, id: &str) {
+        let is_peer = listed.endpoint.peer.is_some();
+        self.own
+            .insert(DrainTarget::of(listed).as_meant_by(id, is_peer));
     }
 
+    /// Ends only the drains of this picker.
     pub(super) fn end(&mut self, listed: &ListedEndpoint) {
-        let endpoint = &listed.endpoint;
-        self.peers.remove(&endpoint.url.to_string());
-        self.hosts.remove(&endpoint.url.to_string());
+        let endpoint = DrainTarget::of(listed);
+        self.own.retain(|target| !target.covers(&endpoint));
+    }
+}
 
-        if let Some(at_address) = self.engines.get_mut(&endpoint.address) {
-            at_address.retain(|drained| !is_same_engine(drained, listed));
+impl DrainList {
+    fn at(&self, address: Option<SocketAddr>) -> impl Iterator<Item = &DrainTarget> {
+        self.0.get(&address).into_iter().flatten()
+    }
+
+    fn covers(&self, listed: &ListedEndpoint) -> bool {
+        let at_address = self.at(Some(listed.endpoint.address));
+        let mut targets = at_address.chain(self.at(None));
+        targets.any(|target| target.covers(&DrainTarget::of(listed)))
+    }
+
+    fn contains(&self, target: &DrainTarget) -> bool {
+        self.at(target.address).any(|known| known == target)
+    }
+
+    fn insert(&mut self, target: DrainTarget) {
+        if !self.contains(&target) {
+            self.0.entry(target.address).or_default().push(target);
         }
     }
 
-    /// Forgets the drains of engines that are in neither `pool`, which is sorted by address, nor
-    /// `unready`.
-    pub(super) fn retain_engines(
-        &mut self,
-        pool: &[ListedEndpoint],
-        unready: &[Arc<PoolEndpoint>],
-    ) {
-        self.engines.retain(|address, at_address| {
-            let start = pool.partition_point(|listed| listed.endpoint.address < *address);
-            let end = pool.partition_point(|listed| listed.endpoint.address <= *address);
-            let present = &pool[start..end];
-
-            at_address.retain(|drained| {
-                present.iter().any(|listed| is_same_engine(drained, listed))
-                    || is_unready(drained, unready)
-            });
-            !at_address.is_empty()
-        });
-
-        self.hosts.retain(|url| {
-            let mut named = pool.iter().filter(|listed| has_host_name(listed));
-            named.any(|listed| listed.endpoint.url.to_string() == *url)
+    fn retain(&mut self, is_kept: impl Fn(&DrainTarget) -> bool) {
+        self.0.retain(|_, targets| {
+            targets.retain(&is_kept);
+            !targets.is_empty()
         });
     }
-
-    pub(super) fn retain_peers(&mut self, is_configured: impl Fn(&str) -> bool) {
-        self.peers.retain(|url| is_configured(url));
-    }
-}
-
-/// Compares two endpoints at one address. Within one source, another name or URL is another engine.
-/// Different sources have different names for the same engine: a terminating pod that Kubernetes
-/// has stopped listing may still be listed as an announced engine, under its address.
-fn is_same_engine(drained: &ListedEndpoint, listed: &ListedEndpoint) -> bool {
-    if drained.listed_by != listed.listed_by {
-        return true;
-    }
-    drained.endpoint.name == listed.endpoint.name && drained.endpoint.url == listed.endpoint.url
-}
-
-fn has_host_name(listed: &ListedEndpoint) -> bool {
-    let host = listed.endpoint.url.host().trim_matches(['[', ']']);
-    listed.listed_by == ListedBy::Operator && host.parse::<IpAddr>().is_err()
-}
-
-fn is_unready(drained: &ListedEndpoint, unready: &[Arc<PoolEndpoint>]) -> bool {
-    let is_same_pod = |pod: &Arc<PoolEndpoint>| {
-        pod.address == drained.endpoint.address && pod.name == drained.endpoint.name
-    };
-    drained.listed_by == ListedBy::Pool && unready.iter().any(is_same_pod)
 }
 
 #[cfg(test)]
@@ -120,7 +199,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::control::EndpointSources;
-    use crate::{PoolEndpoint, PoolView};
+    use crate::{DrainTarget, PoolEndpoint, PoolView, Sighting};
 
     const ADDRESS: &str = "10.0.0.1:80";
     const SPELLINGS: [&str; 7] = [
@@ -161,7 +240,7 @@ mod tests {
         for spelling in SPELLINGS {
             let mut sources = pod_drained_by(spelling);
             sources.drained_among(&[]);
-            assert!(sources.drains.engines.is_empty(), "{spelling}");
+            assert!(sources.drains.own.0.is_empty(), "{spelling}");
             let drained = sources.drained_among(&[("default/pod", ADDRESS)]);
             assert_eq!(drained, 0, "{spelling}");
         }
@@ -173,7 +252,7 @@ mod tests {
             for successor in [("default/new", ADDRESS), ("default/pod", "10.0.0.2:80")] {
                 let mut sources = pod_drained_by(spelling);
                 assert_eq!(sources.drained_among(&[successor]), 0, "{spelling}");
-                assert!(sources.drains.engines.is_empty(), "{spelling}");
+                assert!(sources.drains.own.0.is_empty(), "{spelling}");
             }
         }
     }
@@ -209,13 +288,46 @@ mod tests {
     }
 
     #[test]
+    fn a_shared_drain_replaces_this_pickers_and_stays_while_its_pod_is_away() {
+        let pod = [("default/pod", ADDRESS)];
+        let mut sources = pod_drained_by(ADDRESS);
+        let target = DrainTarget::of(&sources.list()[0]);
+        sources.drains.shared.insert(target);
+
+        assert_eq!(sources.drained_among(&pod), 1);
+        assert!(sources.drains.own.0.is_empty());
+        assert_eq!(sources.drained_among(&[("default/new", ADDRESS)]), 0);
+        assert_eq!(sources.drained_among(&pod), 1);
+    }
+
+    #[test]
+    fn only_a_current_source_with_other_pods_says_that_a_pod_is_left_out() {
+        let mut sources = pod_drained_by(ADDRESS);
+        let target = DrainTarget::of(&sources.list()[0]);
+        let mut sighting = |pods: &[(&str, &str)], is_current| {
+            sources.drained_among(pods);
+            Arc::make_mut(&mut sources.pool).synced = true;
+            sources.sighting(&target, &sources.list(), is_current)
+        };
+
+        let successor = [("default/new", ADDRESS)];
+        assert_eq!(
+            sighting(&[("default/pod", ADDRESS)], false),
+            Sighting::Present
+        );
+        assert_eq!(sighting(&successor, true), Sighting::LeftOut);
+        assert_eq!(sighting(&successor, false), Sighting::Unknown);
+        assert_eq!(sighting(&[], true), Sighting::EmptyPool);
+    }
+
+    #[test]
     fn any_number_of_spellings_are_one_drain_that_any_spelling_ends() {
         for spelling in SPELLINGS {
             let mut sources = pod_drained_by(ADDRESS);
             for cluster in 0..100 {
                 sources.drain(&format!("{cluster}/{ADDRESS}")).unwrap();
             }
-            assert_eq!(sources.drains.engines.values().flatten().count(), 1);
+            assert_eq!(sources.drains.own.0.values().flatten().count(), 1);
             assert!(!sources.undrain(spelling)[0].drained, "{spelling}");
         }
     }

@@ -30,6 +30,8 @@ pub(crate) struct EngineAddress {
     /// Ports of the pool that are served; `None`: all.
     pub(crate) active_ports: Option<Vec<u16>>,
     pub(crate) labels: BTreeMap<String, String>,
+    /// Empty unless a pod has one.
+    pub(crate) pod_uid: String,
     pub(crate) ready: bool,
 }
 
@@ -51,6 +53,7 @@ impl EngineAddress {
         let name = self.name.clone().unwrap_or_else(|| address.to_string());
         PoolEndpoint {
             labels: self.labels.clone(),
+            pod_uid: self.pod_uid.clone(),
             ..PoolEndpoint::new(name, address)
         }
     }
@@ -72,6 +75,7 @@ fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
             port,
             active_ports: None,
             labels,
+            pod_uid: String::new(),
             ready: true,
         })
     })
@@ -104,6 +108,8 @@ pub(super) fn pod(
 ) -> Option<EngineAddress> {
     let is_terminating = metadata.optional("deletionTimestamp").present().is_some();
     let labels = metadata.optional("labels").labels();
+    let uid = metadata.optional("uid").value().and_then(Value::as_str);
+    let pod_uid = uid.unwrap_or_default().to_owned();
     let active_ports = active_ports(&metadata.optional("annotations"));
 
     pod.optional("status").fields(|status| {
@@ -125,6 +131,7 @@ pub(super) fn pod(
             port: None,
             active_ports,
             labels,
+            pod_uid,
             ready: is_ready(&status.optional("conditions"), origin) && !is_terminating,
         })
     })

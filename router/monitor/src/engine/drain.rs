@@ -1,7 +1,7 @@
 //! The times by which a drained engine stops being a P2P source.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::Engine;
 
@@ -21,6 +21,18 @@ impl Engine {
     pub fn named_as_p2p_source(&self) {
         if let Some(drain) = &mut *self.drain.lock() {
             drain.named_at = Instant::now();
+        }
+    }
+
+    /// Notes that the drain began `age` ago, before this picker knew of it. Does nothing once the engine
+    /// has been named as a P2P source.
+    pub fn backdate_drain(&self, age: Duration) {
+        if let Some(drain) = &mut *self.drain.lock()
+            && let Some(since) = Instant::now().checked_sub(age)
+            && drain.named_at == drain.since
+        {
+            drain.since = drain.since.min(since);
+            drain.named_at = drain.since;
         }
     }
 

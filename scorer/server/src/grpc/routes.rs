@@ -55,6 +55,10 @@ impl RoutesRpc for GrpcService {
         &self,
         request: Request<ShareReadingsRequest>,
     ) -> Result<Response<ShareReadingsResponse>, Status> {
+        self.scorer
+            .hub()
+            .note_older_picker(request.get_ref().picker);
+
         let relay = self.scorer.readings();
         let answer = relay.exchange(request.into_inner(), Instant::now());
         Ok(Response::new(answer))

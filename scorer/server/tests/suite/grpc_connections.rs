@@ -46,7 +46,7 @@ async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let (scorer, store) = (Arc::clone(&world.scorer), Arc::clone(&world.store));
-    let (routes, stop) = (Routes::refusing(&scorer), world.stop.clone());
+    let (routes, stop) = (Routes::refusing(&scorer, String::new()), world.stop.clone());
     let task = tokio::spawn(serve_grpc(
         listener,
         scorer,

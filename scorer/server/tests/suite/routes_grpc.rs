@@ -324,7 +324,7 @@ async fn wrong_requests_name_their_field() {
 #[tokio::test]
 async fn a_scorer_that_takes_no_routes_says_so() {
     let world = World::new().await;
-    let refusing = Routes::refusing(&world.scorer);
+    let refusing = Routes::refusing(&world.scorer, String::new());
     let mut routes = RoutesClient::new(serve_with(&world, refusing).await);
     let status = routes
         .record(route("10.0.0.1", vec![1]))

@@ -253,7 +253,7 @@ async fn every_replica_needs_its_store() {
     let (scorer, mut stores) = (Arc::clone(&several.scorer), several.stores());
     stores.pop();
     let (settings, stop) = (GrpcSettings::default(), several.stop.clone());
-    let routes = Routes::refusing(&scorer);
+    let routes = Routes::refusing(&scorer, String::new());
     let served = serve_grpc(
         listener,
         scorer,

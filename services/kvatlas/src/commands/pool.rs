@@ -1,22 +1,18 @@
 //! `kvatlas pool`: lists, adds, drains and removes the endpoints that requests go to.
 
 mod administer;
+mod drain;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
-use crate::commands::progress::Progress;
 use crate::commands::table::{Table, escaped};
 use crate::compat;
 use crate::config::cli::{AskArgs, PoolAction, PoolArgs};
 use crate::dashboard::Scope;
-
-/// How often `drain --wait` asks.
-const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints the pool, or applies a change and prints the affected endpoints.
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
@@ -31,14 +27,11 @@ pub(crate) async fn run(PoolArgs { ask, action }: PoolArgs) -> Result<ExitCode> 
         None => client.list_all_pools().await?,
         Some(PoolAction::Add { endpoint }) => client.change("add", &endpoint).await?,
         Some(PoolAction::Remove { endpoint }) => client.change("remove", &endpoint).await?,
-        Some(PoolAction::Drain { endpoint, wait }) => {
-            let drained = client.change("drain", &endpoint).await?;
-            if wait {
-                client.wait_until_unneeded(drained).await?
-            } else {
-                drained
-            }
-        }
+        Some(PoolAction::Drain {
+            endpoint,
+            this_picker,
+            wait,
+        }) => client.drain(&endpoint, this_picker, wait).await?,
         Some(PoolAction::Engines(action)) => return administer::run(&ask, action).await,
     };
 
@@ -91,48 +84,6 @@ impl PoolClient<'_> {
         let body = serde_json::json!({ "endpoint": endpoint }).to_string();
         let (status, text) = self.ask.http("POST", &url, Some(body)).await?;
         self.parse(status, text)
-    }
-
-    /// Polls until none of the `drained` endpoints has requests or is a P2P source.
-    async fn wait_until_unneeded(&self, mut drained: PoolAnswer) -> Result<PoolAnswer> {
-        let has_p2p_source = drained
-            .pool
-            .endpoints
-            .iter()
-            .any(|endpoint| endpoint.is_p2p_source);
-        let _progress = Progress::of(if has_p2p_source {
-            "waiting until its requests have ended, and its conversations have moved or \
-             epp.fetch.drain_time has passed"
-        } else {
-            "waiting until its requests have ended"
-        });
-
-        while drained
-            .pool
-            .endpoints
-            .iter()
-            .any(EndpointListing::is_needed)
-        {
-            tokio::time::sleep(WAIT_INTERVAL).await;
-
-            let mut pool = self.list().await?.pool;
-            let awaited = &drained.pool.endpoints;
-            pool.endpoints.retain(|endpoint| {
-                awaited
-                    .iter()
-                    .any(|other| other.address == endpoint.address && other.url == endpoint.url)
-            });
-            if let Some(reopened) = pool.endpoints.iter().find(|endpoint| !endpoint.drained) {
-                bail!(
-                    "{} takes requests again: do not stop it, or drain it anew",
-                    escaped(&reopened.name)
-                );
-            }
-
-            let json = serde_json::to_string(&pool)?;
-            drained = PoolAnswer { pool, json };
-        }
-        Ok(drained)
     }
 
     fn parse(&self, status: u16, json: String) -> Result<PoolAnswer> {

@@ -94,7 +94,7 @@ async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
     }
 }
 
-fn percent_encoded(byte: u8) -> String {
+pub(super) fn percent_encoded(byte: u8) -> String {
     match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
             char::from(byte).to_string()

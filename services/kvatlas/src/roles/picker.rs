@@ -13,7 +13,7 @@ use common_server::admin::ReadyGate;
 use common_server::drain::RoleEnd;
 use indexer_ingest::Monitor;
 use proto_api::v1::picker_server;
-use router_admin::PoolAdmin;
+use router_admin::{DrainFollower, PoolAdmin};
 use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
 use router_discovery::Departure;
 use router_ext_proc::StreamStats;
@@ -74,7 +74,14 @@ impl Picker {
         let decider = Arc::new(decider);
         let picks = Arc::new(Picks::new(Arc::clone(&decider), pool.control.clone()));
 
+        let drains = DrainFollower::new(
+            Arc::clone(scorers.member()),
+            pool.control.clone(),
+            Arc::clone(&pool.engines),
+            Arc::clone(&decider),
+        );
         let admin = Arc::new(PoolAdmin {
+            drains,
             control: pool.control.clone(),
             decider: Arc::clone(&decider),
             engines: Arc::clone(&pool.engines),
@@ -200,10 +207,15 @@ impl Picker {
         }
         process.spawn_until_stop("tickets", async move { self.picks.expire_tickets().await });
 
+        let drains = Arc::clone(&self.admin.drains);
+        process.spawn_until_stop("drains of the pool", Arc::clone(&drains).run());
+
         let serving = serve(self.decider, readiness);
         let draining = process.draining.clone();
         let stop = process.roles.stop();
         process.roles.spawn(front_end, async move {
+            // Meanwhile callers wait in the port's backlog.
+            drains.started().await;
             let result = serving.await;
             self.scorers.stop().await;
             if draining.is_cancelled() {

@@ -143,7 +143,7 @@ impl ScorerRole {
             let (routes, writing) = Routes::new(&scorer, config.cluster.clone(), writers);
             (routes, Some(writing))
         } else {
-            (Routes::refusing(&scorer), None)
+            (Routes::refusing(&scorer, config.cluster.clone()), None)
         };
 
         Ok(Self {
@@ -222,6 +222,8 @@ impl ScorerRole {
             self.descriptions,
         );
         process.spawn_until_stop("models", loading);
+        let relaying = self.scorer.hub().relay_drains(self.routes.drains());
+        process.spawn_until_stop("drains of the store", relaying);
         if let Some(writing) = self.route_writing {
             process.roles.spawn("routes", writing.run(stop.clone()));
         }

@@ -119,7 +119,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         "router-openai" => (&["proto-api"], &[]),
         "router-cost" => (&[], &[]),
-        "router-discovery" => (&[SERVER, ENGINE], &[]),
+        "router-discovery" => (&["proto-model", SERVER, ENGINE], &[]),
         "router-monitor" => (&["router-cost", "router-discovery", SERVER, ENGINE], &[]),
         // Its tests of P2P sources also go through `Pick`, with the same double of a scorer.
         "router-decision" => (
@@ -163,10 +163,13 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         "router-admin" => (
             &[
+                "proto-model",
+                "proto-api",
                 "router-cost",
                 "router-decision",
                 "router-discovery",
                 "router-monitor",
+                LIVE,
                 SERVER,
                 ENGINE,
             ],

@@ -78,11 +78,14 @@ pub(crate) struct PoolArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolAction {
-    /// Send requests to an endpoint: IP:PORT, HOST:PORT or a URL, each also with =NAME.
+    /// End an endpoint's drain, or add it here: IP:PORT, HOST:PORT or a URL, each also with =NAME.
     Add { endpoint: String },
-    /// Send an endpoint no new requests; says how many it still has.
+    /// Stop all pickers of its pool sending an endpoint new requests; says how many it still has.
     Drain {
         endpoint: String,
+        /// Drain it only at the gateway or picker that is asked, until that process ends.
+        #[arg(long)]
+        this_picker: bool,
         /// End when its requests have ended and no engine is told to fetch from it any more.
         #[arg(long)]
         wait: bool,

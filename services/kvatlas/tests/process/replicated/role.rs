@@ -88,10 +88,15 @@ impl Role {
         self.end("-INT")
     }
 
-    fn end(&mut self, signal: &str) -> Option<i32> {
+    /// `signal` is an option of `kill`, such as `-STOP`.
+    pub(crate) fn signal(&self, signal: &str) {
         let pid = self.child.id().to_string();
         let sent = Command::new("kill").args([signal, &pid]).status();
         assert!(sent.expect("kill").success());
+    }
+
+    fn end(&mut self, signal: &str) -> Option<i32> {
+        self.signal(signal);
         wait_for("the end", || self.child.try_wait().expect("wait")).code()
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn certificates(folder: &Path) {
 }
 
 /// A certificate of the folder's authority.
-fn certificate(folder: &Path, common_name: &str, key_file: &str, file: &str) {
+pub(super) fn certificate(folder: &Path, common_name: &str, key_file: &str, file: &str) {
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     openssl(
         folder,

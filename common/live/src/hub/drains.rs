@@ -1,0 +1,218 @@
+//! Tells every process the store's drains, and what each picker does about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use proto_api::v1::PickerPresence;
+use proto_api::{Failure, v1};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::{Departure, Hub, PROCESSES_MAX};
+
+/// How often the store's drains are looked at.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Pickers join a scorer that has restarted within this time.
+const SETTLED_AFTER: Duration = Duration::from_secs(2);
+
+/// A picker whose connection was closed has ended, or joins again within this time.
+const MISSING_AFTER_CLOSE: Duration = Duration::from_secs(5);
+
+/// A silent picker may be cut off and still route. Kubernetes gives up a silent node after this time.
+const MISSING_AFTER_SILENCE: Duration = Duration::from_secs(300);
+
+/// How long a picker is listed after its stream has ended.
+const LISTED_FOR: Duration = Duration::from_secs(600);
+
+/// Longer than the interval between the calls of a picker of release 4c3813dc.
+const OLDER_PICKER_TTL: Duration = Duration::from_secs(3);
+
+/// The limits of a report.
+const NAME_BYTES_MAX: usize = 16 << 10;
+const POOLS_MAX: usize = 256;
+const DRAINS_MAX: usize = 4_096;
+
+/// The drains of the stores that a scorer follows.
+pub trait DrainStore: Send + Sync + 'static {
+    /// The drains of a cluster's pools; `None` until its store is loaded.
+    fn read(&self, cluster: &str) -> Option<v1::DrainSet>;
+
+    /// As `kvatlas.v1.Drains/Change`. The caller must have checked the right.
+    fn change(
+        &self,
+        request: v1::ChangeDrainsRequest,
+    ) -> BoxFuture<'_, Result<v1::DrainSet, Failure>>;
+}
+
+#[derive(Default)]
+pub(crate) struct DrainRelay {
+    pub(crate) store: OnceLock<Arc<dyn DrainStore>>,
+    /// Wakes the relay when a process has reported.
+    pub(super) has_news: Notify,
+    /// When each picker of an older release has last called.
+    older_pickers: Mutex<BTreeMap<u64, Instant>>,
+}
+
+impl Hub {
+    /// Never returns. Without it, the processes of this hub hear of no drain.
+    pub fn relay_drains(
+        self: &Arc<Self>,
+        store: Arc<dyn DrainStore>,
+    ) -> impl Future<Output = ()> + use<> {
+        let store = Arc::clone(self.drains.store.get_or_init(|| store));
+        let hub = Arc::clone(self);
+
+        async move {
+            let started_at = Instant::now();
+            let mut sent = Arc::default();
+            loop {
+                let news = hub.drain_news(&*store, started_at.elapsed() >= SETTLED_AFTER);
+                if !is_same(&news, &sent) {
+                    sent = Arc::new(news);
+                }
+                hub.send_drain_news(&sent);
+
+                let _ = timeout(INTERVAL, hub.drains.has_news.notified()).await;
+            }
+        }
+    }
+
+    /// A picker has made a call that only pickers without the live view make.
+    pub fn note_older_picker(&self, id: u64) {
+        let mut older_pickers = self.drains.older_pickers.lock();
+        if older_pickers.len() < PROCESSES_MAX || older_pickers.contains_key(&id) {
+            older_pickers.insert(id, Instant::now());
+        }
+    }
+
+    fn drain_news(&self, store: &dyn DrainStore, is_settled: bool) -> v1::DrainNews {
+        let pickers = self.reporting_pickers();
+        let reports = pickers.iter().filter_map(|picker| picker.report.as_ref());
+        let clusters: BTreeSet<&String> = reports.map(|report| &report.cluster).collect();
+        let sets = clusters
+            .into_iter()
+            .filter_map(|cluster| Some((cluster.clone(), store.read(cluster)?)))
+            .collect();
+
+        // A picker of this release makes those calls too, until it has joined a scorer.
+        let mut older_pickers = self.drains.older_pickers.lock();
+        older_pickers.retain(|id, called_at| {
+            called_at.elapsed() < OLDER_PICKER_TTL && pickers.iter().all(|picker| picker.id != *id)
+        });
+
+        v1::DrainNews {
+            sets,
+            pickers,
+            is_settled,
+            older_pickers: older_pickers.len() as u32,
+        }
+    }
+
+    fn reporting_pickers(&self) -> Vec<v1::ReportingPicker> {
+        let state = self.state.lock();
+        let pickers = state.processes.values().filter_map(|entry| {
+            Some(v1::ReportingPicker {
+                presence: presence(entry.process.departure)?.into(),
+                report: Some(entry.drain_report.clone()?),
+                id: entry.process.id,
+                host: entry.process.host.clone(),
+            })
+        });
+        pickers.collect()
+    }
+
+    fn send_drain_news(&self, news: &Arc<v1::DrainNews>) {
+        for entry in self.state.lock().processes.values() {
+            if let Some(outbox) = &entry.outbox {
+                outbox.set_drains(news);
+            }
+        }
+    }
+}
+
+/// Ignores revisions, which rise with every event of an engine.
+fn is_same(news: &v1::DrainNews, other: &v1::DrainNews) -> bool {
+    let has_same_set = |(cluster, set): (&String, &v1::DrainSet)| {
+        let other = other.sets.get(cluster);
+        other.is_some_and(|other| other.is_live == set.is_live && other.drains == set.drains)
+    };
+
+    news.pickers == other.pickers
+        && news.is_settled == other.is_settled
+        && news.older_pickers == other.older_pickers
+        && news.sets.len() == other.sets.len()
+        && news.sets.iter().all(has_same_set)
+}
+
+/// `None` once the picker is not listed any more.
+fn presence(departure: Option<Departure>) -> Option<PickerPresence> {
+    let Some(departure) = departure else {
+        return Some(PickerPresence::Joined);
+    };
+    let missing_for = if departure.is_silent {
+        MISSING_AFTER_SILENCE
+    } else {
+        MISSING_AFTER_CLOSE
+    };
+
+    let age = departure.at.elapsed();
+    if age >= LISTED_FOR {
+        None
+    } else if departure.is_orderly {
+        Some(PickerPresence::Left)
+    } else if age < missing_for {
+        Some(PickerPresence::Missing)
+    } else {
+        Some(PickerPresence::Vanished)
+    }
+}
+
+pub(super) fn check_report(report: &v1::DrainReport) -> Result<(), Status> {
+    let names = report.pools.iter().chain([&report.cluster]);
+    let name_bytes: usize = names.map(String::len).sum();
+    if name_bytes <= NAME_BYTES_MAX
+        && report.pools.len() <= POOLS_MAX
+        && report.drains.len() <= DRAINS_MAX
+    {
+        return Ok(());
+    }
+
+    Err(Status::invalid_argument(format!(
+        "a report may have at most {DRAINS_MAX} drains, and {POOLS_MAX} pools with \
+         {NAME_BYTES_MAX} bytes of names"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_picker_is_missing_for_longer_than_one_whose_connection_was_closed() {
+        use PickerPresence::{Left, Missing, Vanished};
+
+        let departed_at = Instant::now();
+        let presences = || {
+            [(true, false), (false, false), (false, true)].map(|(is_orderly, is_silent)| {
+                presence(Some(Departure {
+                    at: departed_at,
+                    is_orderly,
+                    is_silent,
+                }))
+            })
+        };
+
+        assert_eq!(presences(), [Left, Missing, Missing].map(Some));
+        tokio::time::advance(MISSING_AFTER_CLOSE).await;
+        assert_eq!(presences(), [Left, Vanished, Missing].map(Some));
+        tokio::time::advance(MISSING_AFTER_SILENCE).await;
+        assert_eq!(presences(), [Left, Vanished, Vanished].map(Some));
+        tokio::time::advance(LISTED_FOR).await;
+        assert_eq!(presences(), [None; 3]);
+    }
+}

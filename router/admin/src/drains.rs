@@ -1,0 +1,67 @@
+//! Drains that hold for all pickers of a pool.
+//!
+//! ```text
+//!  pool drain ─▶ any process ─▶ one scorer ─▶ store ─▶ every scorer ─▶ every picker
+//!                     ▲                                   │   ▲             │
+//!                     └──── who still uses the engine ────┘   └── report ───┘
+//! ```
+//!
+//! | file | duty |
+//! |---|---|
+//! | `cluster` | any process writes drains, and tells how far they have got |
+//! | `known_set` | which scorer's drains to believe |
+//! | `pickers` | the pickers' reports, from all scorers |
+//! | `follower` | a picker applies the drains of its pools, and reports |
+//! | `ending` | when a drain ends because its engine has left |
+//! | `at_picker` | a picker's answers to `pool drain` and `pool add` |
+
+mod at_picker;
+mod cluster;
+mod ending;
+mod follower;
+mod known_set;
+mod pickers;
+
+use proto_model::{DrainId, DrainRecord, Timestamp};
+use router_discovery::DrainTarget;
+
+pub use self::follower::DrainFollower;
+
+/// A pool as its pickers name it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolName {
+    /// `epp.cluster`, or empty.
+    cluster: String,
+    /// `namespace/name`.
+    name: String,
+}
+
+/// A drain that the store has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PoolDrain {
+    id: DrainId,
+    began_at: Timestamp,
+    pool: PoolName,
+    target: DrainTarget,
+}
+
+impl PoolDrain {
+    /// `None` if the record's endpoint cannot be read.
+    fn from_record(record: DrainRecord) -> Option<Self> {
+        Some(Self {
+            id: record.id,
+            began_at: record.began_at,
+            target: DrainTarget::from_record(&record.endpoint)?,
+            pool: PoolName {
+                cluster: record.cluster,
+                name: record.pool,
+            },
+        })
+    }
+
+    /// Whether an operator means this drain by `id`, which has selected `endpoints`.
+    fn is_meant_by(&self, id: &str, endpoints: &[DrainTarget]) -> bool {
+        let covers = |endpoint| self.target.covers(endpoint);
+        self.target.matches_id(id) || endpoints.iter().any(covers)
+    }
+}

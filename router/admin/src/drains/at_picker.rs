@@ -1,0 +1,129 @@
+//! A picker's answers to `pool drain` and `pool add`.
+//!
+//! Both take effect at this picker whatever becomes of the store, and say so if they reach no other.
+
+use router_discovery::{DrainTarget, ListedEndpoint, PoolControlError};
+use router_monitor::Engine;
+
+use super::{PoolDrain, PoolName};
+use crate::listing::{DrainAnswer, DrainProgress, PoolListing};
+use crate::pool::PoolAdmin;
+
+impl PoolAdmin {
+    pub(crate) async fn drain(
+        &self,
+        id: &str,
+        is_for_this_picker: bool,
+    ) -> Result<DrainAnswer, PoolControlError> {
+        let endpoints = self.control.drain(id)?;
+        if is_for_this_picker {
+            return Ok(self.own_progress(id));
+        }
+
+        let mut wanted = Vec::new();
+        for listed in &endpoints {
+            let target = DrainTarget::of(listed).as_meant_by(id, listed.endpoint.peer.is_some());
+            let pools = self.pools_of(listed).into_iter();
+            wanted.extend(pools.map(|pool| (pool, target.clone())));
+        }
+
+        if let Err(reason) = self.drains.cluster.begin(&wanted).await {
+            let mut answer = self.own_progress(id);
+            let trouble = format!("only this picker obeys the drain, because {reason}");
+            answer.pool.troubles.push(trouble);
+            return Ok(answer);
+        }
+
+        Ok(self.progress(id))
+    }
+
+    /// Adds an endpoint here, or ends its drain everywhere.
+    pub(crate) async fn add(&self, id: &str) -> Result<PoolListing, PoolControlError> {
+        // A pod that is not ready cannot be added, but its drain can be ended.
+        let added = match self.control.add(id).await {
+            Ok(added) => added,
+            Err(_) if !self.stored_drains(id, &[]).is_empty() => Vec::new(),
+            Err(error) => return Err(error),
+        };
+
+        let drains = self.stored_drains(id, &added);
+        let mut troubles = Vec::new();
+        if let Err(reason) = self.drains.cluster.end(&drains).await {
+            troubles.push(format!(
+                "the drain has ended only at this picker, because {reason}; repeat the command later"
+            ));
+        }
+        self.drains.lift(&drains);
+        self.drains.step();
+
+        let mut endpoints = self.control.list();
+        endpoints.retain(|listed| added.iter().any(|other| other.endpoint == listed.endpoint));
+        Ok(PoolListing {
+            endpoints: self.describe_all(&endpoints),
+            troubles,
+        })
+    }
+
+    /// How far the drain of the endpoints that match `id` has got at all pickers.
+    pub(crate) fn progress(&self, id: &str) -> DrainAnswer {
+        // The list must show the same drains as the store.
+        self.drains.step();
+
+        let endpoints = self.control.matching(id);
+        let drains = self.stored_drains(id, &endpoints);
+        if drains.is_empty() {
+            return self.own_progress(id);
+        }
+
+        let endpoints = self.describe_all(&endpoints);
+        self.drains.cluster.answer(endpoints, &drains)
+    }
+
+    /// The same at this picker alone. It counts only its own requests, because the others may go on.
+    pub(crate) fn own_progress(&self, id: &str) -> DrainAnswer {
+        let roster = self.engines.current();
+        let matching = self.control.matching(id);
+
+        let mut endpoints = self.describe_all(&matching);
+        for (endpoint, listed) in endpoints.iter_mut().zip(&matching) {
+            let monitored = roster.of(&listed.endpoint).cloned();
+            let engine = monitored.unwrap_or_else(|| Engine::at(endpoint.address));
+            endpoint.requests = self.decider.own_in_flight(&engine);
+        }
+
+        DrainAnswer {
+            pool: PoolListing {
+                endpoints,
+                troubles: Vec::new(),
+            },
+            drain: Some(DrainProgress::default()),
+        }
+    }
+
+    fn stored_drains(&self, id: &str, endpoints: &[ListedEndpoint]) -> Vec<PoolDrain> {
+        let endpoints: Vec<_> = endpoints.iter().map(DrainTarget::of).collect();
+        let mut drains = self.drains.stored().unwrap_or_default();
+        drains.retain(|drain| drain.is_meant_by(id, &endpoints));
+        drains
+    }
+
+    /// The pools whose manifests list the endpoint. Any other endpoint is in all pools of this picker.
+    fn pools_of(&self, listed: &ListedEndpoint) -> Vec<PoolName> {
+        let mut names = Vec::new();
+        for pool in &self.control.view().pools {
+            let mut endpoints = pool.all_endpoints();
+            if endpoints.any(|endpoint| endpoint.address == listed.endpoint.address) {
+                names.push(pool.pool.clone());
+            }
+        }
+        if names.is_empty() {
+            names = self.drains.pools();
+        }
+
+        let pool = |name| PoolName {
+            cluster: self.drains.cluster_name.clone(),
+            name,
+        };
+        names.into_iter().map(pool).collect()
+    }
+}

@@ -1,0 +1,206 @@
+//! What any process does with the store's drains: it begins and ends them, and tells how far they have got.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_live::{DrainNewsByScorer, Member};
+use parking_lot::Mutex;
+use proto_api::v1::{self, PickerPresence};
+use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
+use router_discovery::DrainTarget;
+use tokio::time::{Instant, timeout};
+
+use super::known_set::KnownSet;
+use super::pickers::Pickers;
+use super::{PoolDrain, PoolName};
+use crate::listing::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
+
+/// How long a command waits until the pickers have applied its change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct ClusterDrains {
+    pub(super) member: Arc<Member>,
+    /// By cluster.
+    known: Mutex<BTreeMap<String, KnownSet>>,
+}
+
+impl ClusterDrains {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self {
+            member,
+            known: Mutex::default(),
+        }
+    }
+
+    pub(super) fn news(&self) -> DrainNewsByScorer {
+        self.member.drain_news().borrow().clone()
+    }
+
+    /// The drains of a cluster's pools; `None` until any scorer has been heard.
+    pub(super) fn in_cluster(&self, cluster: &str) -> Option<Vec<PoolDrain>> {
+        let news = self.news();
+        let sets = news.values().filter_map(|news| news.sets.get(cluster));
+
+        let mut known = self.known.lock();
+        let known = known.entry(cluster.to_owned()).or_default();
+        known.hear(sets, Instant::now());
+        Some(readable(known.drains()?))
+    }
+
+    /// Drains endpoints in their pools, and waits briefly until the pickers obey. Earlier drains of the
+    /// same endpoints are replaced.
+    ///
+    /// # Errors
+    /// Why the store may lack some of the drains.
+    pub(super) async fn begin(&self, wanted: &[(PoolName, DrainTarget)]) -> Result<(), String> {
+        let mut changes: BTreeMap<&str, DrainChange> = BTreeMap::new();
+        for (pool, target) in wanted {
+            let change = changes.entry(&pool.cluster).or_default();
+            let record = new_record(pool, target);
+            let is_listed = |other: &DrainRecord| {
+                other.pool == record.pool && other.endpoint == record.endpoint
+            };
+            if !change.begun.iter().any(is_listed) {
+                change.begun.push(record);
+            }
+        }
+
+        let mut begun = Vec::new();
+        for (cluster, mut change) in changes {
+            for earlier in self.in_cluster(cluster).unwrap_or_default() {
+                if wanted.contains(&(earlier.pool, earlier.target)) {
+                    change.ended.push(earlier.id);
+                }
+            }
+
+            let mut stored = self.change(cluster, &change).await?;
+            stored.retain(|drain| change.begun.iter().any(|record| record.id == drain.id));
+            if stored.len() < change.begun.len() {
+                return Err(store_is_full());
+            }
+            begun.extend(stored);
+        }
+
+        self.await_pickers(&begun, true).await;
+        Ok(())
+    }
+
+    /// Ends drains, and waits briefly until the pickers obey.
+    ///
+    /// # Errors
+    /// Why the store may still have some of the drains.
+    pub(super) async fn end(&self, drains: &[PoolDrain]) -> Result<(), String> {
+        let mut changes: BTreeMap<&str, DrainChange> = BTreeMap::new();
+        for drain in drains {
+            let change = changes.entry(&drain.pool.cluster).or_default();
+            change.ended.push(drain.id);
+        }
+
+        for (cluster, change) in changes {
+            self.change(cluster, &change).await?;
+        }
+        self.await_pickers(drains, false).await;
+        Ok(())
+    }
+
+    /// The answer about `endpoints`, for which the store has `drains`.
+    pub(super) fn answer(
+        &self,
+        endpoints: Vec<EndpointListing>,
+        drains: &[PoolDrain],
+    ) -> DrainAnswer {
+        let news = self.news();
+        let pickers = Pickers::of(&news);
+        let mut awaited = BTreeSet::new();
+        let mut troubles = BTreeSet::new();
+
+        for picker in drains.iter().flat_map(|drain| pickers.of_drain(drain)) {
+            if !picker.may_use_engine() {
+                continue;
+            }
+
+            let name = picker.name();
+            match picker.presence {
+                PickerPresence::Missing => awaited.insert(format!("{name}, which no scorer hears")),
+                PickerPresence::Vanished => troubles.insert(format!(
+                    "{name} has vanished without confirming the drain; if it still runs, it may use \
+                     the engine"
+                )),
+                PickerPresence::Joined | PickerPresence::Left => awaited.insert(name),
+            };
+        }
+
+        if !pickers.is_complete {
+            awaited.insert("a scorer that knows all pickers".to_owned());
+        }
+        if pickers.older > 0 {
+            troubles.insert(format!(
+                "pickers of an older release ({}) ignore this drain, and --wait does not wait for \
+                 them: drain the engine at each one that serves this pool",
+                pickers.older
+            ));
+        }
+
+        DrainAnswer {
+            pool: PoolListing {
+                endpoints,
+                troubles: troubles.into_iter().collect(),
+            },
+            drain: Some(DrainProgress {
+                is_shared: true,
+                awaited: awaited.into_iter().collect(),
+            }),
+        }
+    }
+
+    /// Returns the cluster's drains after the change.
+    async fn change(&self, cluster: &str, change: &DrainChange) -> Result<Vec<PoolDrain>, String> {
+        let request = v1::ChangeDrainsRequest {
+            cluster: cluster.to_owned(),
+            change: Some(change.into()),
+        };
+        let set = self.member.change_drains(request).await?;
+
+        let mut known = self.known.lock();
+        let known = known.entry(cluster.to_owned()).or_default();
+        known.hear([&set].into_iter(), Instant::now());
+        Ok(readable(&set.drains))
+    }
+
+    /// Waits until every joined picker of the drains' pools has applied them, or has dropped them.
+    async fn await_pickers(&self, drains: &[PoolDrain], are_applied: bool) {
+        let mut news = self.member.drain_news();
+        let obeyed = news.wait_for(|news| {
+            let pickers = Pickers::of(news);
+            let mut all = drains.iter().flat_map(|drain| pickers.of_drain(drain));
+            all.all(|picker| !picker.is_joined() || picker.applied.is_some() == are_applied)
+        });
+
+        // A picker that is slower is named in the answer.
+        let _ = timeout(APPLY_TIMEOUT, obeyed).await.map(drop);
+    }
+}
+
+fn new_record(pool: &PoolName, target: &DrainTarget) -> DrainRecord {
+    DrainRecord {
+        id: DrainId(rand::random()),
+        began_at: RouteRecorded::BY_STORE,
+        cluster: pool.cluster.clone(),
+        pool: pool.name.clone(),
+        endpoint: target.to_record(),
+    }
+}
+
+fn readable(records: &[v1::DrainRecord]) -> Vec<PoolDrain> {
+    let records = records.iter().cloned().map(DrainRecord::from);
+    records.filter_map(PoolDrain::from_record).collect()
+}
+
+fn store_is_full() -> String {
+    format!(
+        "the store keeps at most {} drains of a pool, and {} in all",
+        DrainRecord::PER_POOL_MAX,
+        DrainRecord::PER_STORE_MAX
+    )
+}

@@ -1,0 +1,210 @@
+//! When a drain ends because its engine has left the pool.
+//!
+//! A picker *holds* a drain while it lists the engine. A picker for which the engine has left ends the
+//! drain in the store, but only when no other picker holds it. So one picker with a stale or empty view
+//! ends nothing. An engine that comes to the same address after all pickers saw it leave is another one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use router_discovery::Sighting;
+use tokio::time::Instant;
+
+/// How long a picker that has never listed the engine waits before it takes the engine for gone. The
+/// longer time is for an engine that other pickers may have from their own flags.
+const LEFT_OUT_FOR: Duration = Duration::from_secs(3);
+const UNLISTED_FOR: Duration = Duration::from_secs(3_600);
+
+/// How long a picker still counts that held the drain when it stopped. It may be restarting.
+const HOLDER_TTL: Duration = Duration::from_secs(600);
+
+/// Pickers see an engine leave within this time of each other. If the engine is back here and another
+/// picker goes on holding its drain, only this picker's view had failed.
+const SEEN_BY_ALL_WITHIN: Duration = Duration::from_secs(10);
+
+/// What the other pickers of the pool say of one drain.
+#[derive(Debug, Default)]
+pub(super) struct OtherPickers {
+    /// For each picker that is heard and has applied the drain, whether it holds the drain.
+    pub(super) holds: BTreeMap<u64, bool>,
+    /// Some picker may list the engine without being in `holds`.
+    pub(super) are_uncertain: bool,
+}
+
+/// What one picker has seen of a drained engine.
+#[derive(Debug, Default)]
+pub(super) struct DrainEnding {
+    was_present: bool,
+    has_left: bool,
+    /// The last sighting, and since when it has been that.
+    sighted: Option<(Sighting, Instant)>,
+    /// When each other picker was last heard to hold the drain, while this one did not list the engine.
+    holders: BTreeMap<u64, Instant>,
+    is_due: bool,
+}
+
+impl DrainEnding {
+    pub(super) fn observe(&mut self, sighting: Sighting, others: &OtherPickers, now: Instant) {
+        let since = match self.sighted {
+            Some((last, since)) if last == sighting => since,
+            _ => now,
+        };
+        self.sighted = Some((sighting, since));
+        let lasted = now - since;
+
+        let is_held_by_other = others.holds.values().any(|holds| *holds);
+        self.has_left = match sighting {
+            Sighting::Present => {
+                self.was_present = true;
+                self.has_left && !(is_held_by_other && lasted >= SEEN_BY_ALL_WITHIN)
+            }
+            Sighting::LeftOut => self.has_left || self.was_present || lasted >= LEFT_OUT_FOR,
+            Sighting::Unlisted => self.has_left || self.was_present || lasted >= UNLISTED_FOR,
+            Sighting::EmptyPool => self.has_left || self.was_present,
+            Sighting::Unknown => self.has_left,
+        };
+
+        self.note_holders(others, now);
+        self.is_due = self.has_left && self.holders.is_empty() && !others.are_uncertain;
+    }
+
+    fn note_holders(&mut self, others: &OtherPickers, now: Instant) {
+        if self.is_held() {
+            self.holders.clear();
+            return;
+        }
+
+        for (&picker, &holds) in &others.holds {
+            if holds {
+                self.holders.insert(picker, now);
+            } else {
+                self.holders.remove(&picker);
+            }
+        }
+        self.holders
+            .retain(|_, heard_at| now - *heard_at < HOLDER_TTL);
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.was_present && !self.has_left
+    }
+
+    /// Whether this picker is to end the drain. It obeys the drain until then.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Sighting::{EmptyPool, LeftOut, Present, Unknown, Unlisted};
+
+    use super::*;
+
+    #[derive(Clone, Copy)]
+    enum Other {
+        Holds,
+        Lacks,
+        Stopped,
+        Unheard,
+    }
+    use Other::{Holds, Lacks, Stopped, Unheard};
+
+    /// The second of the first step after which the drain is due. A step has its second, this picker's
+    /// sighting, and what the one other picker says.
+    fn due_at(steps: &[(u64, Sighting, Other)]) -> Option<u64> {
+        let start = Instant::now();
+        let mut ending = DrainEnding::default();
+
+        for &(second, sighting, other) in steps {
+            let mut others = OtherPickers::default();
+            match other {
+                Holds | Lacks => others.holds = [(1, matches!(other, Holds))].into(),
+                Unheard => others.are_uncertain = true,
+                Stopped => {}
+            }
+
+            ending.observe(sighting, &others, start + Duration::from_secs(second));
+            if ending.is_due() {
+                return Some(second);
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn a_drain_ends_when_the_last_picker_has_seen_its_engine_leave() {
+        for gone in [LeftOut, Unlisted, EmptyPool] {
+            let steps = [(0, Present, Holds), (1, gone, Holds), (2, gone, Lacks)];
+            assert_eq!(due_at(&steps), Some(2), "{gone:?}");
+        }
+    }
+
+    #[test]
+    fn an_engine_that_takes_the_address_meanwhile_does_not_keep_the_drain() {
+        let steps = [
+            (0, Present, Holds),
+            (1, LeftOut, Holds),
+            (2, Present, Holds),
+            (5, Present, Lacks),
+        ];
+        assert_eq!(due_at(&steps), Some(5));
+    }
+
+    #[test]
+    fn one_pickers_empty_view_ends_nothing_even_while_the_other_restarts() {
+        let steps = [
+            (0, Present, Holds),
+            (1, EmptyPool, Holds),
+            (100, EmptyPool, Stopped),
+            (600, EmptyPool, Stopped),
+            (601, EmptyPool, Stopped),
+        ];
+        assert_eq!(due_at(&steps), Some(601));
+    }
+
+    #[test]
+    fn a_picker_whose_view_has_recovered_holds_the_drain_again() {
+        let steps = [
+            (0, Present, Holds),
+            (1, EmptyPool, Holds),
+            (2, Present, Holds),
+            (12, Present, Holds),
+            (9_000, Present, Stopped),
+        ];
+        assert_eq!(due_at(&steps), None);
+    }
+
+    #[test]
+    fn a_picker_that_stopped_before_the_engine_left_delays_nothing() {
+        let steps = [
+            (0, Present, Holds),
+            (1, Present, Stopped),
+            (2, LeftOut, Stopped),
+        ];
+        assert_eq!(due_at(&steps), Some(2));
+    }
+
+    #[test]
+    fn nothing_ends_while_the_other_pickers_are_not_heard() {
+        let steps = [
+            (0, Present, Lacks),
+            (1, LeftOut, Unheard),
+            (9_000, LeftOut, Unheard),
+        ];
+        assert_eq!(due_at(&steps), None);
+    }
+
+    #[test]
+    fn a_picker_that_never_listed_the_engine_trusts_only_a_source_that_could_list_it() {
+        for (sighting, expected) in [
+            (LeftOut, Some(3)),
+            (Unlisted, Some(3_600)),
+            (EmptyPool, None),
+            (Unknown, None),
+        ] {
+            let steps = [0, 3, 3_599, 3_600].map(|second| (second, sighting, Stopped));
+            assert_eq!(due_at(&steps), expected, "{sighting:?}");
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! A picker applies the drains of its pools, reports what it does about them, and ends those whose
+//! engines have left.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use common_live::{LinkState, Member};
+use common_server::audit::AUDIT;
+use parking_lot::Mutex;
+use proto_api::v1::{self, PickerPresence};
+use proto_model::DrainId;
+use router_decision::Decider;
+use router_discovery::{ListedEndpoint, PoolControl, SightedDrain};
+use router_monitor::{Engine, Engines, Roster};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::PoolDrain;
+use super::cluster::ClusterDrains;
+use super::ending::{DrainEnding, OtherPickers};
+use super::pickers::Pickers;
+
+/// How often the drained engines are looked at, besides when the pool or the scorers' news change.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// A decision that began before a drain can still choose the engine. It counts as in flight by then.
+const DECISIONS_END_WITHIN: Duration = Duration::from_secs(1);
+
+/// The pause after the store has not ended a drain.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long a new picker waits for the drains of its pools, and how often it looks.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+const START_TICK: Duration = Duration::from_millis(5);
+
+pub struct DrainFollower {
+    pub(super) cluster: ClusterDrains,
+    pub(super) control: PoolControl,
+    pub(super) engines: Arc<Engines>,
+    decider: Arc<Decider>,
+    /// `epp.cluster`, or empty.
+    pub(super) cluster_name: String,
+    has_scorers: bool,
+    /// `None` until any scorer has been heard.
+    followed: Mutex<Option<BTreeMap<DrainId, FollowedDrain>>>,
+}
+
+struct FollowedDrain {
+    drain: PoolDrain,
+    applied_at: Instant,
+    /// The drain was there when this picker started.
+    is_inherited: bool,
+    /// An operator has ended the drain here, and the store could not be told.
+    is_lifted: bool,
+    ending: DrainEnding,
+}
+
+impl DrainFollower {
+    #[must_use]
+    pub fn new(
+        member: Arc<Member>,
+        control: PoolControl,
+        engines: Arc<Engines>,
+        decider: Arc<Decider>,
+    ) -> Arc<Self> {
+        let settings = decider.settings();
+        Arc::new(Self {
+            cluster_name: settings.cluster.clone().unwrap_or_default(),
+            has_scorers: !settings.scorers.is_empty(),
+            cluster: ClusterDrains::new(member),
+            control,
+            engines,
+            decider,
+            followed: Mutex::default(),
+        })
+    }
+
+    /// Never returns.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(self.follow(), self.end_due_drains());
+    }
+
+    /// Returns when the first request may be routed: the pool's drains are in force, or no scorer can
+    /// name them in time.
+    pub async fn started(&self) {
+        let in_force = async {
+            while self.followed.lock().is_none() && self.may_hear_scorer() {
+                sleep(START_TICK).await;
+            }
+            while self.engines.current().view.drained != self.control.view().drained {
+                sleep(START_TICK).await;
+            }
+        };
+        let _ = timeout(START_TIMEOUT, in_force).await;
+    }
+
+    fn may_hear_scorer(&self) -> bool {
+        let member = &self.cluster.member;
+        let links = member.links();
+        if links.is_empty() {
+            return self.has_scorers || member.has_own_scorer();
+        }
+
+        let mut states = links.iter().map(|(_, state)| state);
+        states.any(|state| matches!(state, LinkState::Joining | LinkState::Joined))
+    }
+
+    async fn follow(&self) {
+        let mut news = self.cluster.member.drain_news();
+        let mut views = self.control.views();
+        loop {
+            self.step();
+            tokio::select! {
+                Ok(()) = news.changed() => {}
+                Ok(()) = views.changed() => {}
+                () = sleep(INTERVAL) => {}
+            }
+        }
+    }
+
+    /// The names of this picker's pools.
+    pub(super) fn pools(&self) -> Vec<String> {
+        let view = self.control.view();
+        if view.pools.is_empty() {
+            return vec![view.pool.clone()];
+        }
+        view.pools.iter().map(|pool| pool.pool.clone()).collect()
+    }
+
+    /// The store's drains of this picker's pools; `None` until any scorer has been heard.
+    pub(super) fn stored(&self) -> Option<Vec<PoolDrain>> {
+        let pools = self.pools();
+        let mut drains = self.cluster.in_cluster(&self.cluster_name)?;
+        drains.retain(|drain| pools.contains(&drain.pool.name));
+        Some(drains)
+    }
+
+    /// Stops obeying these drains, although the store has them.
+    pub(super) fn lift(&self, drains: &[PoolDrain]) {
+        for known in self
+            .followed
+            .lock()
+            .iter_mut()
+            .flat_map(BTreeMap::values_mut)
+        {
+            known.is_lifted |= drains.contains(&known.drain);
+        }
+    }
+
+    /// Puts the store's drains in force, and reports.
+    pub(super) fn step(&self) {
+        let mut followed = self.followed.lock();
+        let mut report = v1::DrainReport {
+            cluster: self.cluster_name.clone(),
+            pools: self.pools(),
+            drains: Vec::new(),
+        };
+
+        if let Some(stored) = self.stored() {
+            let is_first = followed.is_none();
+            let followed = followed.get_or_insert_default();
+            replace_drains(followed, stored, is_first);
+            report.drains = self.observe(followed);
+
+            let obeyed = followed
+                .values()
+                .filter(|known| !known.is_lifted && !known.ending.is_due());
+            self.control
+                .set_shared_drains(obeyed.map(|known| known.drain.target.clone()));
+        }
+        self.cluster.member.set_drain_report(report);
+    }
+
+    fn observe(&self, followed: &mut BTreeMap<DrainId, FollowedDrain>) -> Vec<v1::AppliedDrain> {
+        if followed.is_empty() {
+            return Vec::new();
+        }
+
+        let now = Instant::now();
+        let news = self.cluster.news();
+        let pickers = Pickers::of(&news);
+        let roster = self.engines.current();
+        let targets = followed.values().map(|known| &known.drain.target);
+        let sighted = self.control.sight(targets);
+
+        let mut applied = Vec::new();
+        for (known, sighted) in followed.values_mut().zip(sighted) {
+            let others = others_of(&pickers, &known.drain, self.cluster.member.id());
+            known.ending.observe(sighted.sighting, &others, now);
+            if known.is_inherited {
+                backdate(&known.drain, &sighted.endpoints, &roster);
+            }
+
+            let is_fresh = now - known.applied_at < DECISIONS_END_WITHIN;
+            applied.push(v1::AppliedDrain {
+                id: known.drain.id.0,
+                is_held: known.ending.is_held(),
+                is_in_use: is_fresh || self.uses(&known.drain, &sighted, &roster),
+            });
+        }
+        applied
+    }
+
+    /// Whether stopping the engine could break a request or a KV transfer of this picker.
+    fn uses(&self, drain: &PoolDrain, sighted: &SightedDrain, roster: &Roster) -> bool {
+        // A pod that is not ready any more is in no list, and may still answer requests.
+        if sighted.endpoints.is_empty() {
+            let engine = drain.target.address().map(Engine::at);
+            return engine.is_some_and(|engine| self.decider.own_in_flight(&engine) > 0);
+        }
+
+        sighted.endpoints.iter().any(|listed| {
+            let Some(engine) = roster.of(&listed.endpoint) else {
+                return !listed.drained;
+            };
+            engine.drain().is_none()
+                || self.decider.own_in_flight(engine) > 0
+                || self.decider.use_of(engine).is_source
+        })
+    }
+
+    async fn end_due_drains(&self) {
+        let mut last_failure = None;
+        loop {
+            sleep(INTERVAL).await;
+            let due = self.due_drains();
+            if due.is_empty() {
+                continue;
+            }
+
+            let Err(reason) = self.cluster.end(&due).await else {
+                for drain in &due {
+                    let endpoint = drain.target.to_record().name;
+                    tracing::info!(target: AUDIT, endpoint, "a drain ends: its engine has left");
+                }
+                continue;
+            };
+
+            if last_failure.as_ref() != Some(&reason) {
+                tracing::warn!(
+                    reason,
+                    "the store keeps the drain of an engine that has left"
+                );
+                last_failure = Some(reason);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn due_drains(&self) -> Vec<PoolDrain> {
+        let followed = self.followed.lock();
+        let all = followed.iter().flat_map(BTreeMap::values);
+        let due = all.filter(|known| known.ending.is_due());
+        due.map(|known| known.drain.clone()).collect()
+    }
+}
+
+/// Keeps what is known of the drains that go on.
+fn replace_drains(
+    followed: &mut BTreeMap<DrainId, FollowedDrain>,
+    stored: Vec<PoolDrain>,
+    is_first: bool,
+) {
+    let mut before = std::mem::take(followed);
+    for drain in stored {
+        let known = before.remove(&drain.id).unwrap_or_else(|| FollowedDrain {
+            drain,
+            applied_at: Instant::now(),
+            is_inherited: is_first,
+            is_lifted: false,
+            ending: DrainEnding::default(),
+        });
+        followed.insert(known.drain.id, known);
+    }
+}
+
+fn others_of(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> OtherPickers {
+    let mut others = OtherPickers {
+        are_uncertain: !pickers.is_complete,
+        ..OtherPickers::default()
+    };
+
+    for picker in pickers.of_drain(drain) {
+        if picker.id == own_id || picker.presence == PickerPresence::Vanished {
+            continue;
+        }
+
+        if picker.is_joined() && picker.applied.is_some() {
+            others.holds.insert(picker.id, picker.holds_drain());
+        } else {
+            others.are_uncertain |= picker.applied.is_none() || picker.holds_drain();
+        }
+    }
+    others
+}
+
+/// A picker that starts after `pool drain --wait` has ended must not make the engine a P2P source again.
+fn backdate(drain: &PoolDrain, endpoints: &[ListedEndpoint], roster: &Roster) {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let age = now.saturating_sub(Duration::from_micros(drain.began_at.0));
+
+    for listed in endpoints {
+        if let Some(engine) = roster.of(&listed.endpoint) {
+            engine.backdate_drain(age);
+        }
+    }
+}

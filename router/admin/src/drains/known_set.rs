@@ -1,0 +1,95 @@
+//! Which scorer's drains to believe. A scorer that lags or is stale must not undo a newer change, and
+//! the drains stay as they are while no scorer is reached.
+
+use std::time::Duration;
+
+use proto_api::v1;
+use tokio::time::Instant;
+
+/// A scorer stops being live 5 s after it has last heard its store. So if a live scorer has an older
+/// revision for longer than this, the store itself has gone back, as after a restore.
+const WENT_BACK_AFTER: Duration = Duration::from_secs(10);
+
+/// The drains of one cluster.
+#[derive(Debug, Default)]
+pub(super) struct KnownSet {
+    set: Option<v1::DrainSet>,
+    /// Since when the newest live scorer has had other drains, at an older revision.
+    differs_since: Option<Instant>,
+}
+
+impl KnownSet {
+    /// `None` until any scorer has been heard.
+    pub(super) fn drains(&self) -> Option<&[v1::DrainRecord]> {
+        self.set.as_ref().map(|set| &set.drains[..])
+    }
+
+    /// Takes what the scorers that are reached say at present.
+    pub(super) fn hear<'a>(&mut self, sets: impl Iterator<Item = &'a v1::DrainSet>, now: Instant) {
+        let Some(best) = sets.max_by_key(|set| (set.is_live, set.revision)) else {
+            self.differs_since = None;
+            return;
+        };
+
+        let known = self.set.as_ref();
+        let is_newer = known.is_none_or(|known| best.revision > known.revision);
+        let differs = best.is_live && known.is_some_and(|known| known.drains != best.drains);
+        self.differs_since = differs.then(|| self.differs_since.unwrap_or(now));
+
+        let has_gone_back = self
+            .differs_since
+            .is_some_and(|since| now - since >= WENT_BACK_AFTER);
+        if is_newer || has_gone_back {
+            self.set = Some(best.clone());
+            self.differs_since = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(revision: u64, is_live: bool, drains: usize) -> v1::DrainSet {
+        v1::DrainSet {
+            revision,
+            is_live,
+            drains: vec![v1::DrainRecord::default(); drains],
+        }
+    }
+
+    /// The number of known drains after each step, which has a second and the scorers' sets.
+    fn counts<const N: usize>(steps: [(u64, &[v1::DrainSet]); N]) -> [usize; N] {
+        let start = Instant::now();
+        let mut known = KnownSet::default();
+        steps.map(|(second, sets)| {
+            known.hear(sets.iter(), start + Duration::from_secs(second));
+            known.drains().unwrap().len()
+        })
+    }
+
+    #[test]
+    fn a_lagging_scorer_a_stale_one_and_none_at_all_undo_nothing() {
+        let counts = counts([
+            (0, &[set(5, true, 0), set(9, true, 1)]),
+            (1, &[set(5, true, 0)]),
+            (6, &[set(5, false, 0)]),
+            (100, &[set(5, false, 0)]),
+            (200, &[]),
+            (201, &[set(12, false, 2)]),
+        ]);
+        assert_eq!(counts, [1, 1, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn a_store_that_went_back_is_followed_even_beside_a_scorer_that_is_stuck() {
+        let scorers = [set(9, false, 1), set(2, true, 0)];
+        let counts = counts([
+            (0, &[set(9, true, 1)]),
+            (1, &scorers),
+            (11, &scorers),
+            (12, &scorers),
+        ]);
+        assert_eq!(counts, [1, 1, 0, 0]);
+    }
+}

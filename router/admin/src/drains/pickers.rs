@@ -1,0 +1,82 @@
+//! The pickers' reports about drains, from all scorers that are reached.
+
+use std::collections::BTreeMap;
+
+use common_live::DrainNewsByScorer;
+use proto_api::v1::{AppliedDrain, PickerPresence, ReportingPicker};
+
+use super::PoolDrain;
+
+pub(super) struct Pickers<'a> {
+    by_id: BTreeMap<u64, &'a ReportingPicker>,
+    /// Some scorer is reached that every picker has had the time to join.
+    pub(super) is_complete: bool,
+    /// Those of an older release, whatever their pools. Each calls only one scorer.
+    pub(super) older: u32,
+}
+
+/// One picker of a drain's pool.
+pub(super) struct PickerOfDrain<'a> {
+    pub(super) id: u64,
+    host: &'a str,
+    pub(super) presence: PickerPresence,
+    /// `None` if the picker has not heard of the drain.
+    pub(super) applied: Option<&'a AppliedDrain>,
+}
+
+impl<'a> Pickers<'a> {
+    pub(super) fn of(news: &'a DrainNewsByScorer) -> Self {
+        let mut by_id = BTreeMap::new();
+        for picker in news.values().flat_map(|news| &news.pickers) {
+            let known = by_id.entry(picker.id).or_insert(picker);
+            if picker.presence < known.presence {
+                *known = picker;
+            }
+        }
+
+        Self {
+            by_id,
+            is_complete: news.values().any(|news| news.is_settled),
+            older: news.values().map(|news| news.older_pickers).sum(),
+        }
+    }
+
+    /// Without those that have left on purpose.
+    pub(super) fn of_drain(&self, drain: &PoolDrain) -> impl Iterator<Item = PickerOfDrain<'a>> {
+        self.by_id.values().copied().filter_map(move |picker| {
+            let report = picker.report.as_ref()?;
+            let is_of_pool =
+                report.cluster == drain.pool.cluster && report.pools.contains(&drain.pool.name);
+            if !is_of_pool || picker.presence() == PickerPresence::Left {
+                return None;
+            }
+
+            let mut applied = report.drains.iter();
+            Some(PickerOfDrain {
+                id: picker.id,
+                host: &picker.host,
+                presence: picker.presence(),
+                applied: applied.find(|applied| applied.id == drain.id.0),
+            })
+        })
+    }
+}
+
+impl PickerOfDrain<'_> {
+    pub(super) fn is_joined(&self) -> bool {
+        self.presence == PickerPresence::Joined
+    }
+
+    /// A picker that is cut off keeps the drains that it has, so its last report stays true.
+    pub(super) fn may_use_engine(&self) -> bool {
+        self.applied.is_none_or(|applied| applied.is_in_use)
+    }
+
+    pub(super) fn holds_drain(&self) -> bool {
+        self.applied.is_some_and(|applied| applied.is_held)
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("the picker on {}", self.host)
+    }
+}

@@ -1,0 +1,340 @@
+//! A drain reaches all pickers of its pool, through the scorers and the store.
+
+mod support;
+
+use std::fs;
+use std::path::Path;
+
+use self::support::{
+    TestEngine, awaited, gateway, is_used, pool, progress, scorer_addresses, start_waiting,
+};
+use super::cluster::Cluster;
+use super::role::{Role, free_port, ready};
+use super::tls::certificates;
+use crate::running::{run, wait_for};
+
+/// A standalone that keeps its ports when it restarts.
+fn standalone(more: &[&str]) -> Role {
+    let [grpc, http] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let ports = [
+        "--bind",
+        "tcp://127.0.0.1:0",
+        "--grpc",
+        &grpc,
+        "--http",
+        &http,
+    ];
+
+    let role = Role::start(&[&["standalone"], &ports[..], more].concat());
+    ready(&role.at("http"));
+    role
+}
+
+#[test]
+fn one_command_drains_at_all_gateways_and_outlives_every_process() {
+    let mut cluster = Cluster::three();
+    let _ingestors = [cluster.ingestor(&[]), cluster.ingestor(&[])];
+    let mut scorers = [cluster.scorer(&[]), cluster.scorer(&[])];
+    for scorer in &scorers {
+        ready(&scorer.at("http"));
+    }
+
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let addresses = scorer_addresses(&scorers);
+    let endpoints = ["--endpoint", &drained.address, &other.address];
+    let start = |more: &[&str]| gateway(&addresses, &[&endpoints[..], more].concat());
+    let mut gateways = [start(&[]), start(&[])];
+    let elsewhere = start(&["--set", "epp.cluster=elsewhere"]);
+
+    // The first gateway waits for a request of the second one.
+    let held = drained.hold_request_of(&gateways[1]);
+    let said = pool(&gateways[0], &["drain", &drained.address]);
+    assert!(!said.contains("only this picker"), "{said}");
+    assert_eq!(
+        progress(&gateways[1], &drained)["endpoints"][0]["drained"],
+        true
+    );
+    assert!(is_used(&drained, &elsewhere));
+
+    let mut waiting = start_waiting(&gateways[0], &drained);
+    wait_for("one awaited picker", || {
+        (awaited(&gateways[0], &drained).len() == 1).then_some(())
+    });
+    assert_eq!(waiting.0.try_wait().expect("wait"), None);
+    drop(held);
+    let status = wait_for("the end of --wait", || waiting.0.try_wait().expect("wait"));
+    assert!(status.success());
+    assert!(!is_used(&drained, &gateways[0]) && !is_used(&drained, &gateways[1]));
+
+    for scorer in &mut scorers {
+        scorer.kill();
+    }
+    assert!(!is_used(&drained, &gateways[1]), "without any scorer");
+
+    gateways.iter_mut().for_each(Role::kill);
+    cluster.nodes.iter_mut().for_each(|node| node.role.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.role.again());
+    for scorer in &mut scorers {
+        scorer.again();
+        ready(&scorer.at("http"));
+    }
+    for gateway in &mut gateways {
+        gateway.again();
+        assert!(!is_used(&drained, gateway), "from its first request on");
+    }
+
+    pool(&gateways[1], &["add", &drained.address]);
+    assert!(is_used(&drained, &gateways[0]) && is_used(&drained, &gateways[1]));
+}
+
+#[test]
+fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
+    let scorer_address = format!("127.0.0.1:{}", free_port());
+    let scorers = format!("epp.scorers=[{scorer_address}]");
+    let cluster = Cluster::with(&["--set", &scorers]);
+    let ingestor = cluster.ingestor(&[]);
+    let scorer = cluster.scorer_at(&scorer_address, &[]);
+    ready(&scorer.at("http"));
+
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let endpoints = ["--endpoint", &drained.address, &other.address];
+    let gateways = [(); 2].map(|()| gateway(&scorer_address, &endpoints));
+
+    for process in [&scorer, &ingestor, &cluster.nodes[2].role] {
+        wait_for("the pickers' pool", || {
+            let listed = run(&["pool", "--http", &process.at("http")]).stdout;
+            String::from_utf8_lossy(&listed)
+                .contains(&drained.address)
+                .then_some(())
+        });
+
+        let said = pool(process, &["drain", &drained.address, "--wait"]);
+        assert!(said.contains("drained"), "{said}");
+        assert!(gateways.iter().all(|gateway| !is_used(&drained, gateway)));
+
+        pool(process, &["add", &drained.address]);
+        assert!(gateways.iter().all(|gateway| is_used(&drained, gateway)));
+    }
+
+    let url = scorer.at("http");
+    for refused in [
+        &["drain", "nobody"][..],
+        &["drain", &other.address, "--this-picker"],
+    ] {
+        let output = run(&[&["pool"], refused, &["--http", &url]].concat());
+        assert_eq!(output.status.code(), Some(2), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let endpoints = ["--endpoint", &drained.address, &other.address];
+    let newest = standalone(&[]);
+    let older_format = standalone(&["--set", "store.keep_format=true"]);
+    let no_scorer = format!("127.0.0.1:{}", free_port());
+
+    for (scorers, flags, reason) in [
+        (scorer_addresses(&[&newest]), &["--this-picker"][..], None),
+        (
+            scorer_addresses(&[&older_format]),
+            &[],
+            Some("older format"),
+        ),
+        (no_scorer, &[], Some("no scorer is reached")),
+    ] {
+        let [asked, unasked] = [(); 2].map(|()| gateway(&scorers, &endpoints));
+        let _held = drained.hold_request_of(&unasked);
+
+        let said = pool(
+            &asked,
+            &[&["drain", &drained.address, "--wait"], flags].concat(),
+        );
+        assert_eq!(
+            said.contains("only this picker"),
+            reason.is_some(),
+            "{said}"
+        );
+        assert!(said.contains(reason.unwrap_or("drained")), "{said}");
+        assert!(!is_used(&drained, &asked), "{said}");
+        assert_eq!(
+            progress(&unasked, &drained)["endpoints"][0]["drained"],
+            false
+        );
+    }
+}
+
+#[test]
+fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
+    let scorer = standalone(&[]);
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let endpoints = ["--endpoint", &drained.address, &other.address];
+    let [asked, frozen, mut dead] =
+        [(); 3].map(|()| gateway(&scorer_addresses(&[&scorer]), &endpoints));
+
+    frozen.signal("-STOP");
+    dead.kill();
+    pool(&asked, &["drain", &drained.address]);
+    wait_for("the dead picker to be given up", || {
+        let troubles = progress(&asked, &drained)["troubles"].to_string();
+        troubles.contains("has vanished").then_some(())
+    });
+    let names = awaited(&asked, &drained).join("; ");
+    assert!(names.contains("which no scorer hears"), "{names}");
+
+    frozen.signal("-CONT");
+    let said = pool(&asked, &["drain", &drained.address, "--wait"]);
+    assert!(said.contains("has vanished"), "{said}");
+    assert!(!is_used(&drained, &frozen));
+}
+
+/// Writes a pool with pods, each with its UID. A pod's name follows from its engine's port.
+fn write_pods(file: &Path, pods: &[(&TestEngine, &str)]) {
+    let mut ports = Vec::new();
+    let mut text = String::new();
+    for (engine, uid) in pods {
+        let (ip, port) = engine.address.split_once(':').expect("a port");
+        ports.push(format!("{{number: {port}}}"));
+        text += &format!(
+            "---\napiVersion: v1\nkind: Pod\nstatus: {{podIP: {ip}}}\n\
+             metadata: {{name: pod-{port}, uid: {uid}, labels: {{app: a}}, \
+             annotations: {{llm-d.ai/active-ports: '{port}'}}}}\n"
+        );
+    }
+
+    let pool = format!(
+        "apiVersion: inference.networking.k8s.io/v1\nkind: InferencePool\nmetadata: {{name: a}}\n\
+         spec: {{targetPorts: [{}], selector: {{matchLabels: {{app: a}}}}}}\n",
+        ports.join(", ")
+    );
+    let unfinished = file.with_extension("new");
+    fs::write(&unfinished, pool + &text).expect("written");
+    fs::rename(unfinished, file).expect("renamed");
+}
+
+#[test]
+fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let files = ["first.yaml", "second.yaml"].map(|name| folder.path().join(name));
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let with_pod = |file: &Path, uid: &str| write_pods(file, &[(&drained, uid), (&other, "o")]);
+
+    let scorer = standalone(&[]);
+    let mut gateways = files.each_ref().map(|file| {
+        with_pod(file, "one");
+        let manifests = ["--manifests", file.to_str().expect("UTF-8")];
+        gateway(&scorer_addresses(&[&scorer]), &manifests)
+    });
+    let await_listed = |gateway: &Role, count: usize| {
+        wait_for("the pool's change", || {
+            let listed = progress(gateway, &drained)["endpoints"].as_array()?.len();
+            (listed == count).then_some(())
+        });
+    };
+    let await_end = |gateway: &Role| {
+        wait_for("the drain's end", || {
+            (progress(gateway, &drained)["drain"]["shared"] == false).then_some(())
+        });
+    };
+
+    // Only the first gateway loses the pod. The second one waits for a round of reports after that.
+    pool(&gateways[0], &["drain", &drained.address, "--wait"]);
+    write_pods(&files[0], &[(&other, "o")]);
+    await_listed(&gateways[0], 0);
+    pool(&gateways[1], &["drain", &other.address, "--wait"]);
+    pool(&gateways[1], &["add", &other.address]);
+    assert!(!is_used(&drained, &gateways[1]));
+
+    write_pods(&files[1], &[(&other, "o")]);
+    for (gateway, file) in gateways.iter().zip(&files) {
+        await_end(gateway);
+        with_pod(file, "one");
+        await_listed(gateway, 1);
+        assert!(is_used(&drained, gateway));
+    }
+
+    // The pod is replaced under the same name and address while no picker runs.
+    pool(&gateways[0], &["drain", &drained.address]);
+    for gateway in &mut gateways {
+        assert_eq!(gateway.terminate(), Some(0));
+    }
+    with_pod(&files[0], "two");
+    gateways[0].again();
+    assert!(is_used(&drained, &gateways[0]));
+    await_end(&gateways[0]);
+}
+
+#[test]
+fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
+    let folder = tempfile::tempdir().expect("a folder");
+    certificates(folder.path());
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let allow = |file: &str, text: &str| fs::write(path(file), text).expect("written");
+    allow(
+        "at-store",
+        "administer certificate node\nwrite certificate scorer\n",
+    );
+    allow(
+        "at-scorer",
+        "write token picker p1cker\nadminister token trusted tru5ted\n",
+    );
+    allow("writer", "p1cker");
+    allow("administrator", "tru5ted");
+    super::tls::certificate(folder.path(), "scorer", "scorer.key", "scorer.pem");
+
+    let tls = |certificate: &str, key: &str| {
+        let [certificate, key, ca] = [certificate, key, "ca.pem"].map(path);
+        format!("certificate: {certificate}, key: {key}, ca: {ca}")
+    };
+    let node_tls = format!("store.tls={{{}}}", tls("cert.pem", "key.pem"));
+    let node_clients = format!("access.clients={}", path("at-store"));
+    let mut cluster = Cluster::with(&["--set", &node_tls, "--set", &node_clients]);
+
+    cluster.extra.clear();
+    let own = tls("scorer.pem", "scorer.key");
+    let scorer_tls = format!("store.tls={{{own}}}");
+    let access = format!("access={{{own}, clients: {}}}", path("at-scorer"));
+    let scorer = cluster.scorer(&["--set", &scorer_tls, "--set", &access]);
+
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [writer, administrator] = ["writer", "administrator"].map(|token| {
+        let access = format!(
+            "access={{ca: {}, token_file: {}}}",
+            path("ca.pem"),
+            path(token)
+        );
+        let more = [
+            "--set",
+            &access,
+            "--endpoint",
+            &drained.address,
+            &other.address,
+        ];
+        gateway(&scorer.at("grpc"), &more)
+    });
+
+    let await_answer = |gateway: &Role, expected: &str| {
+        wait_for(expected, || {
+            let said = pool(gateway, &["drain", &drained.address]);
+            assert!(said.contains("only this picker"), "{said}");
+            (said.contains(expected) && said.contains("right to administer")).then_some(())
+        });
+    };
+    await_answer(&writer, "refuses this process");
+    assert!(is_used(&drained, &administrator));
+    pool(&writer, &["add", &drained.address]);
+
+    await_answer(&administrator, "the store refuses the scorer");
+    assert!(is_used(&drained, &writer));
+
+    // The picker that may only write obeys a drain that has the right at every step.
+    allow(
+        "at-store",
+        "administer certificate node\nadminister certificate scorer\n",
+    );
+    wait_for("a shared drain", || {
+        let said = pool(&administrator, &["drain", &drained.address]);
+        (!said.contains("only this picker")).then_some(())
+    });
+    assert!(!is_used(&drained, &writer));
+}
