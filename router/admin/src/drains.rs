@@ -14,6 +14,7 @@
 //! | `follower` | a picker applies the drains of its pools, and reports |
 //! | `ending` | when a drain ends because its engine has left |
 //! | `at_picker` | a picker's answers to `pool drain` and `pool add` |
+//! | `without_picker` | the answers of any other process |
 
 mod at_picker;
 mod cluster;
@@ -21,11 +22,13 @@ mod ending;
 mod follower;
 mod known_set;
 mod pickers;
+mod without_picker;
 
 use proto_model::{DrainId, DrainRecord, Timestamp};
 use router_discovery::DrainTarget;
 
 pub use self::follower::DrainFollower;
+pub use self::without_picker::drain_routes;
 
 /// A pool as its pickers name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

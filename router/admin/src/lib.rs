@@ -9,7 +9,7 @@ mod operators;
 mod pool;
 
 pub use administer::Administration;
-pub use drains::DrainFollower;
+pub use drains::{DrainFollower, drain_routes};
 pub use listing::{
     DrainAnswer, DrainProgress, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
 };

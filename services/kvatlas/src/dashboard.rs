@@ -12,11 +12,13 @@ use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use common_live::Member;
+use router_admin::drain_routes;
 
 pub(crate) use self::answers::{FindingsAnswer, IndexSummary, ListedProcess, Scope};
 pub(crate) use self::overview::Overview;
 use crate::config::Config;
-use crate::roles::Process;
+use crate::roles::{Process, host_name};
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -61,6 +63,11 @@ pub(crate) fn routes(config: &Config, process: &Process) -> Router {
     tokio::spawn(process.roles.stop().run_until_cancelled_owned(recording));
 
     let mut router = api::routes(Arc::clone(&process.overview));
+    if let Some(member) = member_for_drains(&process.overview) {
+        let operators = config.epp.operator_networks.clone();
+        router = drain_routes(member, operators, router.clone()).merge(router);
+    }
+
     if config.dashboard {
         for (path, content_type, content) in FILES {
             router = router.route(
@@ -70,6 +77,20 @@ pub(crate) fn routes(config: &Config, process: &Process) -> Router {
         }
     }
     router
+}
+
+/// How a process without a picker reaches the store's drains: through its own scorer, or else through those
+/// that it knows. A picker has routes of its own.
+fn member_for_drains(overview: &Overview) -> Option<Arc<Member>> {
+    if overview.pool.get().is_some() {
+        return None;
+    }
+
+    let Some(scorer) = overview.scorer.get() else {
+        return overview.member.get().cloned();
+    };
+    let hub = Arc::clone(scorer.hub());
+    Some(Arc::new(Member::start(host_name(), Some(hub), None)))
 }
 
 pub(crate) fn is_file(path: &str) -> bool {

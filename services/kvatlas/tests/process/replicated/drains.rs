@@ -93,7 +93,7 @@ fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
     let scorers = format!("epp.scorers=[{scorer_address}]");
     let cluster = Cluster::with(&["--set", &scorers]);
     let ingestor = cluster.ingestor(&[]);
-    let scorer = cluster.scorer_at(&scorer_address, &[]);
+    let scorer = cluster.scorer_at(&scorer_address, "127.0.0.1:0", &[]);
     ready(&scorer.at("http"));
 
     let [drained, other] = [(); 2].map(|()| TestEngine::start());

@@ -1,0 +1,220 @@
+//! `pool drain` and `pool add` at a process without a picker: a scorer, an ingestor or a store node. It
+//! finds the endpoints in the pools that the pickers have published.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Path, Query, Request, State};
+use axum::http::{Extensions, StatusCode, Uri};
+use axum::response::Json;
+use axum::routing::{get, post};
+use common_live::Member;
+use common_server::audit::Caller;
+use ipnet::IpNet;
+use proto_model::DrainedEndpoint;
+use router_discovery::DrainTarget;
+use tower::ServiceExt;
+
+use super::cluster::ClusterDrains;
+use super::{PoolDrain, PoolName};
+use crate::listing::{DrainAnswer, EndpointListing, PoolListing};
+use crate::operators::{HttpError, authorize};
+use crate::pool::PoolEdit;
+
+const ONLY_AT_PICKER: &str = "this process has no pool of its own. It drains an endpoint for all \
+    pickers, and ends that drain; for anything else ask a gateway or a picker\n";
+
+struct WithoutPicker {
+    cluster: ClusterDrains,
+    operators: Vec<IpNet>,
+    pools: Router,
+}
+
+/// An endpoint of one pool that an operator has selected.
+struct Selected {
+    listing: EndpointListing,
+    target: DrainTarget,
+}
+
+/// The routes that change drains or tell their progress. `pools` answers `GET /v1/pools`, and `operators`
+/// are the networks from which a pool may be changed.
+pub fn drain_routes(member: Arc<Member>, operators: Vec<IpNet>, pools: Router) -> Router {
+    let process = WithoutPicker {
+        cluster: ClusterDrains::new(member),
+        operators,
+        pools,
+    };
+    Router::new()
+        .route("/v1/pool/drains", get(progress))
+        .route("/v1/pool/{change}", post(change))
+        .with_state(Arc::new(process))
+}
+
+async fn progress(
+    State(process): State<Arc<WithoutPicker>>,
+    Query(edit): Query<PoolEdit>,
+    extensions: Extensions,
+) -> Result<Json<DrainAnswer>, HttpError> {
+    if edit.this_picker {
+        return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
+    }
+
+    let selected = process.select(&edit.endpoint, extensions).await?;
+    Ok(Json(process.answer(&edit.endpoint, selected)))
+}
+
+async fn change(
+    State(process): State<Arc<WithoutPicker>>,
+    Path(change): Path<String>,
+    caller: Caller,
+    extensions: Extensions,
+    Json(edit): Json<PoolEdit>,
+) -> Result<Json<DrainAnswer>, HttpError> {
+    authorize(&caller, &process.operators)?;
+    let id = &edit.endpoint;
+    if edit.this_picker || !matches!(change.as_str(), "drain" | "add") {
+        return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
+    }
+
+    let selected = process.select(id, extensions).await?;
+    let changed = if change == "drain" {
+        process.begin(id, &selected).await
+    } else {
+        process.end(id, &selected).await
+    };
+    caller.audit(&format!("pool: {change} {id}"), changed.is_ok());
+
+    changed?;
+    let mut answer = process.answer(id, selected);
+    if change == "add" {
+        answer.drain = None;
+        answer.pool.troubles.clear();
+    }
+    Ok(Json(answer))
+}
+
+impl WithoutPicker {
+    /// The endpoints of all pools that match `id`. `extensions` identify the caller.
+    async fn select(&self, id: &str, extensions: Extensions) -> Result<Vec<Selected>, HttpError> {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = Uri::from_static("/v1/pools");
+        *request.extensions_mut() = extensions;
+
+        let Ok(response) = self.pools.clone().oneshot(request).await;
+        let status = response.status();
+        let body = to_bytes(response.into_body(), usize::MAX).await;
+        let body = body.map_err(|error| unreadable_pools(&error))?;
+        if status != StatusCode::OK {
+            return Err((status, String::from_utf8_lossy(&body).into_owned()));
+        }
+
+        let pools: PoolListing =
+            serde_json::from_slice(&body).map_err(|error| unreadable_pools(&error))?;
+        let all = pools.endpoints.into_iter().filter_map(Selected::of);
+        Ok(all
+            .filter(|endpoint| endpoint.target.matches_id(id))
+            .collect())
+    }
+
+    async fn begin(&self, id: &str, selected: &[Selected]) -> Result<(), HttpError> {
+        if selected.is_empty() {
+            let reason = format!("no picker has an endpoint {id:?}; `kvatlas pool` lists them\n");
+            return Err((StatusCode::NOT_FOUND, reason));
+        }
+
+        let wanted: Vec<_> = selected
+            .iter()
+            .map(|endpoint| endpoint.drained_by(id))
+            .collect();
+        self.cluster.begin(&wanted).await.map_err(|reason| {
+            let text =
+                format!("the drain may not be stored, because {reason}; drain at each picker\n");
+            (StatusCode::SERVICE_UNAVAILABLE, text)
+        })
+    }
+
+    async fn end(&self, id: &str, selected: &[Selected]) -> Result<(), HttpError> {
+        let drains = self.stored_drains(id, selected);
+        let is_in_service = |endpoint: &Selected| !endpoint.listing.drained;
+        if drains.is_empty() && !selected.iter().any(is_in_service) {
+            return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
+        }
+
+        self.cluster.end(&drains).await.map_err(|reason| {
+            let text = format!("the drain may not have ended, because {reason}\n");
+            (StatusCode::SERVICE_UNAVAILABLE, text)
+        })
+    }
+
+    fn stored_drains(&self, id: &str, selected: &[Selected]) -> Vec<PoolDrain> {
+        let news = self.cluster.news();
+        let clusters: BTreeSet<_> = news.values().flat_map(|news| news.sets.keys()).collect();
+        let targets: Vec<_> = selected
+            .iter()
+            .map(|endpoint| endpoint.target.clone())
+            .collect();
+
+        let all = clusters
+            .into_iter()
+            .filter_map(|cluster| self.cluster.in_cluster(cluster))
+            .flatten();
+        all.filter(|drain| drain.is_meant_by(id, &targets))
+            .collect()
+    }
+
+    /// The pickers publish their pools up to a second later, so the store's drains say what is drained.
+    fn answer(&self, id: &str, selected: Vec<Selected>) -> DrainAnswer {
+        let drains = self.stored_drains(id, &selected);
+
+        let mut endpoints = Vec::new();
+        for mut endpoint in selected {
+            let pool = endpoint.pool();
+            let covers =
+                |drain: &PoolDrain| drain.pool == pool && drain.target.covers(&endpoint.target);
+            let is_drained = drains.iter().any(covers);
+
+            let listing = &mut endpoint.listing;
+            listing.drained = is_drained;
+            listing.disagreement = None;
+            if is_drained {
+                "draining".clone_into(&mut listing.state);
+            } else if listing.state == "draining" {
+                "up".clone_into(&mut listing.state);
+            }
+            endpoints.push(endpoint.listing);
+        }
+        self.cluster.answer(endpoints, &drains)
+    }
+}
+
+impl Selected {
+    fn of(listing: EndpointListing) -> Option<Self> {
+        let target = DrainTarget::from_record(&DrainedEndpoint {
+            name: listing.name.clone(),
+            url: listing.url.clone(),
+            address: listing.address.to_string(),
+            pod_uid: listing.pod_uid.clone(),
+            listed_by: listing.listed_by.clone(),
+        })?;
+        Some(Self { listing, target })
+    }
+
+    fn pool(&self) -> PoolName {
+        PoolName {
+            cluster: self.listing.cluster.clone().unwrap_or_default(),
+            name: self.listing.pool.clone().unwrap_or_default(),
+        }
+    }
+
+    fn drained_by(&self, id: &str) -> (PoolName, DrainTarget) {
+        let is_peer = self.listing.peer.is_some();
+        (self.pool(), self.target.clone().as_meant_by(id, is_peer))
+    }
+}
+
+fn unreadable_pools(error: &dyn std::error::Error) -> HttpError {
+    let reason = format!("the list of the pools cannot be read: {error}\n");
+    (StatusCode::BAD_GATEWAY, reason)
+}
