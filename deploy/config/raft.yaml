@@ -27,5 +27,8 @@ epp:
   # Every role reports to the scorers, so that any page shows the whole cluster. A name
   # stands for all its addresses.
   scorers: [scorer:50051]
+  # Without access.clients, a drain reaches all pickers only if the network of these
+  # processes is listed here. Every machine in it may then change the pool.
+  # operator_networks: [10.0.0.0/24]
 telemetry:
   log_format: json

@@ -15,6 +15,9 @@ render() {
   shift
   {
     echo "# Written by deploy/kubernetes/render.sh. Set the image before you apply it."
+    if [[ "$file" == replicated.yaml ]]; then
+      echo "# For drains that reach all pickers, add epp.operator_networks: [POD_CIDR] to config.yaml below."
+    fi
     "${HELM:-helm}" template vllm-qwen3-32b "$here/../chart" --set image.repository=kvatlas \
       --set access.enabled=false "$@" | grep .
   } >"$file"

@@ -1,4 +1,5 @@
 # Written by deploy/kubernetes/render.sh. Set the image before you apply it.
+# For drains that reach all pickers, add epp.operator_networks: [POD_CIDR] to config.yaml below.
 ---
 # Source: kvatlas/templates/network-policy.yaml
 # Engines' event sockets and health checks know no clients.

@@ -69,6 +69,8 @@ pub struct Departure {
     pub at: Instant,
     /// The process has said that it leaves. Otherwise it has died, or is cut off.
     pub is_orderly: bool,
+    /// The process is a picker that has left only this scorer, as when the scorer has dropped out of DNS.
+    pub goes_on_routing: bool,
     /// The stream fell silent. The stream of a process that dies on a working machine is closed instead.
     pub is_silent: bool,
 }
@@ -159,6 +161,7 @@ impl Hub {
         let mut incoming = pin!(incoming);
         let mut sender = None;
         let mut is_leaving = false;
+        let mut goes_on_routing = false;
         let mut is_silent = false;
 
         while !is_leaving {
@@ -170,6 +173,7 @@ impl Hub {
             };
 
             is_leaving = message.leaving;
+            goes_on_routing = is_leaving && message.drains.is_some();
             if let Err(refusal) = self.receive(&mut sender, &outbox, message) {
                 outbox.refuse(refusal);
             }
@@ -179,6 +183,7 @@ impl Hub {
             let departure = Departure {
                 at: Instant::now(),
                 is_orderly: is_leaving,
+                goes_on_routing,
                 is_silent,
             };
             self.state.lock().depart(id, &outbox, departure);

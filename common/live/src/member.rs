@@ -57,6 +57,8 @@ pub(crate) struct Shared {
     /// The ids of the scorers that have a link.
     joined: watch::Sender<BTreeSet<u64>>,
     addresses: Option<Arc<ScorerAddresses>>,
+    /// Cancelled when the process leaves all scorers.
+    stop: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -78,6 +80,7 @@ impl Member {
         addresses: Option<Arc<ScorerAddresses>>,
     ) -> Self {
         let (events, waiting_events) = mpsc::channel(EVENTS_MAX);
+        let stop = CancellationToken::new();
         let shared = Arc::new(Shared {
             identity: v1::ProcessIdentity {
                 id: rand::random(),
@@ -91,10 +94,10 @@ impl Member {
             // No address may lead to the own scorer.
             joined: watch::Sender::new(own_hub.iter().map(|hub| hub.id).collect()),
             addresses,
+            stop: stop.clone(),
         });
 
         let tasks = TaskTracker::new();
-        let stop = CancellationToken::new();
         if let Some(hub) = own_hub {
             let target = Target::Own(hub);
             tasks.spawn(link::keep(Arc::clone(&shared), target, stop.clone()));

@@ -116,7 +116,8 @@ pub enum Denied {
     OtherSite,
     #[error(
         "the pool is not changed from {from}: ask at localhost on its own machine, or list the \
-         network in epp.operator_networks"
+         network in epp.operator_networks. A drain for all pickers needs the network of KVAtlas's \
+         processes in that setting at every scorer and store node"
     )]
     NotOperator { from: String },
 }

@@ -147,6 +147,9 @@ pub struct DrainProgress {
     pub is_shared: bool,
     /// Whoever has yet to confirm that the engine can be stopped.
     pub awaited: Vec<String>,
+    /// Other pickers of the pool that go on using the engine, because storing the drain has failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<String>,
 }
 
 /// An engine's latest metrics sample.

@@ -193,10 +193,10 @@ impl PoolControl {
         troubles
     }
 
-    /// Adds an endpoint, or ends this picker's drain of it.
+    /// Adds an endpoint, or ends this picker's drain of it. Returns none for a drained pod that is not ready.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         let existing = self.shared.change(|state| state.keep(wanted));
-        if !existing.is_empty() {
+        if !existing.is_empty() || self.shared.change(|state| state.undrain_unready(wanted)) {
             return Ok(existing);
         }
 

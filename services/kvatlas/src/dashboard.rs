@@ -79,8 +79,8 @@ pub(crate) fn routes(config: &Config, process: &Process) -> Router {
     router
 }
 
-/// How a process without a picker reaches the store's drains: through its own scorer, or else through those
-/// that it knows. A picker has routes of its own.
+/// How a process without a picker reaches the store's drains: through its own scorer and those that it knows,
+/// because pickers may not have found its own. A picker has routes of its own.
 fn member_for_drains(overview: &Overview) -> Option<Arc<Member>> {
     if overview.pool.get().is_some() {
         return None;
@@ -90,7 +90,9 @@ fn member_for_drains(overview: &Overview) -> Option<Arc<Member>> {
         return overview.member.get().cloned();
     };
     let hub = Arc::clone(scorer.hub());
-    Some(Arc::new(Member::start(host_name(), Some(hub), None)))
+    let member = overview.member.get();
+    let addresses = member.and_then(|member| member.addresses()).cloned();
+    Some(Arc::new(Member::start(host_name(), Some(hub), addresses)))
 }
 
 pub(crate) fn is_file(path: &str) -> bool {

@@ -642,6 +642,7 @@ components:
           properties:
             shared: {type: boolean, description: "The store has the drain, so all pickers of the pool obey it"}
             awaited: {type: array, items: *text, description: Whoever has yet to confirm that the engine can be stopped}
+            unreached: {type: array, items: *text, description: "Other pickers that go on using the engine, because storing the drain has failed. Only in the answer that begins a drain"}
         troubles: *texts
         own_part_only: *ownPartOnly
         endpoints:

@@ -17,7 +17,8 @@ use super::{Departure, Hub, PROCESSES_MAX};
 /// How often the store's drains are looked at.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Pickers join a scorer that has restarted within this time.
+/// The other pickers join a new scorer within this time of the first. None does while the scorer loads
+/// and is not in DNS.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// A picker whose connection was closed has ended, or joins again within this time.
@@ -68,10 +69,16 @@ impl Hub {
         let hub = Arc::clone(self);
 
         async move {
-            let started_at = Instant::now();
+            let mut first_picker_at = None;
             let mut sent = Arc::default();
             loop {
-                let news = hub.drain_news(&*store, started_at.elapsed() >= SETTLED_AFTER);
+                let mut news = hub.drain_news(&*store);
+                if !news.pickers.is_empty() {
+                    first_picker_at.get_or_insert_with(Instant::now);
+                }
+                news.is_settled =
+                    first_picker_at.is_some_and(|joined_at| joined_at.elapsed() >= SETTLED_AFTER);
+
                 if !is_same(&news, &sent) {
                     sent = Arc::new(news);
                 }
@@ -90,7 +97,7 @@ impl Hub {
         }
     }
 
-    fn drain_news(&self, store: &dyn DrainStore, is_settled: bool) -> v1::DrainNews {
+    fn drain_news(&self, store: &dyn DrainStore) -> v1::DrainNews {
         let pickers = self.reporting_pickers();
         let reports = pickers.iter().filter_map(|picker| picker.report.as_ref());
         let clusters: BTreeSet<&String> = reports.map(|report| &report.cluster).collect();
@@ -108,7 +115,7 @@ impl Hub {
         v1::DrainNews {
             sets,
             pickers,
-            is_settled,
+            is_settled: false,
             older_pickers: older_pickers.len() as u32,
         }
     }
@@ -154,7 +161,7 @@ fn presence(departure: Option<Departure>) -> Option<PickerPresence> {
     let Some(departure) = departure else {
         return Some(PickerPresence::Joined);
     };
-    let missing_for = if departure.is_silent {
+    let missing_for = if departure.is_silent || departure.goes_on_routing {
         MISSING_AFTER_SILENCE
     } else {
         MISSING_AFTER_CLOSE
@@ -163,7 +170,7 @@ fn presence(departure: Option<Departure>) -> Option<PickerPresence> {
     let age = departure.at.elapsed();
     if age >= LISTED_FOR {
         None
-    } else if departure.is_orderly {
+    } else if departure.is_orderly && !departure.goes_on_routing {
         Some(PickerPresence::Left)
     } else if age < missing_for {
         Some(PickerPresence::Missing)
@@ -190,7 +197,72 @@ pub(super) fn check_report(report: &v1::DrainReport) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
+    use futures::{StreamExt, stream};
+    use tokio::time::sleep;
+    use tokio_util::sync::CancellationToken;
+
     use super::*;
+    use crate::Member;
+
+    struct UnloadedStore;
+
+    impl DrainStore for UnloadedStore {
+        fn read(&self, _cluster: &str) -> Option<v1::DrainSet> {
+            None
+        }
+
+        fn change(
+            &self,
+            _request: v1::ChangeDrainsRequest,
+        ) -> BoxFuture<'_, Result<v1::DrainSet, Failure>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scorer_is_not_settled_before_pickers_have_found_it() {
+        let hub = Hub::new(drop);
+        tokio::spawn(hub.relay_drains(Arc::new(UnloadedStore)));
+        let member = Member::start("host".to_owned(), Some(hub), None);
+        let is_settled = || member.drain_news().borrow()[Member::OWN_SCORER].is_settled;
+
+        sleep(2 * SETTLED_AFTER).await;
+        member.set_drain_report(v1::DrainReport::default());
+        sleep(SETTLED_AFTER / 2).await;
+        assert!(!is_settled());
+
+        sleep(SETTLED_AFTER).await;
+        assert!(is_settled());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_picker_that_leaves_only_this_scorer_is_missing_for_drains_but_has_not_crashed() {
+        let hub = Hub::new(drop);
+        let last_message = v1::ProcessMessage {
+            identity: Some(v1::ProcessIdentity::default()),
+            leaving: true,
+            drains: Some(v1::DrainReport::default()),
+            ..v1::ProcessMessage::default()
+        };
+        let messages = stream::iter([last_message]).map(Ok);
+        let _answers = hub.join(messages, &CancellationToken::new());
+
+        sleep(2 * MISSING_AFTER_CLOSE).await;
+        let presence = hub.reporting_pickers()[0].presence();
+        assert_eq!(presence, PickerPresence::Missing);
+        assert!(hub.processes()[0].departure.unwrap().is_orderly);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_picker_that_stops_has_left() {
+        let hub = Hub::new(drop);
+        let member = Member::start("host".to_owned(), Some(Arc::clone(&hub)), None);
+        member.set_drain_report(v1::DrainReport::default());
+        sleep(INTERVAL).await;
+
+        member.leave().await;
+        assert_eq!(hub.reporting_pickers()[0].presence(), PickerPresence::Left);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_picker_is_missing_for_longer_than_one_whose_connection_was_closed() {
@@ -202,6 +274,7 @@ mod tests {
                 presence(Some(Departure {
                     at: departed_at,
                     is_orderly,
+                    goes_on_routing: false,
                     is_silent,
                 }))
             })

@@ -146,7 +146,7 @@ impl Keeper {
         self.release(link.scorer);
 
         if outcome.is_ok() {
-            leave(&link, incoming).await;
+            leave(&self.shared, &link, incoming).await;
         }
         outcome
     }
@@ -326,10 +326,13 @@ fn changes(
     sections.filter(move |(name, content)| before.get(name) != Some(content))
 }
 
-/// The scorer ends the stream when it has read the last message.
-async fn leave(link: &Link, incoming: ScorerStream) {
+/// The scorer ends the stream when it has read the last message. A picker that leaves only this scorer
+/// repeats its report about drains in that message, which tells the scorer that it goes on routing.
+async fn leave(shared: &Shared, link: &Link, incoming: ScorerStream) {
+    let report = shared.drains.report.borrow().clone();
     link.send(v1::ProcessMessage {
         leaving: true,
+        drains: report.filter(|_| !shared.stop.is_cancelled()),
         ..v1::ProcessMessage::default()
     });
     let _ = timeout(LEAVE_TIMEOUT, incoming.count()).await;

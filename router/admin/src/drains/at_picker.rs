@@ -2,12 +2,17 @@
 //!
 //! Both take effect at this picker whatever becomes of the store, and say so if they reach no other.
 
+use std::net::SocketAddr;
+
 use router_discovery::{DrainTarget, ListedEndpoint, PoolControlError};
 use router_monitor::Engine;
 
 use super::{PoolDrain, PoolName};
 use crate::listing::{DrainAnswer, DrainProgress, PoolListing};
 use crate::pool::PoolAdmin;
+
+const STORE_UNHEARD: &str = "the command has taken effect only at this picker, because no scorer \
+    tells it the store's drains. If the endpoint is drained for all pickers, repeat the command later";
 
 impl PoolAdmin {
     pub(crate) async fn drain(
@@ -27,10 +32,17 @@ impl PoolAdmin {
             wanted.extend(pools.map(|pool| (pool, target.clone())));
         }
 
+        // A scorer that does not answer is lost meanwhile, and with it the list of the pickers.
+        let mut others = self.drains.cluster.other_pickers(&wanted);
         if let Err(reason) = self.drains.cluster.begin(&wanted).await {
+            others.extend(self.drains.cluster.other_pickers(&wanted));
+
             let mut answer = self.own_progress(id);
             let trouble = format!("only this picker obeys the drain, because {reason}");
             answer.pool.troubles.push(trouble);
+            if !compat::is_older_format(&reason) {
+                answer.drain.get_or_insert_default().unreached = others.into_iter().collect();
+            }
             return Ok(answer);
         }
 
@@ -39,19 +51,33 @@ impl PoolAdmin {
 
     /// Adds an endpoint here, or ends its drain everywhere.
     pub(crate) async fn add(&self, id: &str) -> Result<PoolListing, PoolControlError> {
-        // A pod that is not ready cannot be added, but its drain can be ended.
-        let added = match self.control.add(id).await {
-            Ok(added) => added,
-            Err(_) if !self.stored_drains(id, &[]).is_empty() => Vec::new(),
-            Err(error) => return Err(error),
+        // A pod that is not ready is in no list. As an operator's endpoint it would stay for good.
+        let stored = self.stored_drains(id, &[]);
+        let is_discovered = stored.iter().any(|drain| drain.target.is_discovered_as(id));
+        let added = if is_discovered && self.control.matching(id).is_empty() {
+            Vec::new()
+        } else {
+            match self.control.add(id).await {
+                Ok(added) => added,
+                Err(_) if !stored.is_empty() => Vec::new(),
+                Err(error) => return Err(error),
+            }
         };
 
-        let drains = self.stored_drains(id, &added);
         let mut troubles = Vec::new();
+        if added.is_empty() {
+            troubles.push(format!(
+                "{id} is not listed at present, so no endpoint is added and only its drain ends"
+            ));
+        }
+
+        let drains = self.stored_drains(id, &added);
         if let Err(reason) = self.drains.cluster.end(&drains).await {
             troubles.push(format!(
                 "the drain has ended only at this picker, because {reason}; repeat the command later"
             ));
+        } else if drains.is_empty() && self.drains.misses_store() {
+            troubles.push(STORE_UNHEARD.to_owned());
         }
         self.drains.lift(&drains);
         self.drains.step();
@@ -91,12 +117,21 @@ impl PoolAdmin {
             endpoint.requests = self.decider.own_in_flight(&engine);
         }
 
+        // An engine that has left the pool may still answer requests.
+        let mut progress = DrainProgress::default();
+        if matching.is_empty()
+            && let Ok(address) = id.parse::<SocketAddr>()
+            && self.decider.own_in_flight(&Engine::at(address)) > 0
+        {
+            progress.awaited.push("this picker's requests".to_owned());
+        }
+
         DrainAnswer {
             pool: PoolListing {
                 endpoints,
                 troubles: Vec::new(),
             },
-            drain: Some(DrainProgress::default()),
+            drain: Some(progress),
         }
     }
 
@@ -125,5 +160,13 @@ impl PoolAdmin {
             name,
         };
         names.into_iter().map(pool).collect()
+    }
+}
+
+/// A store that keeps the format of release 4c3813dc has no drains. Operators then drain at each picker.
+mod compat {
+    /// The store's refusal reaches a picker only as text.
+    pub(super) fn is_older_format(reason: &str) -> bool {
+        reason.contains("older format")
     }
 }

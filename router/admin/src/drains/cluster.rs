@@ -150,8 +150,22 @@ impl ClusterDrains {
             drain: Some(DrainProgress {
                 is_shared: true,
                 awaited: awaited.into_iter().collect(),
+                unreached: Vec::new(),
             }),
         }
+    }
+
+    /// The names of the other pickers that are joined and serve any of these pools.
+    pub(super) fn other_pickers(&self, wanted: &[(PoolName, DrainTarget)]) -> BTreeSet<String> {
+        let news = self.news();
+        let pickers = Pickers::of(&news);
+
+        let all = wanted
+            .iter()
+            .flat_map(|(pool, _)| pickers.of_pool(pool, None));
+        all.filter(|picker| picker.is_joined() && picker.id != self.member.id())
+            .map(|picker| picker.name())
+            .collect()
     }
 
     /// Returns the cluster's drains after the change.

@@ -45,6 +45,11 @@ pub(super) struct DrainEnding {
 
 impl DrainEnding {
     pub(super) fn observe(&mut self, sighting: Sighting, others: &OtherPickers, now: Instant) {
+        // The engine's successor may have requests by now, so the drain must not come back.
+        if self.is_due {
+            return;
+        }
+
         let since = match self.sighted {
             Some((last, since)) if last == sighting => since,
             _ => now,
@@ -69,7 +74,7 @@ impl DrainEnding {
     }
 
     fn note_holders(&mut self, others: &OtherPickers, now: Instant) {
-        if self.is_held() {
+        if self.was_present && !self.has_left {
             self.holders.clear();
             return;
         }
@@ -85,8 +90,10 @@ impl DrainEnding {
             .retain(|_, heard_at| now - *heard_at < HOLDER_TTL);
     }
 
+    /// A picker that has not read its pool may list the engine, so it holds the drain too.
     pub(super) fn is_held(&self) -> bool {
-        self.was_present && !self.has_left
+        let is_unknown = matches!(self.sighted, Some((Sighting::Unknown, _)));
+        (self.was_present || is_unknown) && !self.has_left
     }
 
     /// Whether this picker is to end the drain. It obeys the drain until then.
@@ -183,6 +190,33 @@ mod tests {
             (2, LeftOut, Stopped),
         ];
         assert_eq!(due_at(&steps), Some(2));
+    }
+
+    #[test]
+    fn a_drain_that_was_due_does_not_come_back_onto_a_successor() {
+        let start = Instant::now();
+        let mut ending = DrainEnding::default();
+        ending.observe(Present, &OtherPickers::default(), start);
+        ending.observe(LeftOut, &OtherPickers::default(), start);
+
+        let newcomers = OtherPickers {
+            holds: [(1, true)].into(),
+            are_uncertain: true,
+        };
+        for second in [1, 60] {
+            ending.observe(Present, &newcomers, start + Duration::from_secs(second));
+            assert!(ending.is_due() && !ending.is_held(), "{second}");
+        }
+    }
+
+    #[test]
+    fn a_picker_holds_a_drain_until_it_has_read_its_pool() {
+        let mut ending = DrainEnding::default();
+        let held = [Unknown, LeftOut].map(|sighting| {
+            ending.observe(sighting, &OtherPickers::default(), Instant::now());
+            ending.is_held()
+        });
+        assert_eq!(held, [true, false]);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! A picker applies the drains of its pools, reports what it does about them, and ends those whose
 //! engines have left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -52,6 +53,11 @@ struct FollowedDrain {
     is_inherited: bool,
     /// An operator has ended the drain here, and the store could not be told.
     is_lifted: bool,
+    /// The engine's addresses, listed or not, at which this picker has requests.
+    busy_addresses: BTreeSet<SocketAddr>,
+    /// The engine is in no list, and may still answer requests of some picker. The store keeps the drain
+    /// meanwhile, because `pool drain --wait` learns of those requests only through it.
+    is_finishing: bool,
     ending: DrainEnding,
 }
 
@@ -135,6 +141,13 @@ impl DrainFollower {
         Some(drains)
     }
 
+    /// Whether this picker has scorers, and none of them tells it the store's drains at present.
+    pub(super) fn misses_store(&self) -> bool {
+        let news = self.cluster.news();
+        let mut sets = news.values().map(|news| &news.sets);
+        self.has_scorers && !sets.any(|sets| sets.contains_key(&self.cluster_name))
+    }
+
     /// Stops obeying these drains, although the store has them.
     pub(super) fn lift(&self, drains: &[PoolDrain]) {
         for known in self
@@ -185,30 +198,43 @@ impl DrainFollower {
 
         let mut applied = Vec::new();
         for (known, sighted) in followed.values_mut().zip(sighted) {
-            let others = others_of(&pickers, &known.drain, self.cluster.member.id());
+            let own_id = self.cluster.member.id();
+            let others = others_of(&pickers, &known.drain, own_id);
             known.ending.observe(sighted.sighting, &others, now);
             if known.is_inherited {
                 backdate(&known.drain, &sighted.endpoints, &roster);
             }
 
             let is_fresh = now - known.applied_at < DECISIONS_END_WITHIN;
+            let is_in_use = self.track_unlisted_requests(known, &sighted)
+                || is_fresh
+                || self.uses(&sighted, &roster);
+            known.is_finishing = sighted.endpoints.is_empty()
+                && (is_in_use || is_used_by_other(&pickers, &known.drain, own_id));
+
             applied.push(v1::AppliedDrain {
                 id: known.drain.id.0,
                 is_held: known.ending.is_held(),
-                is_in_use: is_fresh || self.uses(&known.drain, &sighted, &roster),
+                is_in_use,
             });
         }
         applied
     }
 
-    /// Whether stopping the engine could break a request or a KV transfer of this picker.
-    fn uses(&self, drain: &PoolDrain, sighted: &SightedDrain, roster: &Roster) -> bool {
-        // A pod that is not ready any more is in no list, and may still answer requests.
-        if sighted.endpoints.is_empty() {
-            let engine = drain.target.address().map(Engine::at);
-            return engine.is_some_and(|engine| self.decider.own_in_flight(&engine) > 0);
-        }
+    /// Returns whether this picker has requests at an address of the engine that is not listed any more,
+    /// as that of a terminating pod.
+    fn track_unlisted_requests(&self, known: &mut FollowedDrain, sighted: &SightedDrain) -> bool {
+        let endpoints = sighted.endpoints.iter();
+        let listed: BTreeSet<_> = endpoints.map(|listed| listed.endpoint.address).collect();
 
+        let busy = &mut known.busy_addresses;
+        busy.extend(listed.iter().copied().chain(known.drain.target.address()));
+        busy.retain(|address| self.decider.own_in_flight(&Engine::at(*address)) > 0);
+        !busy.is_subset(&listed)
+    }
+
+    /// Whether stopping a listed endpoint could break a request or a KV transfer of this picker.
+    fn uses(&self, sighted: &SightedDrain, roster: &Roster) -> bool {
         sighted.endpoints.iter().any(|listed| {
             let Some(engine) = roster.of(&listed.endpoint) else {
                 return !listed.drained;
@@ -250,7 +276,7 @@ impl DrainFollower {
     fn due_drains(&self) -> Vec<PoolDrain> {
         let followed = self.followed.lock();
         let all = followed.iter().flat_map(BTreeMap::values);
-        let due = all.filter(|known| known.ending.is_due());
+        let due = all.filter(|known| known.ending.is_due() && !known.is_finishing);
         due.map(|known| known.drain.clone()).collect()
     }
 }
@@ -268,10 +294,25 @@ fn replace_drains(
             applied_at: Instant::now(),
             is_inherited: is_first,
             is_lifted: false,
+            busy_addresses: BTreeSet::new(),
+            is_finishing: false,
             ending: DrainEnding::default(),
         });
         followed.insert(known.drain.id, known);
     }
+
+    for ended in before.values() {
+        let target = &ended.drain.target;
+        if followed.values().all(|known| known.drain.target != *target) {
+            let endpoint = target.to_record().name;
+            tracing::info!(target: AUDIT, endpoint, "a drain ends here: the store does not have it");
+        }
+    }
+}
+
+fn is_used_by_other(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> bool {
+    let mut others = pickers.of_drain(drain).filter(|picker| picker.id != own_id);
+    others.any(|picker| picker.presence != PickerPresence::Vanished && picker.may_use_engine())
 }
 
 fn others_of(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> OtherPickers {

@@ -39,6 +39,13 @@ impl KnownSet {
         let has_gone_back = self
             .differs_since
             .is_some_and(|since| now - since >= WENT_BACK_AFTER);
+        if has_gone_back && !is_newer {
+            tracing::warn!(
+                drains = best.drains.len(),
+                "the store has gone back, as after a restore or a loss of its data, and its drains \
+                 replace the known ones: check `kvatlas pool`, and drain again what is missing"
+            );
+        }
         if is_newer || has_gone_back {
             self.set = Some(best.clone());
             self.differs_since = None;

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use common_live::DrainNewsByScorer;
 use proto_api::v1::{AppliedDrain, PickerPresence, ReportingPicker};
 
-use super::PoolDrain;
+use proto_model::DrainId;
+
+use super::{PoolDrain, PoolName};
 
 pub(super) struct Pickers<'a> {
     by_id: BTreeMap<u64, &'a ReportingPicker>,
@@ -43,10 +45,18 @@ impl<'a> Pickers<'a> {
 
     /// Without those that have left on purpose.
     pub(super) fn of_drain(&self, drain: &PoolDrain) -> impl Iterator<Item = PickerOfDrain<'a>> {
+        self.of_pool(&drain.pool, Some(drain.id))
+    }
+
+    /// The same for a pool, whose drain may not be stored.
+    pub(super) fn of_pool(
+        &self,
+        pool: &PoolName,
+        drain: Option<DrainId>,
+    ) -> impl Iterator<Item = PickerOfDrain<'a>> {
         self.by_id.values().copied().filter_map(move |picker| {
             let report = picker.report.as_ref()?;
-            let is_of_pool =
-                report.cluster == drain.pool.cluster && report.pools.contains(&drain.pool.name);
+            let is_of_pool = report.cluster == pool.cluster && report.pools.contains(&pool.name);
             if !is_of_pool || picker.presence() == PickerPresence::Left {
                 return None;
             }
@@ -56,7 +66,7 @@ impl<'a> Pickers<'a> {
                 id: picker.id,
                 host: &picker.host,
                 presence: picker.presence(),
-                applied: applied.find(|applied| applied.id == drain.id.0),
+                applied: applied.find(|applied| Some(DrainId(applied.id)) == drain),
             })
         })
     }

@@ -37,14 +37,23 @@ impl DrainTarget {
     /// host means all its addresses, because a load balancer may change them.
     #[must_use]
     pub fn as_meant_by(mut self, id: &str, is_peer: bool) -> Self {
-        let host = self.url.host();
-        let is_host = self.listed_by == ListedBy::Operator && host.parse::<IpAddr>().is_err();
         let is_named = self.name == id || self.url.matches_text(id);
-
-        if is_named && (is_peer || is_host) {
+        if is_named && (is_peer || self.is_of_host_name()) {
             self.address = None;
         }
         self
+    }
+
+    /// Whether `id` selects this endpoint as a pod or as one address of a host name. Its source lists such
+    /// an endpoint again when it is ready.
+    #[must_use]
+    pub fn is_discovered_as(&self, id: &str) -> bool {
+        let is_address_of_host = self.is_of_host_name() && id.parse::<SocketAddr>().is_ok();
+        self.matches_id(id) && (self.listed_by == ListedBy::Pool || is_address_of_host)
+    }
+
+    fn is_of_host_name(&self) -> bool {
+        self.listed_by == ListedBy::Operator && self.url.host().parse::<IpAddr>().is_err()
     }
 
     /// `None` if the record's URL, address or source cannot be read.

@@ -82,6 +82,18 @@ impl EndpointSources {
         self.drains.own = own;
     }
 
+    /// Ends this picker's drain of a pod that is in no list. Returns false if `id` selects none.
+    pub(super) fn undrain_unready(&mut self, id: &str) -> bool {
+        let own = &mut self.drains.own;
+        let is_drained = own
+            .0
+            .values()
+            .flatten()
+            .any(|target| target.is_discovered_as(id));
+        own.retain(|target| !target.is_discovered_as(id));
+        is_drained
+    }
+
     fn has(&self, target: &DrainTarget, all: &[ListedEndpoint]) -> bool {
         let is_covered = |listed: &ListedEndpoint| target.covers(&DrainTarget::of(listed));
         let is_unready_pod = |pod: &Arc<PoolEndpoint>| {
@@ -273,6 +285,20 @@ mod tests {
                 assert_eq!(drained, expected, "{spelling}");
             }
         }
+    }
+
+    #[test]
+    fn the_drain_of_a_pod_that_is_not_ready_can_be_ended() {
+        let mut sources = pod_drained_by(ADDRESS);
+        let pod = PoolEndpoint::new("default/pod", ADDRESS.parse().unwrap());
+        sources.pool = Arc::new(PoolView {
+            unready: vec![Arc::new(pod)],
+            ..PoolView::default()
+        });
+
+        assert!(!sources.undrain_unready("10.0.0.2:80"));
+        assert!(sources.undrain_unready(ADDRESS));
+        assert_eq!(sources.drained_among(&[("default/pod", ADDRESS)]), 0);
     }
 
     #[test]

@@ -175,6 +175,10 @@ impl Picker {
         process.stop_after_drain(std::future::pending());
         let pool = self.pool;
 
+        // A standalone must be ready when it logs its addresses.
+        let has_own_scorer = self.scorers.member().has_own_scorer();
+        let drains_gate = (!has_own_scorer).then(|| process.readiness.gate("drains"));
+
         if let Some(departures) = pool.departures {
             let remover = DepartureRemover {
                 scorers: Arc::clone(&self.scorers),
@@ -216,6 +220,10 @@ impl Picker {
         process.roles.spawn(front_end, async move {
             // Meanwhile callers wait in the port's backlog.
             drains.started().await;
+            if let Some(gate) = &drains_gate {
+                gate.ready();
+            }
+
             let result = serving.await;
             self.scorers.stop().await;
             if draining.is_cancelled() {

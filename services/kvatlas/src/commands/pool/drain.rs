@@ -26,6 +26,7 @@ impl PoolClient<'_> {
             answer.pool.troubles.push(trouble);
         }
         if wait {
+            check_reaches_all(&answer)?;
             answer = self.wait_until_unneeded(endpoint, answer).await?;
         }
 
@@ -52,6 +53,9 @@ impl PoolClient<'_> {
     /// Polls until no picker has requests at the `drained` endpoints or names them as P2P sources.
     async fn wait_until_unneeded(&self, id: &str, drained: DrainAnswer) -> Result<DrainAnswer> {
         let is_shared = drained.drain.as_ref().map(|drain| drain.is_shared);
+        let selected = drained.pool.endpoints.clone();
+        check_drained(&selected)?;
+
         let mut answer = drained;
         let mut progress: Option<(String, Progress)> = None;
 
@@ -65,15 +69,10 @@ impl PoolClient<'_> {
             let before = std::mem::replace(&mut answer, self.progress(id, is_shared).await?).pool;
             let pool = &mut answer.pool;
             pool.endpoints.retain(|endpoint| {
-                let mut earlier = before.endpoints.iter();
+                let mut earlier = selected.iter();
                 earlier.any(|other| other.address == endpoint.address && other.url == endpoint.url)
             });
-            if let Some(reopened) = pool.endpoints.iter().find(|endpoint| !endpoint.drained) {
-                bail!(
-                    "{} takes requests again: do not stop it, or drain it anew",
-                    escaped(&reopened.name)
-                );
-            }
+            check_drained(&pool.endpoints)?;
 
             // Only the first answer says why a drain is not shared.
             if is_shared != Some(true) {
@@ -100,6 +99,31 @@ impl PoolClient<'_> {
         let (status, text) = self.ask.get(&url).await?;
         Ok(serde_json::from_str(&self.parse(status, text)?.json)?)
     }
+}
+
+/// Scripts stop the engine when `--wait` succeeds, so it fails if other pickers are known to go on.
+fn check_reaches_all(answer: &DrainAnswer) -> Result<()> {
+    if let Some(drain) = &answer.drain
+        && !drain.unreached.is_empty()
+    {
+        bail!(
+            "{}. Other pickers go on using the engine ({}), so do not stop it. Remove the cause \
+             and repeat the command, or run it with --this-picker at each picker",
+            escaped(&answer.pool.troubles.join("; ")),
+            escaped(&drain.unreached.join("; "))
+        );
+    }
+    Ok(())
+}
+
+fn check_drained(endpoints: &[EndpointListing]) -> Result<()> {
+    if let Some(reopened) = endpoints.iter().find(|endpoint| !endpoint.drained) {
+        bail!(
+            "{} takes requests again: do not stop it, or drain it anew",
+            escaped(&reopened.name)
+        );
+    }
+    Ok(())
 }
 
 /// What the command waits for; `None` if the engine can be stopped.

@@ -11,7 +11,7 @@ use self::support::{
 use super::cluster::Cluster;
 use super::role::{Role, free_port, ready};
 use super::tls::certificates;
-use crate::running::{run, wait_for};
+use crate::running::{run, text, wait_for};
 
 /// A standalone that keeps its ports when it restarts.
 fn standalone(more: &[&str]) -> Role {
@@ -265,6 +265,48 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
 }
 
 #[test]
+fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("pool.yaml");
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    write_pods(&file, &[(&drained, "one"), (&other, "o")]);
+
+    let scorer = standalone(&[]);
+    let manifests = ["--manifests", file.to_str().expect("UTF-8")];
+    let gateways = [(); 2].map(|()| gateway(&scorer_addresses(&[&scorer]), &manifests));
+    let [asked, busy] = &gateways;
+    let _held = drained.hold_request_of(busy);
+    pool(asked, &["drain", &drained.address]);
+
+    write_pods(&file, &[(&other, "o")]);
+    for gateway in &gateways {
+        wait_for("the pod's departure", || {
+            let answer = progress(gateway, &drained);
+            answer["endpoints"].as_array()?.is_empty().then_some(())
+        });
+    }
+
+    // Another drain takes a round of reports, after which the first one is due at both gateways.
+    pool(asked, &["drain", &other.address, "--wait"]);
+    pool(asked, &["add", &other.address]);
+    assert_eq!(awaited(asked, &drained).len(), 1);
+
+    let said = pool(asked, &["add", &drained.address]);
+    assert!(said.contains("only its drain ends"), "{said}");
+    assert!(!is_used(&drained, asked));
+}
+
+#[test]
+fn adding_at_a_picker_that_hears_no_scorer_says_so() {
+    let engine = TestEngine::start();
+    let no_scorer = format!("127.0.0.1:{}", free_port());
+    let asked = gateway(&no_scorer, &["--endpoint", &engine.address]);
+
+    let said = pool(&asked, &["add", &engine.address]);
+    assert!(said.contains("only at this picker"), "{said}");
+}
+
+#[test]
 fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     let folder = tempfile::tempdir().expect("a folder");
     certificates(folder.path());
@@ -322,6 +364,19 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     };
     await_answer(&writer, "refuses this process");
     assert!(is_used(&drained, &administrator));
+
+    // A script must not stop the engine that the other gateway uses.
+    let url = writer.at("http");
+    let refusal = wait_for("a --wait that knows the other gateway", || {
+        let output = run(&["pool", "drain", &drained.address, "--wait", "--http", &url]);
+        (!output.status.success()).then(|| text(&output.stderr))
+    });
+    assert!(refusal.contains("right to administer"), "{refusal}");
+    assert!(refusal.contains("--this-picker"), "{refusal}");
+    pool(
+        &writer,
+        &["drain", &drained.address, "--wait", "--this-picker"],
+    );
     pool(&writer, &["add", &drained.address]);
 
     await_answer(&administrator, "the store refuses the scorer");
