@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -33,9 +33,12 @@ const SECTIONS_MAX: usize = 64;
 
 const HOST_BYTES_MAX: usize = 256;
 
-/// How many processes are remembered after their streams have ended, and for how long.
+/// How many processes are remembered after their streams have ended.
 const DEPARTED_MAX: usize = 256;
-const DEPARTED_TTL: Duration = Duration::from_secs(3_600);
+
+/// How long a process is remembered after its stream has ended. It is long enough for an alert, and a
+/// process that was killed on purpose needs no command to be forgotten.
+pub const DEPARTED_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The pause between two messages to one picker, for each picker of its group. Urgent messages have a pause
 /// of their own, so a group gets at most 4,000 messages a second.
@@ -45,6 +48,8 @@ type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
 
 pub struct Hub {
     pub(crate) id: u64,
+    /// Unix time.
+    started_at_ms: u64,
     state: Mutex<HubState>,
     pub(crate) drains: DrainRelay,
     take_decisions: Box<DecisionSink>,
@@ -110,6 +115,7 @@ impl Hub {
     pub fn new(take_decisions: impl Fn(Vec<v1::Decision>) + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             id: rand::random(),
+            started_at_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
             state: Mutex::default(),
             drains: DrainRelay::default(),
             take_decisions: Box::new(take_decisions),
@@ -129,6 +135,7 @@ impl Hub {
 
         let greeting = v1::ScorerMessage {
             scorer: self.id,
+            started_at_ms: self.started_at_ms,
             ..v1::ScorerMessage::default()
         };
         outbox.into_stream(greeting)
@@ -320,9 +327,7 @@ impl HubState {
         id: u64,
         changes: impl IntoIterator<Item = (String, Bytes)>,
     ) -> Result<(), Status> {
-        let others = self.processes.iter().filter(|(other, _)| **other != id);
-        let others_bytes: usize = others.map(|(_, entry)| size(&entry.process.status)).sum();
-        let Some(entry) = self.processes.get_mut(&id) else {
+        let Some(entry) = self.processes.get(&id) else {
             return Ok(());
         };
 
@@ -336,12 +341,33 @@ impl HubState {
             let text = format!("a status may have at most {SECTIONS_MAX} sections");
             return Err(Status::invalid_argument(text));
         }
-        if others_bytes + size(&status) > STATUS_BYTES_MAX {
+        self.make_room(id, size(&status))?;
+
+        if let Some(entry) = self.processes.get_mut(&id) {
+            entry.process.status = status;
+        }
+        Ok(())
+    }
+
+    /// Forgets departed processes, the earliest first, until a status of process `id` fits. Otherwise a
+    /// process that crashes again and again would keep the living ones out.
+    fn make_room(&mut self, id: u64, status_bytes: usize) -> Result<(), Status> {
+        let others = self.processes.values().map(|entry| &entry.process);
+        let living = others.filter(|other| other.id != id && other.departure.is_none());
+        let living_bytes: usize = living.map(|other| size(&other.status)).sum();
+
+        let mut total_bytes = living_bytes + status_bytes;
+        if total_bytes > STATUS_BYTES_MAX {
             let text = format!("the statuses of all processes exceed {STATUS_BYTES_MAX} bytes");
             return Err(Status::resource_exhausted(text));
         }
 
-        entry.process.status = status;
+        for (_, departed_id) in self.departed().into_iter().rev() {
+            total_bytes += size(&self.processes[&departed_id].process.status);
+            if total_bytes > STATUS_BYTES_MAX {
+                self.processes.remove(&departed_id);
+            }
+        }
         Ok(())
     }
 
@@ -388,16 +414,73 @@ impl HubState {
         }
     }
 
-    fn forget_departed(&mut self) {
+    /// The time and the id of each departure, the earliest first.
+    fn departed(&self) -> Vec<(Instant, u64)> {
         let departure = |(id, entry): (&u64, &Entry)| Some((entry.process.departure?.at, *id));
         let mut departed: Vec<_> = self.processes.iter().filter_map(departure).collect();
         departed.sort_unstable();
+        departed
+    }
 
+    fn forget_departed(&mut self) {
+        let departed = self.departed();
         let surplus = departed.len().saturating_sub(DEPARTED_MAX);
         for (position, (departed_at, id)) in departed.into_iter().enumerate() {
             if position < surplus || departed_at.elapsed() > DEPARTED_TTL {
                 self.processes.remove(&id);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two processes with two fifths of the limit each, and process 3 without a status.
+    fn nearly_full(have_departed: bool) -> HubState {
+        let large = Bytes::from(vec![0; STATUS_BYTES_MAX / 5 * 2]);
+        let mut state = HubState::default();
+
+        for id in 1..=3 {
+            let mut process = KnownProcess {
+                id,
+                host: String::new(),
+                status: StatusSections::new(),
+                departure: None,
+            };
+            if id < 3 {
+                process.status.insert("pools".to_owned(), large.clone());
+                process.departure = have_departed.then(|| Departure {
+                    at: Instant::now() + Duration::from_secs(id),
+                    is_orderly: false,
+                    is_silent: false,
+                });
+            }
+
+            let entry = Entry {
+                process,
+                outbox: None,
+                picker: None,
+                drain_report: None,
+            };
+            state.processes.insert(id, entry);
+        }
+        state
+    }
+
+    #[test]
+    fn the_earliest_departed_processes_make_room_for_a_status_and_living_ones_do_not() {
+        let mut state = nearly_full(true);
+        state.make_room(3, 1).unwrap();
+        assert_eq!(state.processes.len(), 3);
+
+        state.make_room(3, STATUS_BYTES_MAX / 2).unwrap();
+        assert_eq!(Vec::from_iter(state.processes.into_keys()), [2, 3]);
+
+        let mut state = nearly_full(false);
+        let refusal = state.make_room(3, STATUS_BYTES_MAX / 2).unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
+        assert_eq!(state.processes.len(), 3);
     }
 }

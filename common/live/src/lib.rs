@@ -32,7 +32,7 @@ use tonic::Status;
 
 pub use addresses::{ScorerAddresses, ScorerChannel};
 pub use exchange::{Exchange, News, Received};
-pub use hub::{Departure, DrainStore, Hub, HubTraffic, KnownProcess};
+pub use hub::{DEPARTED_TTL, Departure, DrainStore, Hub, HubTraffic, KnownProcess};
 pub use member::{DrainNewsByScorer, LinkState, Member};
 
 /// The largest message of a stream, in either direction.

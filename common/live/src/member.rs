@@ -153,6 +153,14 @@ impl Member {
             .collect()
     }
 
+    /// The Unix time at which the scorer with this name has started. `None` unless it is joined.
+    #[must_use]
+    pub fn scorer_started_at_ms(&self, scorer: &str) -> Option<u64> {
+        let links = self.shared.links.lock();
+        let link = links.get(scorer)?.link.as_ref()?;
+        Some(link.scorer_started_at_ms)
+    }
+
     /// Sends encoded decisions to the scorer with this name. Returns false if it has no stream.
     pub fn report(&self, scorer: &str, decisions: &[Bytes]) -> bool {
         let links = self.shared.links.lock();

@@ -223,6 +223,10 @@ async fn a_scorer_keeps_the_last_status_and_knows_who_has_left_in_order() {
         .await;
     }
     assert_eq!(process().unwrap().host, "ingestor-0");
+    eventually("the scorer's start", || {
+        member.scorer_started_at_ms(&scorer.address.to_string()) > Some(0)
+    })
+    .await;
 
     member.leave().await;
     eventually("departure", || process().unwrap().departure.is_some()).await;

@@ -25,8 +25,7 @@ impl PoolListing {
 
         let mut listed = HashSet::new();
         open.chain(drained).filter(move |endpoint| {
-            let peer_url = endpoint.peer.as_ref().map(|_| &endpoint.url);
-            listed.insert((&endpoint.cluster, endpoint.address, peer_url))
+            listed.insert((&endpoint.cluster, endpoint.address, &endpoint.url))
         })
     }
 }

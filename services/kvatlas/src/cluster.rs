@@ -24,7 +24,7 @@ pub(crate) mod relay;
 mod status;
 
 pub(crate) use self::backlog::{Backlog, RequestFigures};
-pub(crate) use self::picker::PoolParts;
+pub(crate) use self::picker::{ListedPools, PoolParts};
 pub(crate) use self::pools::{Disagreements, merge_pools};
 pub(crate) use self::processes::{ClusterProcess, OtherProcesses, ProcessState, Processes};
 pub(crate) use self::publish::join;

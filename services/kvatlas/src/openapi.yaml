@@ -319,8 +319,8 @@ paths:
                   processes: *processes
                   under_way: {type: [object, "null"], description: "The requests at this moment, of `model` if that is given",
                     properties: {waiting_at_pickers: *count, longest_wait_seconds: *count, waiting_in_engines: *count, running: *count}}
-                  saturated: {type: array, description: The models whose working engines are all saturated, items: {type: object, properties: {model: *text, pool: *text}}}
-                  is_relayed: {type: boolean, description: "This process has no scorer, and has asked one"}
+                  saturated: {type: array, description: The models whose working engines are all saturated while requests wait, items: {type: object, properties: {model: *text, pool: *text}}}
+                  is_relayed: {type: boolean, description: "This process has no scorer or is not ready, and has asked a scorer"}
                   own_part_only: *ownPartOnly
                   source: {enum: [decisions, engines], description: "Without a decision in the last hour, engines' counters stand in"}
                   range: *range

@@ -46,6 +46,8 @@ pub(super) enum Target {
 pub(crate) struct Link {
     /// The scorer's random id.
     pub(crate) scorer: u64,
+    /// Unix time, by the scorer's clock.
+    pub(super) scorer_started_at_ms: u64,
     unsent: mpsc::Sender<v1::ProcessMessage>,
     /// Something was sent since the last heartbeat was due.
     has_sent: AtomicBool,
@@ -169,6 +171,7 @@ impl Keeper {
         let greeting = incoming.next().await.ok_or_else(ended)??;
         let link = Link {
             scorer: greeting.scorer,
+            scorer_started_at_ms: greeting.started_at_ms,
             unsent,
             has_sent: AtomicBool::new(false),
             overflowed: CancellationToken::new(),

@@ -14,6 +14,7 @@ use super::status::SaturatedModel;
 pub(crate) struct Backlog {
     /// One for each model.
     pub(crate) waiting: Vec<QueuedModel>,
+    /// Only those for which requests wait. A full KV cache alone harms nobody.
     pub(crate) saturated: BTreeSet<SaturatedModel>,
 }
 
@@ -28,7 +29,8 @@ pub(crate) struct RequestFigures {
 }
 
 impl Backlog {
-    pub(crate) fn of(processes: &Processes) -> Self {
+    /// `endpoints` are the merged pools of the `processes`.
+    pub(crate) fn of(processes: &Processes, endpoints: &[EndpointListing]) -> Self {
         let mut waiting: BTreeMap<&str, QueuedModel> = BTreeMap::new();
         let mut saturated = BTreeSet::new();
 
@@ -46,10 +48,9 @@ impl Backlog {
             }
         }
 
-        Self {
-            waiting: waiting.into_values().collect(),
-            saturated,
-        }
+        let waiting: Vec<_> = waiting.into_values().collect();
+        saturated.retain(|saturated| has_waiting_requests(saturated, &waiting, endpoints));
+        Self { waiting, saturated }
     }
 
     /// The figures of a base model, or with `None` those of the fleet. `engines` has each engine once.
@@ -83,9 +84,30 @@ impl Backlog {
     }
 }
 
+/// Whether requests for the model wait at a picker, or in an engine of its pool.
+fn has_waiting_requests(
+    saturated: &SaturatedModel,
+    waiting: &[QueuedModel],
+    endpoints: &[EndpointListing],
+) -> bool {
+    // Engines that list no model take requests for any.
+    let takes_any = saturated.model.is_empty();
+
+    let waits_at_picker = |queued: &QueuedModel| takes_any || queued.model == saturated.model;
+    let waits_in_engine = |endpoint: &EndpointListing| {
+        endpoint.peer.is_none()
+            && endpoint.pool.as_ref() == Some(&saturated.pool)
+            && (takes_any || endpoint.base_models.contains(&saturated.model))
+            && endpoint.load.as_ref().is_some_and(|load| load.waiting > 0)
+    };
+    waiting.iter().any(waits_at_picker) || endpoints.iter().any(waits_in_engine)
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use serde_json::json;
 
     use super::*;
     use crate::cluster::ClusterProcess;
@@ -112,7 +134,7 @@ mod tests {
             picker("b", "m", 4, 2),
             picker("c", "n", 1, 20),
         ];
-        let backlog = Backlog::of(&Processes::new(pickers));
+        let backlog = Backlog::of(&Processes::new(pickers), &[]);
 
         let waiting = |model| {
             let figures = backlog.figures(&[], model);
@@ -120,5 +142,36 @@ mod tests {
         };
         assert_eq!(waiting(Some("m")), (7, 9));
         assert_eq!(waiting(None), (8, 20));
+    }
+
+    #[test]
+    fn a_model_is_saturated_only_while_its_requests_wait() {
+        let is_saturated = |queued_model: &str, waiting_in_engine: u32| {
+            let mut status = status("gateway", "a", 0);
+            status.queue = Some(Arc::new(PickerQueue {
+                waiting: vec![QueuedModel {
+                    model: queued_model.to_owned(),
+                    requests: 1,
+                    longest_wait_s: 0,
+                }],
+                saturated: vec![SaturatedModel {
+                    model: "m".to_owned(),
+                    pool: "n/p".to_owned(),
+                }],
+            }));
+            let engine = json!({
+                "name": "e", "address": "127.0.0.1:1", "url": "", "listed_by": "pool",
+                "drained": false, "requests": 0, "pool": "n/p", "base_models": ["m"],
+                "load": {"waiting": waiting_in_engine, "running": 4, "kv_usage": 0.9},
+            });
+
+            let processes = Processes::new(vec![ClusterProcess::present(status)]);
+            let backlog = Backlog::of(&processes, &[serde_json::from_value(engine).unwrap()]);
+            !backlog.saturated.is_empty()
+        };
+
+        assert!(!is_saturated("other", 0));
+        assert!(is_saturated("other", 1));
+        assert!(is_saturated("m", 0));
     }
 }

@@ -16,15 +16,15 @@ pub(crate) struct PoolParts {
     pub(crate) prefill_rate: u32,
 }
 
-/// What a picker says of itself at one moment.
-pub(crate) struct PickerStatus {
-    pools: PickerPools,
-    loads: Vec<EndpointLoad>,
-    queue: PickerQueue,
+/// A picker's pools at one moment.
+pub(crate) struct ListedPools {
+    pools: Arc<PickerPools>,
+    loads: Arc<Vec<EndpointLoad>>,
 }
 
 impl PoolParts {
-    pub(crate) fn status(&self) -> PickerStatus {
+    /// Takes the lock of the in-flight requests for each endpoint.
+    pub(crate) fn list(&self) -> ListedPools {
         let roster = self.admin.engines.current();
         let listing = self.admin.listing();
 
@@ -32,17 +32,20 @@ impl PoolParts {
         let endpoints = pools.iter_mut().flat_map(|pool| &mut pool.endpoints);
         let loads = endpoints.map(EndpointLoad::take_from).collect();
 
-        PickerStatus {
-            pools: PickerPools {
+        ListedPools {
+            pools: Arc::new(PickerPools {
                 cluster: self.admin.decider.settings().cluster.clone(),
                 pools,
                 troubles: listing.troubles,
-            },
-            loads,
-            queue: PickerQueue {
-                waiting: self.admin.decider.queued(),
-                saturated: self.saturated_models(&roster),
-            },
+            }),
+            loads: Arc::new(loads),
+        }
+    }
+
+    pub(crate) fn queue(&self) -> PickerQueue {
+        PickerQueue {
+            waiting: self.admin.decider.queued(),
+            saturated: self.saturated_models(&self.admin.engines.current()),
         }
     }
 
@@ -102,7 +105,7 @@ impl PoolParts {
     }
 }
 
-impl PickerStatus {
+impl ListedPools {
     /// What is wrong with the pools as wholes. The findings about their endpoints are the cluster's.
     pub(crate) fn findings(&self) -> Vec<Diagnosis> {
         let pools = &self.pools.pools;
@@ -119,10 +122,9 @@ impl PickerStatus {
         found
     }
 
-    pub(crate) fn add_to(self, status: &mut Status) {
-        status.pools = Some(Arc::new(self.pools));
-        status.loads = Some(Arc::new(self.loads));
-        status.queue = Some(Arc::new(self.queue));
+    pub(crate) fn add_to(&self, status: &mut Status) {
+        status.pools = Some(Arc::clone(&self.pools));
+        status.loads = Some(Arc::clone(&self.loads));
     }
 }
 

@@ -9,12 +9,13 @@ use router_admin::{EndpointListing, PoolListing};
 use tokio::time::Instant;
 
 use super::processes::{ProcessState, Processes};
+use super::publish::pools_pause_max;
 use super::status::{EndpointLoad, PickerPool};
 use crate::findings::some_names;
 use crate::roles::FIXED_POOL;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that
-/// is shorter than this is not reported.
+/// is shorter than this is not reported. The pause between the lists of a large pool is added.
 const DISAGREEMENT_MIN: Duration = Duration::from_secs(3);
 
 /// The state of an endpoint at a picker that does not have it.
@@ -47,6 +48,7 @@ pub(crate) fn merge_pools(processes: &Processes) -> Option<PoolListing> {
 
     let mut merger = Merger {
         sources: &sources,
+        picker_counts: picker_counts(&sources),
         shares_pool: HashMap::new(),
     };
     let by_endpoint = opinions_by_endpoint(&sources).into_iter();
@@ -100,6 +102,15 @@ fn pools_at_pickers(processes: &Processes) -> Vec<PoolAtPicker<'_>> {
     sources
 }
 
+/// For each of the sorted `sources`, the number of pickers that have its pool.
+fn picker_counts(sources: &[PoolAtPicker<'_>]) -> Vec<usize> {
+    let pools = sources
+        .chunk_by(|one, other| one.cluster == other.cluster && one.pool.name == other.pool.name);
+    pools
+        .flat_map(|pickers| std::iter::repeat_n(pickers.len(), pickers.len()))
+        .collect()
+}
+
 /// In the order in which the endpoints are first listed.
 fn opinions_by_endpoint<'a>(sources: &[PoolAtPicker<'a>]) -> Vec<Vec<Opinion<'a>>> {
     let mut by_endpoint: Vec<Vec<Opinion<'_>>> = Vec::new();
@@ -123,16 +134,19 @@ fn opinions_by_endpoint<'a>(sources: &[PoolAtPicker<'a>]) -> Vec<Vec<Opinion<'a>
     by_endpoint
 }
 
-/// A peer is known by its URL, because each picker may resolve it to another address.
+/// Engines behind one proxy share an address, and differ in their URLs. A peer is known by its URL alone,
+/// because each picker may resolve it to another address.
 fn identity(endpoint: &EndpointListing) -> (Option<SocketAddr>, &str) {
     match endpoint.peer {
         Some(_) => (None, &endpoint.url),
-        None => (Some(endpoint.address), ""),
+        None => (Some(endpoint.address), &endpoint.url),
     }
 }
 
 struct Merger<'a> {
     sources: &'a [PoolAtPicker<'a>],
+    /// In the order of `sources`.
+    picker_counts: Vec<usize>,
     /// The answers of [`Self::is_expected_at`] for lists of fixed endpoints.
     shares_pool: HashMap<(usize, usize), bool>,
 }
@@ -169,6 +183,13 @@ impl Merger<'_> {
         let first = opinions
             .iter()
             .find(|opinion| sources[opinion.source].is_ready)?;
+
+        // Nearly always, every picker of the pool lists the endpoint, and in the same state.
+        let by_picker = opinions.chunk_by(|one, other| one.source == other.source);
+        let agrees = |opinion: &Opinion<'_>| opinion.endpoint.state == first.endpoint.state;
+        if by_picker.count() == self.picker_counts[first.source] && opinions.iter().all(agrees) {
+            return None;
+        }
 
         let mut pickers_by_state: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (index, source) in sources.iter().enumerate() {
@@ -267,7 +288,8 @@ impl Disagreements {
     /// Removes the disagreements that were not noted long enough ago.
     pub(crate) fn keep_lasting(&self, endpoints: &mut [EndpointListing]) {
         let since = self.since.lock();
-        let has_lasted = |began_at: &Instant| began_at.elapsed() >= DISAGREEMENT_MIN;
+        let duration_min = DISAGREEMENT_MIN + pools_pause_max(endpoints.len());
+        let has_lasted = |began_at: &Instant| began_at.elapsed() >= duration_min;
 
         for endpoint in endpoints {
             if endpoint.disagreement.is_some() && !since.get(&key(endpoint)).is_some_and(has_lasted)
@@ -365,6 +387,22 @@ mod tests {
                     .all(|endpoint| endpoint.disagreement.is_none())
             );
         }
+    }
+
+    #[test]
+    fn engines_with_several_urls_at_one_address_stay_apart() {
+        let behind_proxy = |name| {
+            let mut process = picker(name, "n/p", &[(1, "up"), (1, "silent")]);
+            let pools = Arc::get_mut(process.status.pools.as_mut().unwrap()).unwrap();
+            pools.pools[0].endpoints[1].url = "http://127.0.0.1:1/other".to_owned();
+            process
+        };
+        let processes = Processes::new(vec![behind_proxy("a"), behind_proxy("b")]);
+        let listing = merge_pools(&processes).unwrap();
+
+        let endpoints = listing.distinct_endpoints();
+        let states: Vec<_> = endpoints.map(|endpoint| &endpoint.state).collect();
+        assert_eq!(states, ["up", "silent"]);
     }
 
     #[test]

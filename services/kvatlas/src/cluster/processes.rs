@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use common_live::{Hub, StatusSections};
+use common_live::{DEPARTED_TTL, Hub, StatusSections};
 use parking_lot::Mutex;
 
 use super::status::{Identity, Phase, Status};
@@ -13,10 +13,6 @@ const REJOIN_GRACE: Duration = Duration::from_secs(3);
 
 /// How long a process is listed after it has left in order.
 const LEFT_TTL: Duration = Duration::from_secs(120);
-
-/// How long a vanished process is listed. It is long enough for an alert, and a process that was killed on
-/// purpose needs no command to be forgotten.
-const VANISHED_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// In the order of their roles and names.
 pub(crate) struct Processes(Vec<ClusterProcess>);
@@ -155,7 +151,7 @@ impl Processes {
         processes.retain(|process| match (process.state, process.gone_for) {
             (_, None) => true,
             (ProcessState::Left, Some(gone_for)) => gone_for < LEFT_TTL,
-            (_, Some(gone_for)) => gone_for < VANISHED_TTL,
+            (_, Some(gone_for)) => gone_for < DEPARTED_TTL,
         });
         Self(processes)
     }

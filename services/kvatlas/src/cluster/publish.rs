@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use common_live::{Member, ScorerAddresses, StatusSections};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval};
 
-use super::status::{INGEST_FINDINGS, Identity, LOADS, POOLS};
+use super::picker::PoolParts;
+use super::status::{INGEST_FINDINGS, Identity, POOLS, Status};
 use crate::config::{Config, Role};
 use crate::dashboard::Overview;
 use crate::roles::{Process, host_name};
@@ -14,11 +15,15 @@ use crate::roles::{Process, host_name};
 /// How often the status is checked for changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The sections that consist of counts, and so change all the time.
-const PACED_SECTIONS: [&str; 2] = [LOADS, INGEST_FINDINGS];
+/// The pause after a picker has listed its pools is a second for so many endpoints. Their loads take
+/// about 8 kB.
+const LISTED_ENDPOINTS_PER_S: usize = 200;
 
-/// What each of them may cost. The loads of 1,000 endpoints are then sent about every 5 s.
-const PACED_BYTES_PER_S: usize = 8 << 10;
+/// The same if the list has changed, and so was sent whole. These endpoints take about 35 kB.
+const SENT_ENDPOINTS_PER_S: usize = 80;
+
+/// What an ingestor's findings may cost. They have counts, and so change all the time.
+const FINDINGS_BYTES_PER_S: usize = 8 << 10;
 
 /// Names the process, and makes it known to the scorers of `epp.scorers`. A picker must have been built by
 /// now, because the process shares its stream.
@@ -59,74 +64,110 @@ async fn publish(overview: &Overview, member: &Member) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let mut pacer = Pacer::default();
-    loop {
+    let mut pools = None;
+    for second in 0.. {
         tick.tick().await;
-        let sections = overview.own_status().await.encode();
-        member.set_status(pacer.next(sections, Instant::now()));
+        if pacer.are_pools_due(second) {
+            pools = overview.pool.get().map(PoolParts::list);
+        }
+
+        let status = overview.own_status_with(pools.as_ref()).await;
+        member.set_status(pacer.next(status, second));
     }
 }
 
-/// Holds back changes of the [`PACED_SECTIONS`], the longer the larger a section is.
+/// The longest pause between two lists of a picker with so many endpoints.
+pub(super) fn pools_pause_max(endpoints: usize) -> Duration {
+    Duration::from_secs((endpoints / SENT_ENDPOINTS_PER_S) as u64)
+}
+
+/// Holds back changes of the large sections, the longer the larger they are. Its seconds are ticks of the
+/// [`INTERVAL`], so that a tick which comes a little early is not lost.
 #[derive(Default)]
 struct Pacer {
     published: StatusSections,
-    /// When each of these sections may change again.
-    due_at: [Option<Instant>; PACED_SECTIONS.len()],
+    /// Pools and loads are a pair, because loads are matched to endpoints by their positions.
+    pools_due_at: usize,
+    findings_due_at: usize,
 }
 
 impl Pacer {
-    fn next(&mut self, mut sections: StatusSections, now: Instant) -> StatusSections {
-        // Loads are matched to endpoints by their positions.
-        let has_new_pools = sections.get(POOLS) != self.published.get(POOLS);
+    fn are_pools_due(&self, second: usize) -> bool {
+        second >= self.pools_due_at
+    }
 
-        for (name, due_at) in PACED_SECTIONS.into_iter().zip(&mut self.due_at) {
-            let Some(content) = sections.get_mut(name) else {
-                continue;
+    fn next(&mut self, mut status: Status, second: usize) -> StatusSections {
+        if !self.are_pools_due(second) {
+            status.pools = None;
+            status.loads = None;
+        }
+        let mut sections = status.encode();
+
+        if let Some(loads) = &status.loads {
+            let endpoints_per_s = if sections.get(POOLS) == self.published.get(POOLS) {
+                LISTED_ENDPOINTS_PER_S
+            } else {
+                SENT_ENDPOINTS_PER_S
             };
-            let is_due = due_at.is_none_or(|due_at| due_at <= now) || has_new_pools;
-
-            match self.published.get(name) {
-                Some(published) if published == content => {}
-                Some(published) if !is_due => *content = published.clone(),
-                _ => {
-                    let pause_s = (content.len() / PACED_BYTES_PER_S) as u64;
-                    *due_at = Some(now + Duration::from_secs(pause_s));
-                }
-            }
+            self.pools_due_at = second + loads.len() / endpoints_per_s;
         }
 
-        self.published.clone_from(&sections);
-        sections
+        if second < self.findings_due_at {
+            sections.remove(INGEST_FINDINGS);
+        } else if let Some(findings) = sections.get(INGEST_FINDINGS)
+            && self.published.get(INGEST_FINDINGS) != Some(findings)
+        {
+            self.findings_due_at = second + findings.len() / FINDINGS_BYTES_PER_S;
+        }
+
+        self.published.extend(sections);
+        self.published.clone()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
+    use crate::cluster::status::tests::status;
+    use crate::cluster::status::{EndpointLoad, PickerPools};
 
-    /// The seconds in which new loads are published, if they change every second.
-    fn sent_at(loads_bytes: usize, pools_change_at: u8) -> Vec<u8> {
-        let start = Instant::now();
+    /// The seconds in which new loads are published, if they change every second. The list changes
+    /// as often if `is_flapping`.
+    fn sent_at(endpoints: usize, is_flapping: bool) -> Vec<usize> {
         let mut pacer = Pacer::default();
 
-        let is_sent = |second: &u8| {
-            let pools = vec![u8::from(*second >= pools_change_at)];
-            let sections = StatusSections::from([
-                (POOLS.to_owned(), Bytes::from(pools)),
-                (LOADS.to_owned(), Bytes::from(vec![*second; loads_bytes])),
-            ]);
-            let now = start + Duration::from_secs((*second).into());
-            pacer.next(sections, now)[LOADS][0] == *second
+        let is_sent = |second: &usize| {
+            let load = EndpointLoad {
+                usage: (0, 0, *second as u64),
+                ..EndpointLoad::default()
+            };
+            let mut status = status("gateway", "a:1", 0);
+            status.loads = Some(Arc::new(vec![load; endpoints]));
+            status.pools = Some(Arc::new(PickerPools {
+                cluster: None,
+                pools: Vec::new(),
+                troubles: Vec::from_iter(is_flapping.then(|| second.to_string())),
+            }));
+
+            let current = status.encode();
+            let published = pacer.next(status, *second);
+            assert_eq!(published.len(), current.len());
+
+            // New loads never go without their list, nor a new list without its loads.
+            let is_current = published == current;
+            if is_flapping {
+                assert_eq!(published[POOLS] == current[POOLS], is_current);
+            }
+            is_current
         };
-        (0..12).filter(is_sent).collect()
+        (0..25).filter(is_sent).collect()
     }
 
     #[test]
-    fn the_loads_of_a_large_pool_are_sent_less_often_but_with_every_change_of_the_pool() {
-        assert_eq!(sent_at(400, 99).len(), 12);
-        assert_eq!(sent_at(41_000, 99), [0, 5, 10]);
-        assert_eq!(sent_at(41_000, 2), [0, 2, 7]);
+    fn a_large_pool_is_sent_less_often_and_least_often_if_its_list_changes() {
+        assert_eq!(sent_at(150, true).len(), 25);
+        assert_eq!(sent_at(1_000, false), [0, 12, 17, 22]);
+        assert_eq!(sent_at(1_000, true), [0, 12, 24]);
+        assert_eq!(pools_pause_max(1_000), Duration::from_secs(12));
     }
 }

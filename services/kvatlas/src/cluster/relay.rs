@@ -5,8 +5,8 @@ mod service;
 
 use super::Status;
 
-pub(crate) use self::client::{NoScorer, ask_scorer};
-pub(crate) use self::service::add_service;
+pub(crate) use self::client::{NoScorer, ask_scorer, ask_scorer_while_not_ready};
+pub(crate) use self::service::{Admission, add_service};
 
 /// The routes whose answers are made of the processes' statuses.
 const STATUS_ROUTES: [&str; 3] = ["/v1/overview", "/v1/findings", "/v1/pools"];

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 const PROCESS: &str = "process";
 pub(super) const POOLS: &str = "pools";
-pub(super) const LOADS: &str = "loads";
+const LOADS: &str = "loads";
 const QUEUE: &str = "queue";
 const PUBLISHERS: &str = "publishers";
 pub(super) const INGEST_FINDINGS: &str = "ingest_findings";

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
     /// `true` (`--private`): every port but the clients' [serves only this machine](operations.md#private),
-    /// apart from probes and metrics. `false`: the ports are open on purpose. None: they are open,
-    /// and a process that looks closed warns.
+    /// apart from probes and metrics. The scorers of `epp.scorers` show this process's pool and findings
+    /// to their own callers. `false`: the ports are open on purpose. None: they are open, and a process
+    /// that looks closed warns.
     pub(crate) private: Option<bool>,
     /// This process's certificate (PEM file, with intermediate certificates). If set, the gRPC and
     /// HTTP ports accept only TLS, and the process presents the certificate to scorers. Read again

@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
 use super::fleet::{Component, Fleet};
 use super::overview::Overview;
-use crate::cluster::relay::{AskingProcess, NoScorer, SCORER_ROUTES, ask_scorer};
+use crate::cluster::relay::{
+    AskingProcess, NoScorer, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready,
+};
 use crate::cluster::{RequestFigures, SaturatedModel};
 use crate::findings::examine;
 
@@ -41,6 +43,9 @@ pub(super) fn routes(overview: Arc<Overview>) -> Router {
             router = router.route(path, get(refuse));
         }
         router = router.route_layer(from_fn_with_state(Arc::clone(&overview), ask_scorer));
+    } else if overview.is_one_of_several_scorers() {
+        let relay = from_fn_with_state(Arc::clone(&overview), ask_scorer_while_not_ready);
+        router = router.route_layer(relay);
     }
     router.with_state(overview)
 }
@@ -80,7 +85,7 @@ struct OverviewAnswer {
     processes: Vec<ListedProcess>,
     under_way: Option<RequestFigures>,
     saturated: Vec<SaturatedModel>,
-    /// The process that was asked has no scorer, and has passed the question on.
+    /// The process that was asked has passed the question on to a scorer.
     is_relayed: bool,
     #[serde(flatten)]
     scope: Scope,

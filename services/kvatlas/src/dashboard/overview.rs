@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 use super::fleet::{Component, Fleet};
 use crate::cluster::relay::AskingProcess;
 use crate::cluster::{
-    Backlog, ClusterProcess, Disagreements, Identity, OtherProcesses, Phase, PoolParts,
-    ProcessStatus, Processes, Status, merge_pools,
+    Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses, Phase,
+    PoolParts, ProcessStatus, Processes, Status, merge_pools,
 };
+use crate::config::Role;
 use crate::findings::{self, Evidence, SILENT_AFTER_S, examine, not_ready};
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
@@ -93,10 +94,25 @@ impl Overview {
         })
     }
 
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.report().ready
+    }
+
+    /// Whether this process is a scorer that knows of scorers to ask. A standalone is a cluster of its own.
+    pub(super) fn is_one_of_several_scorers(&self) -> bool {
+        let is_scorer = |identity: &Identity| identity.role == Role::Scorer.name();
+        self.identity.get().is_some_and(is_scorer) && self.member.get().is_some()
+    }
+
     /// What this process says of itself at this moment.
     pub(crate) async fn own_status(&self) -> Status {
+        let pools = self.pool.get().map(PoolParts::list);
+        self.own_status_with(pools.as_ref()).await
+    }
+
+    /// The same with pools that were listed earlier.
+    pub(crate) async fn own_status_with(&self, pools: Option<&ListedPools>) -> Status {
         let readiness = self.readiness.report();
-        let picker = self.pool.get().map(PoolParts::status);
 
         let mut found = Vec::new();
         if let Some(scorer) = self.scorer.get() {
@@ -108,16 +124,17 @@ impl Overview {
         }
         found.extend(readiness.waiting.into_iter().map(not_ready));
         found.extend(diagnosis::current());
-        found.extend(picker.iter().flat_map(|picker| picker.findings()));
+        found.extend(pools.into_iter().flat_map(ListedPools::findings));
 
         let mut status = Status::of(ProcessStatus {
             identity: self.identity.get().cloned().unwrap_or_default(),
             phase: self.phase(readiness.ready),
             findings: found,
         });
-        if let Some(picker) = picker {
-            picker.add_to(&mut status);
+        if let Some(pools) = pools {
+            pools.add_to(&mut status);
         }
+        status.queue = self.pool.get().map(|pool| Arc::new(pool.queue()));
         if let Some(ingestor) = self.ingestor.get() {
             status.set_ingestor(IngestReport::of(ingestor).await);
         }
@@ -142,7 +159,9 @@ impl Overview {
         let mut processes = vec![ClusterProcess::present(self.own_status().await)];
         let mut listed_ids = Vec::from_iter(self.member.get().map(|member| member.id()));
 
+        // A scorer that is not ready may have asked itself.
         if let Some(asking) = asking
+            && !listed_ids.contains(&asking.id)
             && let Some(status) = &asking.status
         {
             processes.push(ClusterProcess::present(status.clone()));
@@ -190,12 +209,21 @@ impl Overview {
             SILENT_AFTER_S
         };
 
+        let index = index.transpose()?;
+        let is_index_empty = index
+            .as_ref()
+            .is_some_and(|(endpoints, _)| endpoints.is_empty());
+
+        let pool = self.pools(processes, asking);
+        let endpoints = pool.as_ref().map_or(&[][..], |pool| &pool.endpoints);
+        let backlog = Backlog::of(processes, endpoints);
+
         Ok(Evidence {
-            index: index.transpose()?,
+            index,
             ingestors,
-            of_processes: findings::of_processes(processes),
-            pool: self.pools(processes, asking),
-            backlog: Backlog::of(processes),
+            of_processes: findings::of_processes(processes, is_index_empty),
+            pool,
+            backlog,
             silent_after_s,
         })
     }

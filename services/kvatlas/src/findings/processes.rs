@@ -7,7 +7,7 @@ use super::some_names;
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 
 /// A finding that several processes have is listed once, with their names.
-pub(crate) fn of_processes(processes: &Processes) -> Vec<Diagnosis> {
+pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<Diagnosis> {
     if let [only] = processes.all() {
         return only.status.process.findings.clone();
     }
@@ -38,19 +38,25 @@ pub(crate) fn of_processes(processes: &Processes) -> Vec<Diagnosis> {
     let vanished = all.filter(|process| process.state == ProcessState::Vanished);
     with_names
         .chain(vanished.map(has_vanished))
-        .chain(lacks_ingestor(processes))
+        .chain(lacks_ingestor(processes, is_index_empty))
         .collect()
 }
 
 /// Where scorers or store nodes report to each other, ingestors are expected to report too. Without one
 /// the index stops changing, and the store cannot tell that from idle engines.
-fn lacks_ingestor(processes: &Processes) -> Option<Diagnosis> {
+fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnosis> {
+    // An ingestor of an older release, or one without `epp.scorers`, fills the index and never reports.
+    let has_reported = |process: &ClusterProcess| process.status.publishers.is_some();
+    if !is_index_empty && !processes.all().iter().any(has_reported) {
+        return None;
+    }
+
     let of_index = processes
         .present()
         .filter(|process| matches!(process.identity().role.as_str(), "scorer" | "store"));
     let ingests = |process: &ClusterProcess| {
         let is_there = process.gone_for.is_none() || process.state == ProcessState::Reconnecting;
-        is_there && process.status.publishers.is_some()
+        is_there && has_reported(process)
     };
     if of_index.count() < 2 || processes.all().iter().any(ingests) {
         return None;
@@ -127,6 +133,8 @@ pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnos
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::cluster::{Identity, Phase, ProcessStatus, Status};
 
@@ -149,12 +157,16 @@ mod tests {
     }
 
     fn subjects(processes: Vec<ClusterProcess>) -> Vec<String> {
-        let found = of_processes(&Processes::new(processes)).into_iter();
+        subjects_beside_index(processes, false)
+    }
+
+    fn subjects_beside_index(processes: Vec<ClusterProcess>, is_index_empty: bool) -> Vec<String> {
+        let found = of_processes(&Processes::new(processes), is_index_empty).into_iter();
         found.map(|finding| finding.subject).collect()
     }
 
     #[test]
-    fn an_ingestor_is_missed_where_the_other_roles_of_the_index_report() {
+    fn an_ingestor_is_missed_if_the_index_is_empty_or_one_has_gone() {
         let of_role = |role: &str| {
             let mut status = Status::of(ProcessStatus {
                 identity: Identity {
@@ -169,11 +181,21 @@ mod tests {
             }
             ClusterProcess::present(status)
         };
-        let found = |roles: &[&str]| subjects(roles.iter().copied().map(of_role).collect());
+        let found = |roles: &[&str]| {
+            subjects_beside_index(roles.iter().copied().map(of_role).collect(), true)
+        };
 
         assert_eq!(found(&["scorer", "store"]), ["ingestors"]);
         assert!(found(&["scorer", "store", "ingestor"]).is_empty());
         assert!(found(&["scorer", "gateway"]).is_empty());
+
+        assert!(subjects(vec![of_role("scorer"), of_role("store")]).is_empty());
+
+        let mut left = of_role("ingestor");
+        left.state = ProcessState::Left;
+        left.gone_for = Some(Duration::from_secs(9));
+        let processes = vec![of_role("scorer"), of_role("store"), left];
+        assert_eq!(subjects(processes), ["ingestors"]);
     }
 
     #[test]

@@ -93,8 +93,7 @@ pub(crate) struct ScorerRole {
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
-    /// Its ports answer callers on other machines that they do not know.
-    admits_strangers: bool,
+    admission: relay::Admission,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -146,12 +145,18 @@ impl ScorerRole {
             (Routes::refusing(&scorer, config.cluster.clone()), None)
         };
 
+        let is_on_loopback = http.address()?.ip().to_canonical().is_loopback();
+        let admission = relay::Admission {
+            has_clients: config.access.clients.is_some(),
+            is_private: config.access.is_private() || is_on_loopback,
+        };
+
         Ok(Self {
             scorer,
             watches,
             routes,
             route_writing,
-            admits_strangers: config.access.clients.is_none() && !config.access.is_private(),
+            admission,
             replica_gates,
             models_gate: process.readiness.gate("models"),
             descriptions: None,
@@ -236,7 +241,7 @@ impl ScorerRole {
             .merge(process.routes())
             .route("/v1/ports", ports)
             .merge(more_routes);
-        relay::add_service(&mut more_services, router.clone(), self.admits_strangers);
+        relay::add_service(&mut more_services, router.clone(), self.admission);
 
         let grpc = Box::pin(scorer_server::serve_grpc(
             self.grpc,

@@ -27,15 +27,38 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 struct RelayService {
     /// The scorer's HTTP routes.
     routes: Router,
-    admits_strangers: bool,
+    admission: Admission,
 }
 
-/// Without `admits_strangers`, a process with an open port cannot lend its own rights to its callers.
-pub(crate) fn add_service(services: &mut MoreServices, routes: Router, admits_strangers: bool) {
-    let service = RelayService {
-        routes,
-        admits_strangers,
-    };
+/// What the scorer's own HTTP port demands of a caller. The relay demands the same, so that a process with
+/// an open port cannot lend its own rights to its callers.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Admission {
+    pub(crate) has_clients: bool,
+    /// The port serves only its own machine, by `access.private` or because it is bound to loopback.
+    pub(crate) is_private: bool,
+}
+
+impl Admission {
+    fn check(self, question: &RelayRequest) -> Result<(), Status> {
+        if self.has_clients && !question.is_identified {
+            return Err(Status::permission_denied(
+                "it answers only the clients that it lists, and this process lists none: ask the \
+                 scorer itself, or set access.clients here too",
+            ));
+        }
+        if self.is_private && !question.is_local {
+            return Err(Status::permission_denied(
+                "it is private or has its HTTP port on loopback, and the question comes from another \
+                 machine: ask on the machine of this process",
+            ));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn add_service(services: &mut MoreServices, routes: Router, admission: Admission) {
+    let service = RelayService { routes, admission };
     let server = OperatorsServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
 
     let timeout = RequestTimeout {
@@ -56,12 +79,7 @@ pub(crate) fn add_service(services: &mut MoreServices, routes: Router, admits_st
 impl Operators for RelayService {
     async fn relay(&self, call: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
         let question = call.into_inner();
-        if question.is_for_stranger && !self.admits_strangers {
-            return Err(Status::permission_denied(
-                "the scorer answers only callers that it knows, and this port knows none: ask on its \
-                 own machine, or set access.clients here too",
-            ));
-        }
+        self.admission.check(&question)?;
 
         let mut request = HttpRequest::new(Body::empty());
         *request.uri_mut() = relayed_uri(&question.target)?;
@@ -100,18 +118,16 @@ mod tests {
 
     use super::*;
 
-    async fn relay(
-        target: &str,
-        is_for_stranger: bool,
-        admits_strangers: bool,
-    ) -> Result<u32, Code> {
+    /// `caller` has the words `identified` and `local` as they apply.
+    async fn relay(target: &str, caller: &str, admission: Admission) -> Result<u32, Code> {
         let service = RelayService {
             routes: Router::new().fallback(get(async || "an answer")),
-            admits_strangers,
+            admission,
         };
         let question = RelayRequest {
             target: target.to_owned(),
-            is_for_stranger,
+            is_identified: caller.contains("identified"),
+            is_local: caller.contains("local"),
             ..RelayRequest::default()
         };
 
@@ -123,7 +139,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_routes_for_operators_are_answered() {
-        assert_eq!(relay("/v1/decisions?limit=1", false, false).await, Ok(200));
+        let open = Admission::default();
+        assert_eq!(relay("/v1/decisions?limit=1", "", open).await, Ok(200));
         for target in [
             "/v1/store/backup",
             "/v1/stats/../store/backup",
@@ -131,7 +148,7 @@ mod tests {
             "no path",
         ] {
             assert_eq!(
-                relay(target, false, false).await,
+                relay(target, "", open).await,
                 Err(Code::NotFound),
                 "{target}"
             );
@@ -139,11 +156,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scorer_that_knows_its_clients_answers_no_stranger_through_another_process() {
-        assert_eq!(relay("/v1/stats", true, true).await, Ok(200));
-        assert_eq!(
-            relay("/v1/stats", true, false).await,
-            Err(Code::PermissionDenied)
-        );
+    async fn a_scorer_demands_the_same_through_another_process_as_at_its_own_port() {
+        let callers = ["", "local", "identified", "identified local"];
+
+        for (has_clients, is_private, admitted) in [
+            (false, false, &callers[..]),
+            (true, false, &["identified", "identified local"][..]),
+            (false, true, &["local", "identified local"][..]),
+            (true, true, &["identified local"][..]),
+        ] {
+            let admission = Admission {
+                has_clients,
+                is_private,
+            };
+            for caller in callers {
+                let expected = if admitted.contains(&caller) {
+                    Ok(200)
+                } else {
+                    Err(Code::PermissionDenied)
+                };
+                let answer = relay("/v1/stats", caller, admission).await;
+                assert_eq!(answer, expected, "{caller:?} at {admission:?}");
+            }
+        }
     }
 }

@@ -264,6 +264,30 @@ fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is
 }
 
 #[test]
+fn a_scorer_that_is_not_ready_asks_another_or_says_that_it_has_only_its_own_part() {
+    // Nobody listens at the store's address, so neither scorer becomes ready.
+    let address = || format!("127.0.0.1:{}", free_port());
+    let store = address();
+    let start = |grpc: &str, other: &str| {
+        let http = address();
+        let ports = ["scorer", "--grpc", grpc, "--http", &http];
+        Role::start(&[&ports[..], &["--store", &store, "--scorer", other]].concat())
+    };
+    let (first_grpc, second_grpc) = (address(), address());
+
+    let first = start(&first_grpc, &second_grpc);
+    assert!(overview(&first.at("http"))["own_part_only"].is_string());
+
+    // The second scorer answers itself, and does not pass the question back.
+    let _second = start(&second_grpc, &first_grpc);
+    let relayed = wait_for("the answer of the second scorer", || {
+        let answer = overview(&first.at("http"));
+        (answer["is_relayed"] == true).then_some(answer)
+    });
+    assert!(relayed["own_part_only"].is_null(), "{relayed}");
+}
+
+#[test]
 fn the_requests_that_wait_at_all_gateways_are_a_figure_and_a_verdict() {
     let engine = LoadedEngine::start();
     engine.waiting.store(9, Ordering::Relaxed);
