@@ -454,6 +454,7 @@ mod tests {
                 process.departure = have_departed.then(|| Departure {
                     at: Instant::now() + Duration::from_secs(id),
                     is_orderly: false,
+                    goes_on_routing: false,
                     is_silent: false,
                 });
             }
