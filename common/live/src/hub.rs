@@ -3,12 +3,13 @@
 
 mod drains;
 mod outbox;
+mod uptime;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -21,6 +22,7 @@ use tonic::Status;
 use self::drains::DrainRelay;
 pub use self::drains::DrainStore;
 use self::outbox::Outbox;
+use self::uptime::Uptime;
 use crate::{SILENCE_MAX, ScorerStream, StatusSections};
 
 const PROCESSES_MAX: usize = 1_024;
@@ -48,8 +50,7 @@ type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
 
 pub struct Hub {
     pub(crate) id: u64,
-    /// Unix time.
-    started_at_ms: u64,
+    uptime: Mutex<Uptime>,
     state: Mutex<HubState>,
     pub(crate) drains: DrainRelay,
     take_decisions: Box<DecisionSink>,
@@ -115,7 +116,7 @@ impl Hub {
     pub fn new(take_decisions: impl Fn(Vec<v1::Decision>) + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             id: rand::random(),
-            started_at_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            uptime: Mutex::new(Uptime::new()),
             state: Mutex::default(),
             drains: DrainRelay::default(),
             take_decisions: Box::new(take_decisions),
@@ -135,7 +136,7 @@ impl Hub {
 
         let greeting = v1::ScorerMessage {
             scorer: self.id,
-            started_at_ms: self.started_at_ms,
+            started_at_ms: self.uptime.lock().unbroken_since_ms(),
             ..v1::ScorerMessage::default()
         };
         outbox.into_stream(greeting)

@@ -153,7 +153,7 @@ impl Member {
             .collect()
     }
 
-    /// The Unix time at which the scorer with this name has started. `None` unless it is joined.
+    /// The Unix time since which the scorer with this name runs without a freeze. `None` unless it is joined.
     #[must_use]
     pub fn scorer_started_at_ms(&self, scorer: &str) -> Option<u64> {
         let links = self.shared.links.lock();

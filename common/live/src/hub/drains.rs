@@ -72,6 +72,8 @@ impl Hub {
             let mut first_picker_at = None;
             let mut sent = Arc::default();
             loop {
+                hub.uptime.lock().note_running();
+
                 let mut news = hub.drain_news(&*store);
                 if !news.pickers.is_empty() {
                     first_picker_at.get_or_insert_with(Instant::now);

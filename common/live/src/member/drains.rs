@@ -77,7 +77,11 @@ impl Member {
         request: v1::ChangeDrainsRequest,
     ) -> Result<v1::DrainSet, String> {
         let changed = timeout(CHANGE_TIMEOUT, self.change_at_any_scorer(request)).await;
-        changed.unwrap_or_else(|_| Err(format!("no scorer has answered within {CHANGE_TIMEOUT:?}")))
+        changed.unwrap_or_else(|_| {
+            Err(format!(
+                "the store or the scorers have not answered within {CHANGE_TIMEOUT:?}"
+            ))
+        })
     }
 
     async fn change_at_any_scorer(

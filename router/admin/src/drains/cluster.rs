@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{DrainNewsByScorer, Member};
+use common_live::{DrainNewsByScorer, LinkState, Member};
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
@@ -140,6 +140,14 @@ impl ClusterDrains {
                  them: drain the engine at each one that serves this pool",
                 pickers.older
             ));
+        }
+        let links = self.member.links();
+        if links.iter().any(|(_, state)| *state == LinkState::Older) {
+            troubles.insert(
+                "a scorer is of an older release, so pickers of that release may be unseen. They \
+                 ignore this drain: drain the engine at each one that serves this pool"
+                    .to_owned(),
+            );
         }
 
         DrainAnswer {

@@ -98,6 +98,13 @@ impl DrainFollower {
             }
         };
         let _ = timeout(START_TIMEOUT, in_force).await;
+
+        if self.has_scorers && self.followed.lock().is_none() {
+            tracing::warn!(
+                "no scorer has named the store's drains, so drained engines get requests from this \
+                 picker until one does"
+            );
+        }
     }
 
     fn may_hear_scorer(&self) -> bool {

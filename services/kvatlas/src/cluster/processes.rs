@@ -175,6 +175,17 @@ fn mark_replaced(processes: &mut [ClusterProcess], now_ms: u64) {
         .collect();
     vanished.sort_by_key(|index| std::cmp::Reverse(processes[*index].gone_for));
 
+    // A process that was restarted in order stands for itself, and not for another that is missing.
+    let is_restart = |process: &ClusterProcess| {
+        let name = &process.identity().name;
+        processes.iter().any(|left| {
+            left.state == ProcessState::Left
+                && left.identity().name == *name
+                && process.succeeds(left.identity(), 0)
+        })
+    };
+    let restarts: Vec<_> = processes.iter().map(is_restart).collect();
+
     let mut successors = BTreeSet::new();
     for needs_same_name in [true, false] {
         vanished.retain(|index| {
@@ -182,8 +193,9 @@ fn mark_replaced(processes: &mut [ClusterProcess], now_ms: u64) {
             let gone_ms = processes[*index].gone_for.unwrap_or_default().as_millis() as u64;
 
             let candidates = processes.iter().enumerate().filter(|(other, process)| {
+                let has_same_name = process.identity().name == identity.name;
                 !successors.contains(other)
-                    && (!needs_same_name || process.identity().name == identity.name)
+                    && (has_same_name || !(needs_same_name || restarts[*other]))
                     && process.succeeds(identity, now_ms.saturating_sub(gone_ms))
             });
             let earliest = candidates.min_by_key(|(_, process)| process.identity().started_at_ms);
@@ -241,6 +253,16 @@ mod tests {
         assert_eq!(beside(started("gateway", "b", 61)), Vanished);
         assert_eq!(beside(started("scorer", "b", 30)), Vanished);
         assert_eq!(beside(started("gateway", "a", 61)), Replaced);
+    }
+
+    #[test]
+    fn the_restart_of_one_process_does_not_hide_the_loss_of_another() {
+        let processes = vec![
+            gone("a", 90, false),
+            gone("b", 40, true),
+            started("gateway", "b", 30),
+        ];
+        assert_eq!(states(processes), [Vanished, Left, Ready]);
     }
 
     #[test]
