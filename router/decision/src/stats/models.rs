@@ -73,8 +73,8 @@ impl StatsByModel {
             known: Mutex::default(),
         };
 
-        // A metric without a series is not shown. This series counts requests that name no model.
-        stats.of("");
+        // A metric without a series is not shown. These series stand in until the first request.
+        stats.series_of("");
         stats
     }
 
@@ -86,16 +86,32 @@ impl StatsByModel {
             return Arc::clone(stats);
         }
 
-        let label = [("model", label_value(name))];
-        let stats = Arc::new(ModelStats {
+        if known.is_empty() {
+            self.remove_series_of("");
+        }
+        let stats = Arc::new(self.series_of(name));
+        known.insert(name.to_owned(), Arc::clone(&stats));
+        stats
+    }
+
+    fn series_of(&self, model: &str) -> ModelStats {
+        let label = [("model", label_value(model))];
+        ModelStats {
             first_token: self.first_token.get_or_create_owned(&label),
             prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
             cached_tokens: self.cached_tokens.get_or_create_owned(&label),
             unreported_tokens: self.unreported_tokens.get_or_create_owned(&label),
             completion_tokens: self.completion_tokens.get_or_create_owned(&label),
-        });
-        known.insert(name.to_owned(), Arc::clone(&stats));
-        stats
+        }
+    }
+
+    fn remove_series_of(&self, model: &str) {
+        let label = [("model", label_value(model))];
+        self.first_token.remove(&label);
+        self.prompt_tokens.remove(&label);
+        self.cached_tokens.remove(&label);
+        self.unreported_tokens.remove(&label);
+        self.completion_tokens.remove(&label);
     }
 }
 
@@ -112,7 +128,17 @@ mod tests {
         stats.of("0000").prompt_tokens.inc();
         assert_eq!(stats.known.lock().len(), MODELS_MAX + 1);
         assert_eq!(stats.of("0000").prompt_tokens.get(), 2);
-        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64 + 1);
+        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64);
+    }
+
+    #[test]
+    fn an_empty_series_stands_in_until_the_first_request() {
+        let metrics = common_server::metrics::Metrics::default();
+        let stats = metrics.register(StatsByModel::new);
+        assert!(metrics.encode().unwrap().contains("model=\"\""));
+
+        stats.of("qwen");
+        assert!(!metrics.encode().unwrap().contains("model=\"\""));
     }
 
     #[test]
