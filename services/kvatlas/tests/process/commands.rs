@@ -213,9 +213,9 @@ fn the_index_survives_a_restart_on_disk() {
     let standalone = Running::start(&["--data", data]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     let before = settled(&standalone, &engine);
-    drop(engine);
-    // Killed without a graceful shutdown.
+    // Killed without a graceful shutdown, and before the loss of the engine can lower its trust.
     drop(standalone);
+    drop(engine);
     let standalone = Running::start(&["--data", data]);
     let after = wait_for("the stored index", || {
         parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]))
