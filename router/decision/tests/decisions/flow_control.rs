@@ -28,7 +28,8 @@ struct Engine {
     slots: Semaphore,
     running: AtomicUsize,
     waiting: AtomicUsize,
-    most_waiting: AtomicUsize,
+    /// The longest that the fleet's shortest queue has been when a request arrived here.
+    shortest_queue_max: AtomicUsize,
 }
 
 /// Engines whose metrics are always fresh.
@@ -41,7 +42,7 @@ impl Fleet {
                 slots: Semaphore::new(slots),
                 running: AtomicUsize::new(0),
                 waiting: AtomicUsize::new(0),
-                most_waiting: AtomicUsize::new(0),
+                shortest_queue_max: AtomicUsize::new(0),
             };
             (address.parse().expect("an address"), engine)
         });
@@ -54,8 +55,12 @@ impl Fleet {
             0 => engine.waiting.fetch_add(1, Ordering::Relaxed) + 1,
             _ => 0,
         };
-        engine.most_waiting.fetch_max(waiting, Ordering::Relaxed);
+        let shortest = self.shortest_queue();
+        engine
+            .shortest_queue_max
+            .fetch_max(shortest, Ordering::Relaxed);
         engine.report(at);
+
         let _slot = engine.slots.acquire().await.expect("never closed");
         if waiting > 0 {
             engine.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -64,6 +69,12 @@ impl Fleet {
         engine.report(at);
         sleep(time).await;
         engine.running.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    fn shortest_queue(&self) -> usize {
+        let engines = self.0.values();
+        let queues = engines.map(|engine| engine.waiting.load(Ordering::Relaxed));
+        queues.min().unwrap_or(0)
     }
 }
 
@@ -145,10 +156,13 @@ async fn of_three_times_what_fits_nothing_is_refused() {
         let stats = picker.decider.stats();
         assert_eq!(stats.queue.outcomes[0].get() > 0, all_are_served);
         assert_eq!(stats.queue.waiting(), (0, 0));
-        for engine in fleet.0.values() {
-            let waited = engine.most_waiting.load(Ordering::Relaxed);
-            assert!((1..=6).contains(&waited), "{waited} waited in an engine");
-        }
+
+        // A request goes on only while some engine has room. The cost then chooses among all of
+        // them, by times of the real clock, so one engine's queue may be longer.
+        let engines = fleet.0.values();
+        let waited = engines.map(|engine| engine.shortest_queue_max.load(Ordering::Relaxed));
+        let waited = waited.max().unwrap_or(0);
+        assert!((1..=6).contains(&waited), "{waited} waited in every engine");
     }
 }
 
