@@ -1,26 +1,34 @@
 //! The whole state in bounded pieces, for disks and Raft snapshots.
 //!
-//! Two states that applied the same commands have equal images, whatever their tables look like
-//! inside.
+//! From [`Rules::THIRD`] on, an image has each table's runs, so that a restored table is as fast as
+//! the original. Runs depend on a table's history, so equal states can have different images. Their
+//! *sorted* images are equal.
+
+mod runs;
+mod sorted;
 
 use std::iter::once;
 
 use proto_model::{
-    BlockKey, Configuration, DrainId, DrainRecord, EngineHash, Holder, Incarnation, KeySpace,
-    Medium, MediumSet, Publisher, RouteKind, StreamId, Timestamp, Trust,
+    BlockKey, Configuration, DrainId, DrainRecord, Holder, Incarnation, KeySpace, MediumSet,
+    Publisher, RouteKind, Rules, StreamId, Timestamp, Trust,
 };
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 
+pub use self::runs::{RunCopiesImage, RunImage};
+use self::sorted::sorted_blocks;
+pub use self::sorted::{BlockImage, CopyImage};
 use crate::drains::StoredDrains;
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
 use crate::state::State;
-use crate::table::SlotId;
 
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
+
+/// Most runs in one piece, which then has at most [`ITEMS_PER_PIECE`] blocks.
+const RUNS_PER_PIECE: usize = 64;
 
 /// Most drains in one piece, which is then about as large as one of blocks.
 const DRAINS_PER_PIECE: usize = 128;
@@ -29,7 +37,7 @@ const DRAINS_PER_PIECE: usize = 128;
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
 /// 2. `Drains` and `EndedDrains`, if there are any.
-/// 3. For each publisher: `Publisher`, its `Blocks`, its `Parked`.
+/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`.
 /// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
 /// 5. `End`.
 ///
@@ -64,6 +72,7 @@ pub enum ImagePiece {
     Drains(Vec<DrainRecord>),
     /// Oldest first.
     EndedDrains(Vec<DrainId>),
+    Runs(Vec<RunImage>),
 }
 
 /// A publisher without its blocks. `PublisherPosition` explains the fields from `stream` to
@@ -88,25 +97,6 @@ pub struct PublisherImage {
     pub parked: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockImage {
-    pub hash: EngineHash,
-    pub key: BlockKey,
-    /// Index into [`PublisherImage::spaces`].
-    pub space: u16,
-    pub copies: SmallVec<[CopyImage; 4]>,
-}
-
-/// The copies of a block in one group on one medium.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyImage {
-    /// Index into [`PublisherImage::groups`].
-    pub group: u8,
-    pub medium: Medium,
-    /// At least one.
-    pub count: u16,
-}
-
 /// A table of routes without its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteTableImage {
@@ -125,9 +115,30 @@ pub struct RouteKeyImage {
     pub expires_at: Option<Timestamp>,
 }
 
+/// How an image lists blocks.
+#[derive(Debug, Clone, Copy)]
+enum BlockOrder {
+    Runs,
+    Sorted,
+}
+
 impl State {
-    /// The whole state, piece by piece; [`Restorer`](crate::Restorer) reads it.
+    /// The whole state, piece by piece, in the form that its rules allow.
+    /// [`Restorer`](crate::Restorer) reads it.
     pub fn image(&self) -> impl Iterator<Item = ImagePiece> {
+        if Rules::of(self.configuration()) >= Rules::THIRD {
+            self.pieces(BlockOrder::Runs)
+        } else {
+            self.pieces(BlockOrder::Sorted)
+        }
+    }
+
+    /// An image for comparing states: it is equal for all that applied the same commands.
+    pub fn sorted_image(&self) -> impl Iterator<Item = ImagePiece> {
+        self.pieces(BlockOrder::Sorted)
+    }
+
+    fn pieces(&self, order: BlockOrder) -> impl Iterator<Item = ImagePiece> {
         let begin = ImagePiece::Begin {
             next_holder: self.holders.next,
             publishers: self.publishers.len() as u64,
@@ -135,7 +146,7 @@ impl State {
         let publishers = self
             .publishers
             .iter()
-            .flat_map(|(name, state)| publisher_pieces(name, state));
+            .flat_map(move |(name, state)| publisher_pieces(name, state, order));
 
         once(begin)
             .chain(self.configured_piece())
@@ -187,18 +198,28 @@ fn into_pieces_of<T>(
 fn publisher_pieces(
     publisher: &Publisher,
     state: &PublisherState,
+    order: BlockOrder,
 ) -> impl Iterator<Item = ImagePiece> {
     let image = publisher_image(publisher, state);
-
-    let table = &state.table;
-    let mut order: Vec<(u64, SlotId)> = table.ids().map(|id| (table.hash(id), id)).collect();
-    order.sort_unstable_by_key(|(hash, _)| *hash);
-
-    let blocks = order.into_iter().map(move |(_, id)| block_image(state, id));
     let parked = state.parked.iter().copied();
+
     once(ImagePiece::Publisher(Box::new(image)))
-        .chain(into_pieces(blocks, ImagePiece::Blocks))
+        .chain(block_pieces(state, order))
         .chain(into_pieces(parked, ImagePiece::Parked))
+}
+
+fn block_pieces(
+    state: &PublisherState,
+    order: BlockOrder,
+) -> Box<dyn Iterator<Item = ImagePiece> + Send + '_> {
+    match order {
+        BlockOrder::Runs => {
+            let runs = state.table.packed_runs(state.groups.columns());
+            let images = runs.map(|run| RunImage::of(&run));
+            Box::new(into_pieces_of(RUNS_PER_PIECE, images, ImagePiece::Runs))
+        }
+        BlockOrder::Sorted => Box::new(into_pieces(sorted_blocks(state), ImagePiece::Blocks)),
+    }
 }
 
 fn publisher_image(publisher: &Publisher, state: &PublisherState) -> PublisherImage {
@@ -224,31 +245,6 @@ fn publisher_image(publisher: &Publisher, state: &PublisherState) -> PublisherIm
         excluded: state.groups.excluded().to_vec(),
         blocks: state.table.len() as u64,
         parked: state.parked.len() as u64,
-    }
-}
-
-fn block_image(state: &PublisherState, id: SlotId) -> BlockImage {
-    let mut copies = SmallVec::new();
-    for group in 0..state.groups.columns() {
-        for medium in Medium::ALL {
-            let count = state.table.copies(id, group, medium);
-            if count > 0
-                && let Ok(group) = u8::try_from(group)
-            {
-                copies.push(CopyImage {
-                    group,
-                    medium,
-                    count,
-                });
-            }
-        }
-    }
-
-    BlockImage {
-        hash: EngineHash(state.table.hash(id)),
-        key: BlockKey(state.table.key(id)),
-        space: state.table.space(id),
-        copies,
     }
 }
 

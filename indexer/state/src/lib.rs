@@ -53,6 +53,7 @@ mod view;
 pub use deltas::KEYS_PER_DELTA;
 pub use image::{
     BlockImage, CopyImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
+    RunCopiesImage, RunImage,
 };
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedCopy;

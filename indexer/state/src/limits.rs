@@ -22,7 +22,7 @@ pub struct StateLimits {
     /// applied; `shares.rs` has the rules.
     pub blocks_per_publisher: usize,
     /// Blocks of all publishers together. A store beyond is treated like one beyond
-    /// `blocks_per_publisher`. A block of a long chain takes about 25 bytes, and a lone or restored
+    /// `blocks_per_publisher`. A block of a long chain takes about 25 bytes, and a lone
     /// one about 35: the default of 134,217,728 bounds tables at about 3 to 5 GiB.
     pub blocks: usize,
     /// Parked copies per publisher. One more drops the oldest, which is counted and makes the

@@ -328,11 +328,10 @@ impl PublisherState {
         self.table.release_all();
     }
 
-    /// Derives a restored block's memberships from its copies.
-    pub(crate) fn restore_members(&mut self, id: SlotId) {
-        for medium in Medium::ALL {
-            self.sync_membership(id, medium);
-        }
+    /// Gives a restored block its copies in one column on one medium, and derives its membership.
+    pub(crate) fn restore_copies(&mut self, id: SlotId, column: usize, medium: Medium, count: u16) {
+        self.table.set_copies(id, column, medium, count);
+        self.sync_membership(id, medium);
     }
 
     /// Updates the block's membership on `medium` from its copies. `Some` if that changed whether

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use proto_model::{Holder, Publisher, RouteKind, Rules};
 
 use crate::groups::{EXCLUDED_MAX, Group};
-use crate::image::{BlockImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage};
+use crate::image::{
+    BlockImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage, RunImage,
+};
 use crate::limits::{SPACES_MAX, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::ParkedCopy;
@@ -38,6 +40,8 @@ pub enum RestoreError {
         seen: u64,
         limit: u64,
     },
+    #[error("image gives {publisher} a run whose masks do not fit its blocks")]
+    Run { publisher: Publisher },
     #[error("image announces {announced} {what} and has {found}")]
     Count {
         what: &'static str,
@@ -122,11 +126,15 @@ impl Restorer {
                 state.is_unconfirmed = self.unconfirmed.contains(&image.holder);
                 self.open = Some((*image, state));
             }
+            ImagePiece::Runs(runs) => {
+                let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
+                for run in &runs {
+                    restore_run(image, state, run)?;
+                }
+            }
             ImagePiece::Blocks(blocks) => {
                 let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
-                for block in &blocks {
-                    restore_block(image, state, block)?;
-                }
+                restore_sorted(image, state, &blocks)?;
             }
             ImagePiece::Parked(copies) => {
                 let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
@@ -170,6 +178,7 @@ impl Restorer {
             ImagePiece::Begin { .. } => has_begun.then_some("Publisher"),
             _ if !has_begun => Some("Begin"),
             ImagePiece::Publisher(_)
+            | ImagePiece::Runs(_)
             | ImagePiece::Blocks(_)
             | ImagePiece::Parked(_)
             | ImagePiece::Routes { .. } => is_among_routes.then_some("RouteTable"),
@@ -301,9 +310,52 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
         .collect();
     state.groups.restore(&groups, &image.excluded);
 
-    let blocks = image.blocks.min(RESERVED_BLOCKS_MAX);
-    state.table.reserve_heads(blocks as usize);
+    state.table.reserve(blocks_to_reserve(image));
     Ok(state)
+}
+
+fn blocks_to_reserve(image: &PublisherImage) -> usize {
+    image.blocks.min(RESERVED_BLOCKS_MAX) as usize
+}
+
+fn restore_run(
+    image: &PublisherImage,
+    state: &mut PublisherState,
+    run: &RunImage,
+) -> Result<(), RestoreError> {
+    let publisher = &image.publisher;
+    check_index(publisher, "run's space", run.space, image.spaces.len())?;
+    for copies in &run.copies {
+        check_copies(publisher, state, copies.group, copies.count)?;
+    }
+    let run = run.to_run().ok_or_else(|| RestoreError::Run {
+        publisher: publisher.clone(),
+    })?;
+
+    let inserted = state.table.insert_run(&run);
+    let first = inserted.map_err(|hash| repeated(format!("block {hash:016x}"), publisher))?;
+    for copies in run.copies.iter().filter(|copies| copies.count > 0) {
+        for id in copies.ids(first) {
+            state.restore_copies(id, copies.column, copies.medium, copies.count);
+        }
+    }
+    Ok(())
+}
+
+/// A sorted image names no parents, so all of its blocks become heads.
+fn restore_sorted(
+    image: &PublisherImage,
+    state: &mut PublisherState,
+    blocks: &[BlockImage],
+) -> Result<(), RestoreError> {
+    if state.table.len() == 0 {
+        state.table.reserve_heads(blocks_to_reserve(image));
+    }
+
+    for block in blocks {
+        restore_block(image, state, block)?;
+    }
+    Ok(())
 }
 
 fn restore_block(
@@ -317,25 +369,39 @@ fn restore_block(
         let what = format!("block {:016x} (or no copy)", block.hash.0);
         return Err(repeated(what, publisher));
     }
-    let columns = state.groups.columns();
     for copy in &block.copies {
-        check_index(publisher, "copy's group", copy.group.into(), columns)?;
-        let count = u64::from(copy.count);
-        check_range(publisher, "count of copies", count, COPIES_MAX.into())?;
+        check_copies(publisher, state, copy.group, copy.count)?;
     }
 
-    // An image is sorted by hash and names no parents, so the order of chains is lost.
     let new = Block {
         hash: block.hash.0,
         key: block.key.0,
     };
     let id = state.table.insert(new, None, block.space);
     for copy in &block.copies {
-        let column = usize::from(copy.group);
-        state.table.set_copies(id, column, copy.medium, copy.count);
+        state.restore_copies(id, copy.group.into(), copy.medium, copy.count);
     }
-    state.restore_members(id);
     Ok(())
+}
+
+fn check_copies(
+    publisher: &Publisher,
+    state: &PublisherState,
+    group: u8,
+    count: u16,
+) -> Result<(), RestoreError> {
+    check_index(
+        publisher,
+        "copy's group",
+        group.into(),
+        state.groups.columns(),
+    )?;
+    check_range(
+        publisher,
+        "count of copies",
+        count.into(),
+        COPIES_MAX.into(),
+    )
 }
 
 fn restore_parked(
@@ -419,6 +485,7 @@ fn name(piece: &ImagePiece) -> &'static str {
     match piece {
         ImagePiece::Begin { .. } => "Begin",
         ImagePiece::Publisher(_) => "Publisher",
+        ImagePiece::Runs(_) => "Runs",
         ImagePiece::Blocks(_) => "Blocks",
         ImagePiece::Parked(_) => "Parked",
         ImagePiece::End => "End",

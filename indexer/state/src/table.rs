@@ -13,9 +13,10 @@
 //! A removal clears bits and never splits a run. A run that is half empty is packed.
 //!
 //! Where a block lies depends on the table's history, and a restored table has another layout than
-//! the one that was saved. So no delta and no image may depend on the order of [`Table::ids`].
+//! the one that was saved. So no delta may depend on the order of [`Table::ids`].
 
 mod index;
+mod packed;
 mod run;
 mod run_list;
 mod stretches;
@@ -27,6 +28,7 @@ use std::collections::BTreeSet;
 use proto_model::{BlockKey, Medium};
 
 pub(crate) use self::index::TableIndex;
+pub(crate) use self::packed::{EqualCopies, PackedRun};
 pub(crate) use self::run::Block;
 use self::run::{Run, has, positions, set};
 pub(crate) use self::run_list::SlotId;
@@ -61,9 +63,13 @@ impl Table {
         self.index = index.unwrap_or_else(|| TableIndex::of(&self.runs));
     }
 
-    /// Sizes the index for blocks that are about to be inserted without their parents.
-    pub(crate) fn reserve_heads(&mut self, blocks: usize) {
+    /// Sizes the index of hashes for blocks that are about to be inserted.
+    pub(crate) fn reserve(&mut self, blocks: usize) {
         self.index.reserve_hashes(&self.runs, blocks);
+    }
+
+    /// Sizes the index of keys for blocks that are about to be inserted without their parents.
+    pub(crate) fn reserve_heads(&mut self, blocks: usize) {
         self.index.reserve_heads(&self.runs, blocks);
     }
 

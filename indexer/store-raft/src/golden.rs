@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use indexer_state::ImagePiece;
+use indexer_state::{ImagePiece, RunCopiesImage, RunImage};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -18,7 +18,7 @@ use openraft::{
 use proto_api::v1::RaftHeader;
 use proto_model::{
     Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, HistoryId, Holder,
-    Revision, Rules, Timestamp,
+    Medium, Revision, Rules, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -177,6 +177,26 @@ fn configuration_in_a_batch_and_in_an_image() {
         unconfirmed: vec![Holder(5)],
     };
     assert_bytes(&piece, &[8, 9, 2, 0xac, 2, 77, 1, 5]);
+}
+
+/// What format 5 adds to snapshots.
+#[test]
+fn runs_in_an_image() {
+    let blocks = b"hash one key onehash two key two";
+    let run = RunImage {
+        space: 7,
+        blocks: Bytes::from_static(blocks),
+        heads: 1,
+        shared: 2,
+        copies: vec![RunCopiesImage {
+            group: 4,
+            medium: Medium::Gpu,
+            count: 5,
+            blocks: 3,
+        }],
+    };
+    let expected = [&[11, 1, 7, 32], &blocks[..], &[1, 2, 1, 4, 0, 5, 3]];
+    assert_bytes(&ImagePiece::Runs(vec![run]), &expected.concat());
 }
 
 /// What format 5 adds to entries and snapshots.

@@ -14,9 +14,10 @@
 //!
 //! If two different prefixes collide in all 64 bits of their keys, and the older block is linked,
 //! the collision goes unnoticed. The table stays sound, but readers hear of that key twice, and hear
-//! of its removal while the other hash still has it. A copy that has restored the older block from
-//! an image holds it as a head and notices, as an older release with an index of all keys does.
-//! The fingerprints of such copies then part.
+//! of its removal while the other hash still has it. A copy that holds the older block as a head
+//! notices, as an older release with an index of all keys does. The fingerprints of such copies then
+//! part. An image of runs keeps each block's kind, but a sorted image makes all blocks heads, and
+//! later blocks may lie differently in a restored copy.
 //!
 //! By chance that hardly ever happens, but a writer can cause it without any search: the chain value
 //! of a first block is its local hash, which the writer may set to a linked block's chain value.

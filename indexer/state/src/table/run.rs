@@ -294,12 +294,12 @@ pub(super) fn positions(mut mask: u64) -> impl Iterator<Item = usize> + Clone {
 }
 
 #[inline]
-fn first_positions(count: usize) -> u64 {
+pub(super) fn first_positions(count: usize) -> u64 {
     (1 << count) - 1
 }
 
 /// The mask as it is once the `live` positions have moved together.
-fn without_holes(mask: u64, live: u64) -> u64 {
+pub(super) fn without_holes(mask: u64, live: u64) -> u64 {
     if mask == live {
         return first_positions(live.count_ones() as usize);
     }

@@ -135,7 +135,7 @@ impl RunList {
         std::mem::take(&mut self[number])
     }
 
-    fn begin_run(&mut self, space: u16) -> RunNumber {
+    pub(super) fn begin_run(&mut self, space: u16) -> RunNumber {
         let number = self.free.pop().unwrap_or_else(|| self.lengthen());
         self[number].space = space;
         number

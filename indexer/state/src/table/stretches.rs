@@ -16,7 +16,7 @@ use crate::slot_index::Probe;
 /// enough to stay in the cache until they are used.
 pub(crate) const PREFETCHED_BLOCKS: usize = 32;
 
-/// Prefetched blocks that lie in so many runs are scattered, as those of a restored table are.
+/// Prefetched blocks that lie in so many runs are scattered, as those from a sorted image are.
 const SCATTERED_RUNS: usize = 3;
 
 /// At most [`PREFETCHED_BLOCKS`] blocks, each the child of the one before.

@@ -6,6 +6,7 @@ mod changes;
 mod configure;
 mod drains;
 mod history;
+mod images;
 mod naive;
 mod naive_blocks;
 mod naive_routes;

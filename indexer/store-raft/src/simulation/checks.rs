@@ -106,7 +106,7 @@ impl Checks {
             return Ok(());
         }
         let mut hash = Xxh3::new();
-        for piece in state.image() {
+        for piece in state.sorted_image() {
             hash.update(&wire::encode(&piece));
         }
         let digest = hash.digest();
