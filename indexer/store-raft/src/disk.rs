@@ -1,17 +1,20 @@
-//! A node's storage: log, vote, membership and snapshot in one sled database, and a marker file
-//! that detects lost writes.
+//! A node's storage: log, vote and membership in one sled database, the snapshot in a file, and a
+//! marker file that detects lost writes.
 //!
 //! ```text
 //!  directory/
 //!    marker      the owning node; the last acknowledged write
 //!    sled/       the database
 //!      node      one record, the head: vote, log ends, cluster, snapshot pointer
-//!      log       slot -> piece of an entry; slots are reused
-//!      snapshot-0, snapshot-1    chunk number -> chunk; the head names the active tree
+//!      log       slot -> piece of an entry
+//!      snapshot-0, snapshot-1    the snapshot of formats up to 4
+//!    snapshots/
+//!      GENERATION.kva            the snapshot that the head names
 //! ```
 //!
 //! All durable changes go through one writer, in order. `marker` and `record` have the formats.
 
+mod compat;
 mod database;
 mod error;
 mod head;
@@ -21,6 +24,7 @@ mod marker;
 mod open;
 mod record;
 mod scan;
+mod slots;
 mod snapshot;
 mod writer;
 
@@ -36,7 +40,7 @@ use tokio::sync::{Notify, watch};
 
 pub(crate) use self::database::Database;
 #[cfg(test)]
-pub(crate) use self::database::{Records, Tree};
+pub(crate) use self::database::{FileParts, Records, Tree};
 pub use self::error::{DiskError, OpenError};
 use self::head::Memory;
 pub use self::head::StoredSnapshot;
@@ -50,7 +54,7 @@ pub struct DiskSettings {
     /// Bytes of recent entries kept in memory, so that replication does not read the disk. Entries
     /// that are not yet durable are always kept.
     pub tail_bytes: usize,
-    /// Bytes of the database's pages kept in memory.
+    /// Bytes of the database's pages kept in memory. sled evicts late, and keeps about 50 MiB more.
     pub cache_bytes: u64,
     /// Rate limit for writing a snapshot. A higher rate delays appends more.
     pub snapshot_bytes_per_second: u64,
@@ -68,8 +72,8 @@ pub struct DiskSettings {
 impl Default for DiskSettings {
     fn default() -> Self {
         Self {
-            tail_bytes: 32 << 20,
-            cache_bytes: 32 << 20,
+            tail_bytes: 16 << 20,
+            cache_bytes: 1 << 20,
             snapshot_bytes_per_second: 64 << 20,
             lock_wait: Duration::from_secs(10),
             limits: StateLimits::default(),

@@ -16,7 +16,7 @@
 mod files;
 mod frame;
 mod journal;
-mod snapshot;
+pub(crate) mod snapshot;
 mod thread;
 
 use std::io;

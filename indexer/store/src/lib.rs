@@ -18,6 +18,11 @@ mod seam;
 mod settings;
 mod source;
 
+/// The file of a snapshot, for stores with a directory of their own.
+pub mod snapshot_file {
+    pub use crate::disk::snapshot::{decode, encode, write_durably};
+}
+
 pub use agreement::{Offer, configuring, negotiate, report_divergence};
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, clock, needs_store_time, stamped};

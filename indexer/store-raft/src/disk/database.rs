@@ -1,12 +1,24 @@
-//! The database below a node's storage: four ordered trees, and a sync.
+//! The database below a node's storage: four ordered trees, a sync, and the files of snapshots.
 
 use std::fmt::Debug;
-use std::fs::File;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
+use indexer_store::snapshot_file;
 use proto_model::Rules;
 use sled::IVec;
 
-use super::marker::Marker;
+use super::marker::{Marker, sync_directory};
+
+/// The folder of snapshot files. In the node's directory itself, they would make that directory look
+/// like a backup.
+pub(super) const SNAPSHOTS: &str = "snapshots";
+
+/// The file of the snapshot of this generation.
+pub(super) fn snapshot_path(directory: &Path, generation: u64) -> PathBuf {
+    directory.join(SNAPSHOTS).join(format!("{generation}.kva"))
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tree {
@@ -33,7 +45,10 @@ impl Tree {
 /// Keys and their values, ascending.
 pub(crate) type Records = Box<dyn Iterator<Item = sled::Result<(IVec, IVec)>>>;
 
-/// Changes are visible at once. A crash keeps all changes up to the last sync, and the later ones
+/// The content of a file, in order.
+pub(crate) type FileParts<'a> = &'a mut dyn Iterator<Item = io::Result<Vec<u8>>>;
+
+/// Changes of trees are visible at once. A crash keeps all changes up to the last sync, and the later ones
 /// up to an unknown point, in the order in which they were made. All methods block.
 pub(crate) trait Database: Debug + Send + Sync {
     fn get(&self, tree: Tree, key: &[u8]) -> sled::Result<Option<IVec>>;
@@ -48,6 +63,15 @@ pub(crate) trait Database: Debug + Send + Sync {
     /// Makes all changes durable, and records `write` as the number of the last durable write.
     fn sync(&self, write: u64) -> Result<(), String>;
 
+    /// Durably writes a snapshot's file, and returns its length.
+    fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64>;
+
+    /// A snapshot's file, and its length.
+    fn open_file(&self, generation: u64) -> io::Result<(Box<dyn Read>, u64)>;
+
+    /// Removes all files of snapshots, finished or not, except that of generation `kept`.
+    fn remove_files_except(&self, kept: Option<u64>) -> io::Result<()>;
+
     /// Durably records that the data needs these rules.
     fn raise_format(&self, _rules: Rules) -> Result<(), String> {
         Ok(())
@@ -56,6 +80,8 @@ pub(crate) trait Database: Debug + Send + Sync {
 
 #[derive(Debug)]
 pub(super) struct SledDatabase {
+    /// The node's directory.
+    pub(super) directory: PathBuf,
     pub(super) db: sled::Db,
     /// By [`Tree`].
     pub(super) trees: Vec<sled::Tree>,
@@ -83,6 +109,35 @@ impl Database for SledDatabase {
         self.trees[tree as usize].remove(key).map(drop)
     }
 
+    fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64> {
+        fs::create_dir_all(self.directory.join(SNAPSHOTS))?;
+        sync_directory(&self.directory).map_err(io::Error::other)?;
+
+        snapshot_file::write_durably(&snapshot_path(&self.directory, generation), parts)
+    }
+
+    fn open_file(&self, generation: u64) -> io::Result<(Box<dyn Read>, u64)> {
+        let file = File::open(snapshot_path(&self.directory, generation))?;
+        let length = file.metadata()?.len();
+        Ok((Box::new(file), length))
+    }
+
+    fn remove_files_except(&self, kept: Option<u64>) -> io::Result<()> {
+        let folder = self.directory.join(SNAPSHOTS);
+        if !folder.exists() {
+            return Ok(());
+        }
+
+        let kept = kept.map(|generation| snapshot_path(&self.directory, generation));
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            if is_snapshot_file(&path) && Some(&path) != kept.as_ref() {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
     fn raise_format(&self, rules: Rules) -> Result<(), String> {
         let raised = self.marker.raise_format(rules);
         raised.map_err(|error| error.to_string())
@@ -95,4 +150,11 @@ impl Database for SledDatabase {
         let marked = self.marker.advance(write);
         marked.map_err(|error| format!("marker: {error}"))
     }
+}
+
+/// Whether a node gave the file its name. An operator may have put others beside it.
+fn is_snapshot_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let (generation, extension) = name.split_once('.').unwrap_or_default();
+    generation.parse::<u64>().is_ok() && matches!(extension, "kva" | "tmp")
 }

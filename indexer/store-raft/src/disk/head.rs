@@ -43,9 +43,17 @@ pub struct StoredSnapshot {
     pub(super) cluster: Option<ClusterId>,
     pub(super) revision: Revision,
     pub(super) bytes: u64,
-    /// Increases with each snapshot and is stored in its chunks. The lowest bit selects the tree.
+    /// Increases with each snapshot, and names its file or its tree.
     pub(super) generation: u64,
+    /// Its chunks in the database, or 0 if it is a file.
     pub(super) chunks: u32,
+}
+
+impl StoredSnapshot {
+    /// The generation of its file, if it is one.
+    pub(super) fn file(&self) -> Option<u64> {
+        (self.chunks == 0).then_some(self.generation)
+    }
 }
 
 impl Head {

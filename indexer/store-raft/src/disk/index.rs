@@ -1,11 +1,6 @@
 //! The location of log entries: their slots on disk, and a cache of the newest ones.
-//!
-//! Entries are added and removed in order. With a new key per piece, sled would constantly split
-//! and merge pages. With reused keys (slots) it overwrites, which halves the bytes written and
-//! bounds the number of keys by the log's peak size. Measured with sled alone (28 kB values, 2 MiB
-//! segments, 200 MB live, one flush per 56 kB): 177 MB/s against 74.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use openraft::Entry;
 use smallvec::SmallVec;
@@ -117,114 +112,5 @@ impl Index {
             self.in_memory -= 1;
             self.weight_in_memory -= entry_weight(&entry);
         }
-    }
-}
-
-/// Most slots removed by one purge, to keep it short.
-const TRIM_MAX: usize = 1024;
-
-/// Slots that are never removed: about 24 MiB.
-const SLOTS_MIN: u32 = 1024;
-
-#[derive(Debug, Default)]
-pub(super) struct Slots {
-    free: BTreeSet<u32>,
-    /// Slots from this number on do not exist in the database.
-    end: u32,
-    /// Slots in use at the last two purges.
-    peaks: [u32; 2],
-}
-
-impl Slots {
-    /// `present` lists the existing slots, ascending. Every slot up to the last of them is free
-    /// unless it is in `used`.
-    pub(super) fn new(present: impl Iterator<Item = u32>, used: &BTreeSet<u32>) -> Self {
-        let mut end = 0;
-        let mut free = BTreeSet::new();
-        for slot in present {
-            for unused in end..slot {
-                free.insert(unused);
-            }
-            if !used.contains(&slot) {
-                free.insert(slot);
-            }
-            end = slot + 1;
-        }
-
-        let peak = end;
-        Self {
-            free,
-            end,
-            peaks: [peak; 2],
-        }
-    }
-
-    pub(super) fn take(&mut self) -> u32 {
-        self.free.pop_first().unwrap_or_else(|| {
-            self.end += 1;
-            self.end - 1
-        })
-    }
-
-    pub(super) fn release(&mut self, slot: u32) {
-        self.free.insert(slot);
-    }
-
-    /// Records how many slots are in use. Call it before a purge.
-    pub(super) fn note_peak(&mut self) {
-        let used = self.end - u32::try_from(self.free.len()).unwrap_or(self.end);
-        self.peaks = [used, self.peaks[0]];
-    }
-
-    /// Takes trailing free slots that exceed the recent peaks, for removal from the database.
-    pub(super) fn trim(&mut self) -> Vec<u32> {
-        let peak = self.peaks[0].max(self.peaks[1]);
-        let keep = SLOTS_MIN.max(peak + peak / 4);
-
-        let mut removed = Vec::new();
-        while self.end > keep && removed.len() < TRIM_MAX && self.free.remove(&(self.end - 1)) {
-            self.end -= 1;
-            removed.push(self.end);
-        }
-        removed
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slots_are_used_again_lowest_first() {
-        let mut slots = Slots::new([0, 1, 2, 5].into_iter(), &BTreeSet::from([1, 5]));
-        let taken: Vec<u32> = (0..6).map(|_| slots.take()).collect();
-        assert_eq!(taken, [0, 2, 3, 4, 6, 7]);
-        slots.release(3);
-        assert_eq!(slots.take(), 3);
-    }
-
-    #[test]
-    fn after_a_burst_the_end_is_given_back() {
-        let mut slots = Slots::default();
-        let burst: Vec<u32> = (0..5000).map(|_| slots.take()).collect();
-        slots.note_peak();
-        burst.iter().for_each(|slot| slots.release(*slot));
-        assert_eq!(slots.trim(), Vec::<u32>::new(), "the peak is still recent");
-        for _ in 0..2 {
-            let small: Vec<u32> = (0..100).map(|_| slots.take()).collect();
-            slots.note_peak();
-            small.iter().for_each(|slot| slots.release(*slot));
-        }
-        let mut removed = 0;
-        loop {
-            let trimmed = slots.trim();
-            assert!(trimmed.len() <= TRIM_MAX);
-            if trimmed.is_empty() {
-                break;
-            }
-            removed += trimmed.len();
-        }
-        assert_eq!(removed, 5000 - SLOTS_MIN as usize);
-        assert_eq!(slots.take(), 0);
     }
 }

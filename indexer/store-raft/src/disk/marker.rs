@@ -24,7 +24,8 @@ use super::error::{OpenError, io_error};
 use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
-/// The newest format. A directory gets it when the newest rules come into force.
+/// The newest format, which has drains, and its snapshot in a file. A directory gets it when the
+/// newest rules come into force.
 pub const FORMAT: u32 = 5;
 const FORMAT_WITHOUT_DRAINS: u32 = 4;
 const FORMAT_WITHOUT_CONFIGURATION: u32 = 3;

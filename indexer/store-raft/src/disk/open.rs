@@ -1,8 +1,9 @@
 //! Opens a directory, and checks its owner and its completeness.
 //!
 //! The whole log is read and checked at every start, the snapshot when it is loaded. Pieces
-//! after the last entry of the head were never acknowledged and are removed. A damaged
-//! database is refused. Opening takes about 40 bytes of memory per log entry.
+//! after the last entry of the head were never acknowledged and are removed, as are snapshot files
+//! that the head does not name. A damaged database is refused.
+//! Opening takes about 40 bytes of memory per log entry.
 
 use std::fs;
 use std::io;
@@ -15,12 +16,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::database::{Database, SledDatabase, Tree};
+use super::database::{Database, SNAPSHOTS, SledDatabase, Tree};
 use super::error::{OpenError, io_error};
-use super::head::{self, Head, Memory};
-use super::index::{Index, Slots};
+use super::head::{self, Head, Memory, StoredSnapshot};
+use super::index::Index;
 use super::marker::{self, Marker, sync_directory};
 use super::scan::LogScan;
+use super::slots::Slots;
 use super::writer::DiskWriter;
 use super::{DiskSettings, Storage};
 use crate::types::NodeId;
@@ -166,6 +168,7 @@ impl Opening<'_> {
                     let path = self.database.join("db");
                     let file = fs::OpenOptions::new().write(true).open(&path);
                     return Ok(SledDatabase {
+                        directory: self.directory.to_owned(),
                         db,
                         trees,
                         file: file.map_err(io_error("open", &path))?,
@@ -245,13 +248,16 @@ impl Opening<'_> {
             );
         }
 
-        let present = scan.present.iter().copied();
-        Ok((scan.index, Slots::new(present, &scan.used)))
+        Ok((scan.index, Slots::new(&scan.present)))
     }
 
     fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<Storage, OpenError> {
         let head = self.head(&*database, acknowledged)?;
         let (index, slots) = self.log(&*database, &head)?;
+
+        let active_file = head.snapshot.as_ref().and_then(StoredSnapshot::file);
+        let removed = database.remove_files_except(active_file);
+        removed.map_err(io_error("clean up", &self.directory.join(SNAPSHOTS)))?;
 
         let memory = Arc::new(Mutex::new(Memory {
             head: head.clone(),
@@ -323,6 +329,9 @@ pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Resu
     fs::create_dir_all(to).map_err(io_error("create", to))?;
     for name in [marker::NAME, DATABASE] {
         copy_all(&from.join(name), &to.join(name))?;
+    }
+    if from.join(SNAPSHOTS).exists() {
+        copy_all(&from.join(SNAPSHOTS), &to.join(SNAPSHOTS))?;
     }
     Ok(())
 }

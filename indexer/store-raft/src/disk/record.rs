@@ -1,8 +1,7 @@
-//! The encoding of log entries and snapshots as database values.
+//! The encoding of log entries as database values.
 //!
 //! ```text
 //!  piece of a log entry  check LE (8) | write LE (8) | index LE (8) | number LE (4) | of LE (4) | bytes
-//!  chunk of a snapshot   check LE (8) | generation LE (8) | number LE (4) | bytes
 //! ```
 //!
 //! sled keeps up to about twenty values in one page. It moves a page larger than a quarter of a
@@ -14,8 +13,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::types::{TypeConfig, entry_weight};
 
-/// Longest record, in bytes.
-const RECORD: usize = 24 * 1024;
+/// Longest record, in bytes. sled keeps several hundred pages in memory whatever its cache's size,
+/// so records of 24 KiB cost 30 MiB more than those of 12. With sled's own header, a record fits the
+/// allocator's blocks of 16 KiB.
+pub(super) const RECORD: usize = 16 * 1024 - 64;
 
 pub(super) const CHECK: usize = 8;
 
@@ -76,6 +77,20 @@ impl<'a> Piece<'a> {
             bytes,
         })
     }
+
+    pub(super) fn is_placeholder(&self) -> bool {
+        self.index == PLACEHOLDER_INDEX
+    }
+}
+
+/// Beyond the end of every log. Releases without placeholders therefore take one for a piece that
+/// was never acknowledged, and remove it.
+const PLACEHOLDER_INDEX: u64 = u64::MAX;
+
+/// A piece of no entry, which only occupies a slot.
+pub(super) fn placeholder() -> Vec<u8> {
+    let index = PLACEHOLDER_INDEX.to_le_bytes();
+    record(PIECE_SEED, &[&[0; 8], &index, &[0; 4], &[0; 4]])
 }
 
 pub(super) fn encode(entry: &Entry<TypeConfig>) -> Result<Vec<u8>, String> {
@@ -107,25 +122,6 @@ pub(super) fn pieces(write: u64, index: u64, entry: &[u8]) -> impl Iterator<Item
         let count = count.to_le_bytes();
         record(PIECE_SEED, &[&write, &index, &number, &count, bytes])
     })
-}
-
-const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
-const CHUNK_HEADER: usize = 20;
-
-/// Bytes of a snapshot in one chunk.
-pub(super) const CHUNK: usize = RECORD - CHUNK_HEADER;
-
-pub(super) fn chunk(generation: u64, number: u32, bytes: &[u8]) -> Vec<u8> {
-    let generation = generation.to_le_bytes();
-    let number = number.to_le_bytes();
-    record(CHUNK_SEED, &[&generation, &number, bytes])
-}
-
-/// The bytes in a chunk; `None` if it is damaged or not the expected chunk.
-pub(super) fn read_chunk(chunk: &[u8], generation: u64, number: u32) -> Option<&[u8]> {
-    let rest = checked(CHUNK_SEED, chunk)?;
-    let rest = rest.strip_prefix(&generation.to_le_bytes())?;
-    rest.strip_prefix(&number.to_le_bytes())
 }
 
 #[cfg(test)]

@@ -1,22 +1,21 @@
 //! Reads and checks the whole log when it is opened.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::database::{Database, Tree};
 use super::head::Head;
 use super::index::{EntrySlots, Index};
 use super::log::read_slots;
 use super::record::Piece;
+use super::slots::FoundSlot;
 use crate::types::next_index;
 
 /// What the slots hold.
 #[derive(Debug, Default)]
 pub(super) struct LogScan {
     pub(super) index: Index,
-    /// Slots of entries in the log.
-    pub(super) used: BTreeSet<u32>,
-    /// Occupied slots, ascending, except the unacknowledged ones.
-    pub(super) present: Vec<u32>,
+    /// Occupied slots, except the unacknowledged ones.
+    pub(super) present: Vec<FoundSlot>,
     /// Slots of entries after the head's last entry.
     pub(super) unacknowledged: Vec<u32>,
 }
@@ -44,13 +43,18 @@ impl LogScan {
             let piece = Piece::read(&value)
                 .ok_or_else(|| format!("the check of the log's slot {slot} is wrong"))?;
 
-            if piece.index >= end {
+            if piece.index >= end && !piece.is_placeholder() {
                 scan.unacknowledged.push(slot);
                 continue;
             }
-            scan.present.push(slot);
-            if piece.index >= head.first {
-                scan.used.insert(slot);
+
+            let is_used = (head.first..end).contains(&piece.index);
+            scan.present.push(FoundSlot {
+                slot,
+                bytes: value.len(),
+                is_used,
+            });
+            if is_used {
                 entries
                     .entry(piece.index)
                     .or_insert_with(FoundEntry::default)

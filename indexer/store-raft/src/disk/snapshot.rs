@@ -1,25 +1,25 @@
 //! Saves and loads snapshots: the state at one position of the log.
 //!
 //! ```text
-//!  image piece ──▶ length | postcard ──▶ cut into chunks ──▶ the tree not in use
-//!                                                               │ complete
-//!                     head: points to that tree ◀── durable ◀───┘
+//!  image ──▶ a new file ──▶ durable ──▶ the head names it ──▶ durable ──▶ the old file is removed
 //! ```
 //!
-//! Snapshots alternate between two trees. The active tree is not touched until the other one is
-//! active, so a crash at any point leaves the old or the new snapshot.
+//! A crash at any point leaves the old or the new snapshot. Under older rules the snapshot lies in
+//! the database instead, as the module `compat` describes.
 
+use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use indexer_state::{ImagePiece, Restorer, State};
+use indexer_state::State;
+use indexer_store::snapshot_file;
 use openraft::{LogId, Snapshot};
+use proto_model::Rules;
 
-use super::database::Tree;
-use super::error::{DiskError, OpenError};
+use super::database::snapshot_path;
+use super::error::{DiskError, OpenError, io_error};
 use super::head::StoredSnapshot;
-use super::record::{CHUNK, chunk, read_chunk};
-use super::{Disk, DiskSettings};
+use super::{Disk, DiskSettings, compat};
 use crate::host;
 use crate::types::{NodeId, SnapshotImage, TypeConfig};
 
@@ -36,7 +36,7 @@ impl Disk {
     /// # Errors
     /// If the snapshot is damaged. A retry cannot succeed.
     pub fn load_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, OpenError> {
-        // Keeps a new snapshot from overwriting the tree meanwhile.
+        // Keeps a new snapshot from removing this one meanwhile.
         let _lock = self.storage.snapshot_lock.lock();
         let Some(stored) = self.snapshot() else {
             return Ok(None);
@@ -52,48 +52,47 @@ impl Disk {
     }
 
     fn read_snapshot(&self, stored: &StoredSnapshot) -> Result<SnapshotImage, OpenError> {
-        let database = &self.storage.database;
-        let tree = Tree::snapshot(stored.generation);
-        let DiskSettings {
-            limits, progress, ..
-        } = &self.storage.settings;
-        progress.plan(stored.bytes);
+        self.settings().progress.plan(stored.bytes);
 
-        let mut restorer = Restorer::new(limits.clone());
-        let mut unread = Vec::new();
-        for number in 0..stored.chunks {
-            let value = database.get(tree, &number.to_be_bytes());
-            let value = value.map_err(|error| self.damaged(error))?;
-            let value = value.unwrap_or_default();
-            let bytes = read_chunk(&value, stored.generation, number);
-            let bytes = bytes.ok_or_else(|| {
-                self.damaged(format!("chunk {number} of the snapshot is not as it was"))
-            })?;
-            progress.add(bytes.len() as u64);
-            unread.extend_from_slice(bytes);
-
-            // A piece may span chunks, so an incomplete one stays in `unread`.
-            let mut rest = unread.as_slice();
-            while let Some((piece, tail)) = split_piece(rest) {
-                let piece: ImagePiece =
-                    postcard::from_bytes(piece).map_err(|error| self.damaged(error))?;
-                restorer.push(piece).map_err(OpenError::Restore)?;
-                rest = tail;
-            }
-            unread.drain(..unread.len() - rest.len());
-        }
-
-        if !unread.is_empty() {
-            return Err(self.damaged("the snapshot ends within a piece"));
-        }
+        let state = if stored.file().is_some() {
+            self.read_file(stored)?
+        } else {
+            compat::read_chunks(self, stored)?
+        };
         Ok(SnapshotImage {
             cluster: stored.cluster,
             revision: stored.revision,
-            state: restorer.finish().map_err(OpenError::Restore)?,
+            state,
         })
     }
 
-    fn damaged(&self, what: impl std::fmt::Display) -> OpenError {
+    fn read_file(&self, stored: &StoredSnapshot) -> Result<State, OpenError> {
+        let path = snapshot_path(&self.storage.directory, stored.generation);
+        let (file, length) = match self.storage.database.open_file(stored.generation) {
+            Ok(opened) => opened,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(self.damaged(format!("{} is missing", path.display())));
+            }
+            Err(error) => return Err(io_error("open", &path)(error)),
+        };
+
+        let DiskSettings {
+            limits, progress, ..
+        } = self.settings();
+        let revision = stored.revision;
+        let read = snapshot_file::decode(file, length, &path, revision, limits.clone(), progress);
+
+        read.map_err(|error| match error {
+            indexer_store::OpenError::Io {
+                action,
+                path,
+                source,
+            } => io_error(action, &path)(source),
+            other => self.damaged(other),
+        })
+    }
+
+    pub(super) fn damaged(&self, what: impl std::fmt::Display) -> OpenError {
         OpenError::Damaged {
             path: self.storage.directory.clone(),
             what: what.to_string(),
@@ -133,7 +132,7 @@ impl Disk {
         }
 
         let generation = current.map_or(0, |stored| stored.generation + 1);
-        let (chunks, bytes) = self.write_chunks(generation, &image.state)?;
+        let (chunks, bytes) = self.write_image(generation, &image)?;
         let stored = StoredSnapshot {
             meta,
             cluster: image.cluster,
@@ -143,13 +142,38 @@ impl Disk {
             chunks,
         };
 
+        let active_file = stored.file();
+
         self.write_now(|writer| {
             writer.head.cluster = writer.head.cluster.or(stored.cluster);
             writer.head.snapshot = Some(stored);
             Ok(())
         })?;
         self.storage.snapshot_saved.notify_waiters();
+
+        let database = &*self.storage.database;
+        database.remove_files_except(active_file).map_err(failed)?;
+        if active_file.is_some() {
+            compat::remove_all_chunks(database).map_err(failed)?;
+        }
         Ok(())
+    }
+
+    /// Returns the number of chunks, which is 0 for a file, and the size in bytes.
+    fn write_image(&self, generation: u64, image: &SnapshotImage) -> Result<(u32, u64), DiskError> {
+        let database = &*self.storage.database;
+        let mut throttle = Throttle::new(self.settings().snapshot_bytes_per_second);
+
+        if Rules::of(image.state.configuration()) < Rules::THIRD {
+            let written = compat::write_chunks(database, generation, &image.state, throttle);
+            return written.map_err(failed);
+        }
+
+        let mut parts = snapshot_file::encode(&image.state, image.revision).inspect(|part| {
+            throttle.wait_for(part.as_ref().map_or(0, Vec::len));
+        });
+        let bytes = database.write_file(generation, &mut parts);
+        Ok((0, bytes.map_err(failed)?))
     }
 
     /// Waits until the active snapshot covers this entry, or the disk has failed.
@@ -169,59 +193,34 @@ impl Disk {
             _ = self.failed() => {}
         }
     }
-
-    /// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot.
-    /// Returns the number of chunks and their bytes.
-    fn write_chunks(&self, generation: u64, state: &State) -> Result<(u32, u64), DiskError> {
-        let database = &self.storage.database;
-        let tree = Tree::snapshot(generation);
-        let per_second = self.storage.settings.snapshot_bytes_per_second.max(1);
-
-        let begin = Instant::now();
-        let mut chunks = 0_u32;
-        let mut written = 0_u64;
-        let mut write = |bytes: &[u8]| -> Result<(), DiskError> {
-            let chunk = chunk(generation, chunks, bytes);
-            let put = database.insert(tree, &chunks.to_be_bytes(), chunk);
-            put.map_err(failed)?;
-            chunks = chunks.checked_add(1).ok_or_else(|| failed("too large"))?;
-            written += bytes.len() as u64;
-
-            // Throttle, because every append's flush also has to sync these chunks.
-            let due = Duration::try_from_secs_f64(written as f64 / per_second as f64);
-            let early = due.unwrap_or_default().saturating_sub(begin.elapsed());
-            if early > Duration::from_millis(1) {
-                std::thread::sleep(early);
-            }
-            Ok(())
-        };
-
-        let mut buffer = Vec::new();
-        for piece in state.image() {
-            let piece = postcard::to_stdvec(&piece).map_err(failed)?;
-            let length = u32::try_from(piece.len()).map_err(failed)?;
-            buffer.extend_from_slice(&length.to_le_bytes());
-            buffer.extend_from_slice(&piece);
-            let full = buffer.len() - buffer.len() % CHUNK;
-            buffer[..full].chunks(CHUNK).try_for_each(&mut write)?;
-            buffer.drain(..full);
-        }
-        if !buffer.is_empty() {
-            write(&buffer)?;
-        }
-
-        for item in database.records(tree, &chunks.to_be_bytes()) {
-            let (key, _) = item.map_err(failed)?;
-            database.remove(tree, &key).map_err(failed)?;
-        }
-        Ok((chunks, written))
-    }
 }
 
-/// The first piece, and what follows it; `None` if the piece is not complete.
-fn split_piece(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+/// Limits the rate at which a snapshot is written, because appends share the disk with it.
+pub(super) struct Throttle {
+    began: Instant,
+    bytes_per_second: u64,
+    written: u64,
+}
+
+impl Throttle {
+    fn new(bytes_per_second: u64) -> Self {
+        Self {
+            began: Instant::now(),
+            bytes_per_second: bytes_per_second.max(1),
+            written: 0,
+        }
+    }
+
+    /// Blocks until `bytes` more may be written.
+    pub(super) fn wait_for(&mut self, bytes: usize) {
+        self.written += bytes as u64;
+
+        let due = Duration::try_from_secs_f64(self.written as f64 / self.bytes_per_second as f64);
+        let early = due.unwrap_or_default().saturating_sub(self.began.elapsed());
+        if early > Duration::from_millis(1) {
+            std::thread::sleep(early);
+        }
+    }
 }
 
 fn failed(error: impl std::fmt::Display) -> DiskError {

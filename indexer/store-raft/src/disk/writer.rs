@@ -18,8 +18,8 @@
 //! |---|---|
 //! | appending | entries up to the last acknowledged one, perhaps more |
 //! | truncating, purging | before or after, never a part; free slots are found again |
-//! | writing a snapshot | the old one; the next snapshot overwrites the unfinished chunks |
-//! | switching snapshots | the old or the new one |
+//! | writing a snapshot | the old one; the unfinished file is removed |
+//! | switching snapshots | the old or the new one; the other's file is removed |
 //! | creating the directory | it is created again |
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,8 +32,9 @@ use super::Disk;
 use super::database::{Database, Tree};
 use super::error::DiskError;
 use super::head::{self, Head, Memory};
-use super::index::{EntrySlots, Slots};
+use super::index::EntrySlots;
 use super::record::{encode, pieces};
+use super::slots::Slots;
 use crate::host;
 use crate::types::{NodeId, TypeConfig, next_index};
 
@@ -116,10 +117,8 @@ impl DiskWriter {
             let bytes = encode(&entry)?;
             let mut used = EntrySlots::new();
             for piece in pieces(self.head.write, id.index, &bytes) {
-                let slot = self.slots.take();
-                let written = self.database.insert(Tree::Log, &slot.to_be_bytes(), piece);
-                written.map_err(|error| error.to_string())?;
-                used.push(slot);
+                let written = self.slots.write(&*self.database, piece);
+                used.push(written.map_err(|error| error.to_string())?);
             }
 
             self.head.last = Some(id);
@@ -167,13 +166,13 @@ impl DiskWriter {
 
         // Truncated indices will be reused, so their old pieces must be deleted.
         self.remove(&after)?;
-        // Purged entries stay on disk until their slots are reused.
+        // Purged entries stay on disk until appends have taken as many new slots.
         for slot in before.into_iter().chain(after) {
             self.slots.release(slot);
         }
 
-        let unused = self.slots.trim();
-        self.remove(&unused)
+        let trimmed = self.slots.trim(&*self.database);
+        trimmed.map_err(|error| error.to_string())
     }
 
     fn remove(&self, slots: &[u32]) -> Result<(), String> {

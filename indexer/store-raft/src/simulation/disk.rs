@@ -1,7 +1,7 @@
 //! A disk in memory that loses unsynced writes when its process crashes.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use sled::IVec;
 use tokio_util::sync::CancellationToken;
 
 use super::host::world;
-use crate::disk::{Database, Records, Tree};
+use crate::disk::{Database, FileParts, Records, Tree};
 
 /// The text of every error that a simulated disk returns.
 pub(super) const DISK_ERROR: &str = "simulated disk error";
@@ -22,6 +22,9 @@ pub(super) struct Volume {
     records: BTreeMap<Key, IVec>,
     /// For each change since the last sync, the value before it.
     undo: Vec<(Key, Option<IVec>)>,
+    /// Snapshots by generation. Their creation and removal are durable at once, so a crash can
+    /// keep them and lose earlier changes of records.
+    files: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Volume {
@@ -158,6 +161,35 @@ impl Database for Mount {
 
     fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()> {
         self.change(tree, key, None)
+    }
+
+    fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64> {
+        let mut bytes = Vec::new();
+        for part in parts {
+            self.step(Some(Tree::EvenSnapshot))?;
+            bytes.extend(part?);
+        }
+
+        let length = bytes.len() as u64;
+        self.volume.lock().files.insert(generation, bytes);
+        Ok(length)
+    }
+
+    fn open_file(&self, generation: u64) -> io::Result<(Box<dyn Read>, u64)> {
+        self.check_alive()?;
+
+        let found = self.volume.lock().files.get(&generation).cloned();
+        let bytes = found.ok_or(io::ErrorKind::NotFound)?;
+        let length = bytes.len() as u64;
+        Ok((Box::new(Cursor::new(bytes)), length))
+    }
+
+    fn remove_files_except(&self, kept: Option<u64>) -> io::Result<()> {
+        self.check_alive()?;
+
+        let files = &mut self.volume.lock().files;
+        files.retain(|generation, _| Some(*generation) == kept);
+        Ok(())
     }
 
     fn sync(&self, _: u64) -> Result<(), String> {

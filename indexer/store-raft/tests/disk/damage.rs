@@ -8,19 +8,20 @@ use std::time::Duration;
 use indexer_store_raft::disk::{Disk, DiskSettings, OpenError};
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
+use proto_model::Rules;
 
 use crate::make::{NODE, append, entry, id, length, open};
-use crate::snapshot::{loaded, meta, save, state};
+use crate::snapshot::{BOTH_FORMS, loaded, meta, save, state_under};
 
 const PURGED: u64 = 19;
 const LAST: u64 = 59;
 const BLOCKS: u64 = 3_000;
 
 /// A closed directory with a log, a vote and a snapshot.
-async fn written(directory: &Path) {
+async fn written(directory: &Path, rules: Rules) {
     let disk = open(directory);
     append(&disk, 1, 0..40).await.expect("appended");
-    save(&disk, id(1, PURGED), state(BLOCKS))
+    save(&disk, id(1, PURGED), state_under(rules, BLOCKS))
         .await
         .expect("saved");
     disk.clone().purge(id(1, PURGED)).await.expect("purged");
@@ -93,14 +94,24 @@ fn copy(from: &Path) -> tempfile::TempDir {
     to
 }
 
+fn is_snapshot(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "kva")
+}
+
 fn name(directory: &Path, path: &Path) -> PathBuf {
     path.strip_prefix(directory).expect("below it").to_owned()
 }
 
 #[tokio::test]
 async fn changed_bytes_are_refused_or_do_not_matter() {
+    for rules in BOTH_FORMS {
+        change_bytes(rules).await;
+    }
+}
+
+async fn change_bytes(rules: Rules) {
     let directory = tempfile::tempdir().expect("a directory");
-    written(directory.path()).await;
+    written(directory.path(), rules).await;
     let (mut tried, mut refusals) = (0, 0);
     for path in files(directory.path()) {
         let bytes = fs::read(&path).expect("read");
@@ -118,7 +129,9 @@ async fn changed_bytes_are_refused_or_do_not_matter() {
             drop(file);
             tried += 1;
             let what = format!("byte {at} of {}", path.display());
-            refusals += u32::from(refused(copied.path(), &what).await);
+            let was_refused = refused(copied.path(), &what).await;
+            assert!(was_refused || !is_snapshot(&path), "{what} was read");
+            refusals += u32::from(was_refused);
         }
     }
     assert!(tried > 80, "{tried} places");
@@ -127,14 +140,21 @@ async fn changed_bytes_are_refused_or_do_not_matter() {
 
 #[tokio::test]
 async fn shortened_and_missing_files_are_refused_or_do_not_matter() {
+    for rules in BOTH_FORMS {
+        shorten_and_remove_files(rules).await;
+    }
+}
+
+async fn shorten_and_remove_files(rules: Rules) {
     let directory = tempfile::tempdir().expect("a directory");
-    written(directory.path()).await;
+    written(directory.path(), rules).await;
     for path in files(directory.path()) {
         let name = name(directory.path(), &path);
         let copied = copy(directory.path());
         fs::remove_file(copied.path().join(&name)).expect("removed");
         let was_refused = refused(copied.path(), &format!("without {}", path.display())).await;
-        assert!(was_refused || !name.ends_with("db"), "without {name:?}");
+        let is_needed = name.ends_with("db") || is_snapshot(&name);
+        assert!(was_refused || !is_needed, "without {name:?}");
         let length = fs::metadata(&path).expect("there").len();
         for parts in 0..12 {
             let copied = copy(directory.path());
@@ -147,7 +167,8 @@ async fn shortened_and_missing_files_are_refused_or_do_not_matter() {
             drop(file);
             let what = format!("{} cut to {parts}/12", path.display());
             let was_refused = refused(copied.path(), &what).await;
-            assert!(was_refused || parts > 0, "{what} was opened");
+            let may_be_whole = parts > 0 && !is_snapshot(&name);
+            assert!(was_refused || may_be_whole, "{what} was opened");
         }
     }
     let copied = copy(directory.path());
@@ -159,7 +180,7 @@ async fn shortened_and_missing_files_are_refused_or_do_not_matter() {
 #[tokio::test]
 async fn a_database_that_ends_too_early_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
-    written(directory.path()).await;
+    written(directory.path(), Rules::NEWEST).await;
     let before = copy(directory.path());
     let disk = open(directory.path());
     disk.clone()

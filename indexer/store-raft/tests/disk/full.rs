@@ -4,7 +4,8 @@ use std::io::Write;
 use std::path::Path;
 
 use crate::child::Process;
-use crate::make::{append, entry, length, open};
+use crate::make::{append, entry, id, length, open};
+use crate::snapshot::{loaded, meta, save, snapshot_files, state};
 use openraft::RaftLogReader;
 
 /// Ignores the signal, so that writing beyond the limit is an error like that of a
@@ -30,6 +31,39 @@ async fn filling_process() {
     assert!(again.is_err(), "nothing is taken any more");
     let reason = disk.failed().await;
     writeln!(std::io::stdout(), "failed {reason}").expect("written");
+}
+
+/// A limit of at most 4 MB on each file, whichever unit the shell counts in.
+const TIGHT: [&str; 4] = [
+    "sh",
+    "-c",
+    "trap '' XFSZ; ulimit -f 4000; exec \"$@\"",
+    "sh",
+];
+
+/// Not a test of its own: saves a small snapshot, and then one that does not fit.
+#[tokio::test]
+#[ignore = "started by a_snapshot_that_does_not_fit_leaves_the_old_one"]
+async fn outgrowing_process() {
+    let disk = open(Path::new("store"));
+    save(&disk, id(1, 1), state(10)).await.expect("saved");
+
+    let saved = save(&disk, id(1, 2), state(300_000)).await;
+    let error = saved.expect_err("it does not fit");
+    writeln!(std::io::stdout(), "refused: {error}").expect("written");
+}
+
+#[tokio::test]
+async fn a_snapshot_that_does_not_fit_leaves_the_old_one() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("store");
+
+    let mut process = Process::start("full::outgrowing_process", directory.path(), &TIGHT);
+    assert!(process.lines().any(|line| line.contains("refused: ")));
+    drop(process);
+
+    assert_eq!(snapshot_files(&path), ["0.kva"]);
+    assert_eq!(loaded(&open(&path)), Some((10, meta(id(1, 1)))));
 }
 
 #[tokio::test]

@@ -6,13 +6,17 @@ use std::path::Path;
 use indexer_store_raft::disk::Disk;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
+use proto_model::Rules;
 
 use crate::child::Process;
 use crate::make::{append, entry, id, length, open};
-use crate::snapshot::{save, state};
+use crate::snapshot::{save, snapshot_files, state_under};
 
 /// Runs of the process.
 const LIVES: usize = 24;
+
+/// The entry from which on snapshots are files.
+const UPGRADE_INDEX: u64 = 250;
 
 /// Where the log and the vote stand.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,7 +50,14 @@ async fn killed_process() {
                 let upto = standing.last - 20;
                 let entries = disk.clone().try_get_log_entries(upto..=upto).await;
                 let upto = entries.expect("read")[0].log_id;
-                save(&disk, upto, state(300 + step)).await.expect("saved");
+                let is_upgraded = upto.index >= UPGRADE_INDEX;
+                let rules = if is_upgraded {
+                    Rules::THIRD
+                } else {
+                    Rules::SECOND
+                };
+                let state = state_under(rules, 300 + step);
+                save(&disk, upto, state).await.expect("saved");
                 disk.clone().purge(upto).await.expect("purged");
                 standing.purged = upto.index;
             }
@@ -155,5 +166,9 @@ async fn killed_processes_keep_what_they_acknowledged() {
         );
         before = found;
     }
-    assert!(before.last > 500 && before.purged > 0, "{before:?}");
+    assert!(
+        before.last > 500 && before.purged > UPGRADE_INDEX,
+        "{before:?}"
+    );
+    assert_eq!(snapshot_files(&path).len(), 1);
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 use indexer_store_raft::disk::Disk;
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use proto_model::Rules;
 
 use crate::child::Process;
 use crate::make::{append, entry, id, open};
-use crate::snapshot::{loaded, save, state};
+use crate::snapshot::{loaded, save, snapshot_files, state_under};
 
 const LIVES: u64 = 12;
 
@@ -82,12 +83,21 @@ async fn a_group_that_was_cut_short_does_not_count() {
     }
 }
 
-/// Not a test of its own: saves one snapshot after another.
 #[tokio::test]
 #[ignore = "started by a_snapshot_that_was_cut_short_does_not_count"]
-async fn saving_process() {
+async fn process_that_saves_chunks() {
+    save_for_ever(Rules::SECOND).await;
+}
+
+#[tokio::test]
+#[ignore = "started by a_snapshot_that_was_cut_short_does_not_count"]
+async fn process_that_saves_files() {
+    save_for_ever(Rules::THIRD).await;
+}
+
+async fn save_for_ever(rules: Rules) {
     let disk = open(Path::new("store"));
-    let state = state(BLOCKS);
+    let state = state_under(rules, BLOCKS);
     let saved = disk.snapshot().and_then(|stored| stored.meta.last_log_id);
     let mut next = saved.map_or(1, |id| id.index + 1);
     loop {
@@ -104,12 +114,17 @@ async fn a_snapshot_that_was_cut_short_does_not_count() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("store");
     drop(open(&path));
-    for life in 0..LIVES / 2 {
-        let test = "kill_midway::saving_process";
+    for life in 0..LIVES {
+        let (test, files) = if life < LIVES / 3 {
+            ("kill_midway::process_that_saves_chunks", 0)
+        } else {
+            ("kill_midway::process_that_saves_files", 1)
+        };
         let acknowledged = kill_soon(Process::start(test, directory.path(), &[]), life * 3);
         let (blocks, meta) = loaded(&open(&path)).expect("it is there");
         let upto = meta.last_log_id.expect("it has one").index;
         assert!(upto >= acknowledged, "{acknowledged} acknowledged, {upto}");
         assert_eq!(blocks, BLOCKS);
+        assert_eq!(snapshot_files(&path).len(), files);
     }
 }

@@ -14,4 +14,5 @@ mod machine;
 mod make;
 mod restart;
 mod snapshot;
+mod space;
 mod suite;

@@ -54,7 +54,7 @@ async fn log_vote_and_ends_are_back() {
 }
 
 #[tokio::test]
-async fn purged_entries_stay_away_and_their_slots_are_used_again() {
+async fn purged_entries_stay_away() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     for round in 0..20 {

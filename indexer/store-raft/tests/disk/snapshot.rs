@@ -1,13 +1,19 @@
-//! Snapshots are complete, alternate between two trees, and belong to one cluster.
+//! Snapshots are complete, replace each other, and belong to one cluster.
+
+use std::fs;
+use std::path::Path;
 
 use indexer_state::{State, StateLimits};
-use indexer_store_raft::disk::{Disk, DiskError};
+use indexer_store_raft::disk::{Disk, DiskError, OpenError};
 use indexer_store_raft::types::{ClusterId, NodeId, RaftNode, SnapshotImage};
 use openraft::storage::RaftLogStorage;
 use openraft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::*;
 
 use crate::make::{append, id, open};
+
+/// Under the first of these rules a snapshot lies in the database, and under the second in a file.
+pub(crate) const BOTH_FORMS: [Rules; 2] = [Rules::SECOND, Rules::THIRD];
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
@@ -21,6 +27,10 @@ pub(crate) fn meta(upto: LogId<NodeId>) -> SnapshotMeta<NodeId, RaftNode> {
 
 /// A state with that many blocks of one publisher.
 pub(crate) fn state(blocks: u64) -> State {
+    state_under(Rules::NEWEST, blocks)
+}
+
+pub(crate) fn state_under(rules: Rules, blocks: u64) -> State {
     let space = KeySpace {
         profile: Profile::Content,
         model: "model".to_owned(),
@@ -54,7 +64,17 @@ pub(crate) fn state(blocks: u64) -> State {
             changes: vec![stored],
         }],
     };
+    let configure = Command::Configure {
+        configuration: Configuration {
+            history: HistoryId(CLUSTER.0),
+            rules,
+            blocks: 1 << 24,
+        },
+        is_restored: false,
+    };
+
     let mut state = State::new(StateLimits::default());
+    state.apply(&configure, &mut Vec::new());
     let outcome = state.apply(&Command::Events(events), &mut Vec::new());
     assert_eq!(outcome.applied, 1);
     state
@@ -81,19 +101,32 @@ pub(crate) fn loaded(disk: &Disk) -> Option<(u64, SnapshotMeta<NodeId, RaftNode>
     })
 }
 
+/// The names in the folder of snapshot files.
+pub(crate) fn snapshot_files(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory.join("snapshots"))
+        .into_iter()
+        .flatten();
+    let names = entries.map(|entry| entry.expect("an entry").file_name());
+    let mut names: Vec<String> = names.map(|name| name.display().to_string()).collect();
+    names.sort();
+    names
+}
+
 #[tokio::test]
 async fn what_is_saved_is_loaded_larger_and_smaller_ones_in_turn() {
+    for rules in BOTH_FORMS {
+        save_and_load_in_turn(rules).await;
+    }
+}
+
+async fn save_and_load_in_turn(rules: Rules) {
     let directory = tempfile::tempdir().expect("a directory");
     let mut disk = open(directory.path());
     append(&disk, 1, 0..100).await.expect("appended");
     assert_eq!(loaded(&disk), None);
     let sizes = [10, 30_000, 5, 60_000, 1_000, 0];
     for (number, blocks) in (1..).zip(sizes) {
-        let original = if blocks == 0 {
-            State::new(StateLimits::default())
-        } else {
-            state(blocks)
-        };
+        let original = state_under(rules, blocks);
         save(&disk, id(1, number), original.clone())
             .await
             .expect("saved");
@@ -105,6 +138,61 @@ async fn what_is_saved_is_loaded_larger_and_smaller_ones_in_turn() {
         let image = found.snapshot;
         assert!(image.state.image().eq(original.image()), "{blocks} blocks");
     }
+}
+
+#[tokio::test]
+async fn files_begin_with_the_third_rules_and_only_the_newest_is_kept() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let disk = open(directory.path());
+
+    let steps: [(Rules, &[&str]); 4] = [
+        (Rules::FIRST, &[]),
+        (Rules::SECOND, &[]),
+        (Rules::THIRD, &["2.kva"]),
+        (Rules::THIRD, &["3.kva"]),
+    ];
+    for (number, (rules, files)) in (1..).zip(steps) {
+        let saved = save(&disk, id(1, number), state_under(rules, number)).await;
+        saved.expect("saved");
+
+        assert_eq!(snapshot_files(directory.path()), files);
+        assert_eq!(loaded(&disk), Some((number, meta(id(1, number)))));
+    }
+}
+
+/// A crash leaves an unfinished file, a finished one that the head never named, or the old one.
+#[tokio::test]
+async fn a_start_removes_the_files_that_a_crash_has_left() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let disk = open(directory.path());
+    for number in 1..=2 {
+        save(&disk, id(1, number), state(5)).await.expect("saved");
+    }
+    drop(disk);
+
+    let folder = directory.path().join("snapshots");
+    for name in ["0.kva", "2.kva", "2.tmp", "notes.txt"] {
+        fs::write(folder.join(name), "left over").expect("written");
+    }
+
+    assert_eq!(loaded(&open(directory.path())), Some((5, meta(id(1, 2)))));
+    assert_eq!(snapshot_files(directory.path()), ["1.kva", "notes.txt"]);
+}
+
+#[tokio::test]
+async fn an_older_file_under_the_name_of_the_newest_is_refused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let folder = directory.path().join("snapshots");
+    let disk = open(directory.path());
+
+    save(&disk, id(1, 1), state(5)).await.expect("saved");
+    let older = fs::read(folder.join("0.kva")).expect("read");
+    save(&disk, id(1, 2), state(6)).await.expect("saved");
+    fs::write(folder.join("1.kva"), older).expect("written");
+
+    let error = disk.load_snapshot().expect_err("another revision");
+    assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+    assert!(error.to_string().contains("1.kva"), "{error}");
 }
 
 #[tokio::test]

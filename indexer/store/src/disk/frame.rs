@@ -16,7 +16,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{OpenError, files, io_error};
 
-/// The newest format. Format 3 lacks drains, format 2 also a configuration, and format 1 also routes.
+/// The newest format. Format 3 lacks drains and images of runs, format 2 also a configuration, and
+/// format 1 also routes.
 pub const FORMAT: u32 = 4;
 
 /// The format of a new file: the oldest that has the rules in force, so that older releases read it.
@@ -89,7 +90,7 @@ fn length_check(length: u32) -> [u8; 4] {
 /// Reads the frames of one file in order.
 pub(super) struct FrameReader {
     path: PathBuf,
-    file: BufReader<File>,
+    file: BufReader<Box<dyn Read>>,
     format: u32,
     offset: u64,
     length: u64,
@@ -109,6 +110,17 @@ impl FrameReader {
     pub(super) fn open(path: &Path, magic: &[u8; 8], named: Revision) -> Result<Self, OpenError> {
         let file = File::open(path).map_err(io_error("open", path))?;
         let length = files::length(path)?;
+        Self::over(Box::new(file), length, path, magic, named)
+    }
+
+    /// As [`Self::open`], for a file of `length` bytes that is open already.
+    pub(super) fn over(
+        file: Box<dyn Read>,
+        length: u64,
+        path: &Path,
+        magic: &[u8; 8],
+        named: Revision,
+    ) -> Result<Self, OpenError> {
         let mut reader = Self {
             path: path.to_owned(),
             file: BufReader::with_capacity(1 << 20, file),

@@ -1,7 +1,8 @@
-//! Snapshot files: an image, one piece per frame.
+//! Snapshot files: an image, one piece per frame. A standalone's snapshot, a Raft node's snapshot
+//! and a backup are such files. Writing or reading one holds a megabyte of it at a time.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use indexer_state::{ImagePiece, Restorer, State, StateLimits};
@@ -17,25 +18,59 @@ const MAGIC: &[u8; 8] = b"KVASNAP\n";
 /// Bytes collected before they are written.
 const BUFFER: usize = 1 << 20;
 
-/// Writes the state at `revision` under a temporary name, and renames the file once it is durable.
-/// Returns the file's size in bytes.
+/// Bytes after which a file that is being written is synced. An append's sync may have to wait for
+/// all unsynced data of its file system, which must therefore not pile up.
+const SYNC_BYTES: usize = 8 << 20;
+
+/// Writes the state at `revision` into a standalone's directory. Returns the file's size in bytes.
 pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::Result<u64> {
     let path = files::path(directory, FileKind::Snapshot, revision);
+    write_durably(&path, encode(state, revision))
+}
+
+/// Writes the parts to a file with the extension `tmp`, and renames the file to `path` once it is
+/// durable. Returns its size in bytes.
+///
+/// # Errors
+/// Those of the parts and of the disk. The unfinished file is removed.
+pub fn write_durably(
+    path: &Path,
+    parts: impl Iterator<Item = io::Result<Vec<u8>>>,
+) -> io::Result<u64> {
     let unfinished = path.with_extension("tmp");
+    let length = write_parts(&unfinished, parts).inspect_err(|_| {
+        // The disk may be full. If the removal fails too, the next start repeats it.
+        let _ = fs::remove_file(&unfinished);
+    })?;
 
-    let mut file = File::create(&unfinished)?;
-    for bytes in encode(state, revision) {
-        file.write_all(&bytes?)?;
+    fs::rename(&unfinished, path)?;
+    if let Some(directory) = path.parent() {
+        files::sync_directory(directory)?;
     }
-    file.sync_all()?;
+    Ok(length)
+}
 
-    fs::rename(&unfinished, &path)?;
-    files::sync_directory(directory)?;
+fn write_parts(path: &Path, parts: impl Iterator<Item = io::Result<Vec<u8>>>) -> io::Result<u64> {
+    let mut file = File::create(path)?;
+    let mut unsynced = 0;
+
+    for part in parts {
+        let part = part?;
+        file.write_all(&part)?;
+
+        unsynced += part.len();
+        if unsynced >= SYNC_BYTES {
+            file.sync_data()?;
+            unsynced = 0;
+        }
+    }
+
+    file.sync_all()?;
     Ok(file.metadata()?.len())
 }
 
-/// The bytes of a snapshot file, about [`BUFFER`] at a time. Discard all of them after an error.
-fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+/// The bytes of a snapshot file, about a megabyte at a time. Discard all of them after an error.
+pub fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut buffer = file_header(MAGIC, format_of(state.configuration()), revision);
     let mut pieces = state.image();
 
@@ -82,14 +117,31 @@ impl Backup {
     }
 }
 
-/// Reads a snapshot. A snapshot gets its name only when complete, so a torn frame is damage.
 pub(super) fn read(
     path: &Path,
     revision: Revision,
     limits: StateLimits,
     progress: &LoadProgress,
 ) -> Result<State, OpenError> {
-    let mut frames = FrameReader::open(path, MAGIC, revision)?;
+    let file = File::open(path).map_err(io_error("open", path))?;
+    let length = files::length(path)?;
+    decode(Box::new(file), length, path, revision, limits, progress)
+}
+
+/// Reads the snapshot of `revision` from a file of `length` bytes. `path` names the file in errors.
+///
+/// # Errors
+/// If the file is unreadable, damaged, of another revision or of a newer format. A snapshot gets its
+/// name only when it is complete, so a torn frame is damage.
+pub fn decode(
+    file: Box<dyn Read>,
+    length: u64,
+    path: &Path,
+    revision: Revision,
+    limits: StateLimits,
+    progress: &LoadProgress,
+) -> Result<State, OpenError> {
+    let mut frames = FrameReader::over(file, length, path, MAGIC, revision)?;
     let mut restorer = Restorer::new(limits);
 
     loop {

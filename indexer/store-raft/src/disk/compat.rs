@@ -1,0 +1,135 @@
+//! Snapshots of formats up to 4, which lie in the database. Release 4c3813dc and earlier ones know no
+//! others, so a node writes these until the third rules are in force.
+//!
+//! ```text
+//!  image piece ──▶ length LE (4) | postcard ──▶ cut into chunks ──▶ the tree not in use
+//!
+//!  chunk    check LE (8) | generation LE (8) | number LE (4) | bytes
+//! ```
+//!
+//! Snapshots alternate between two trees. The active tree is not touched until the other one is
+//! active. The next snapshot overwrites the chunks of an unfinished one.
+
+use std::error::Error;
+
+use indexer_state::{ImagePiece, Restorer, State};
+
+use super::Disk;
+use super::database::{Database, Tree};
+use super::error::OpenError;
+use super::head::StoredSnapshot;
+use super::record::{RECORD, checked, record};
+use super::snapshot::Throttle;
+
+const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
+const CHUNK_HEADER: usize = 20;
+
+/// Bytes of a snapshot in one chunk.
+const CHUNK: usize = RECORD - CHUNK_HEADER;
+
+pub(super) fn read_chunks(disk: &Disk, stored: &StoredSnapshot) -> Result<State, OpenError> {
+    let database = &disk.storage.database;
+    let tree = Tree::snapshot(stored.generation);
+    let mut restorer = Restorer::new(disk.settings().limits.clone());
+    let mut unread = Vec::new();
+
+    for number in 0..stored.chunks {
+        let value = database.get(tree, &number.to_be_bytes());
+        let value = value.map_err(|error| disk.damaged(error))?;
+        let value = value.unwrap_or_default();
+        let bytes = read_chunk(&value, stored.generation, number).ok_or_else(|| {
+            disk.damaged(format!("chunk {number} of the snapshot is not as it was"))
+        })?;
+        disk.settings().progress.add(bytes.len() as u64);
+        unread.extend_from_slice(bytes);
+
+        // A piece may span chunks, so an incomplete one stays in `unread`.
+        let mut rest = unread.as_slice();
+        while let Some((piece, tail)) = split_piece(rest) {
+            let piece: ImagePiece =
+                postcard::from_bytes(piece).map_err(|error| disk.damaged(error))?;
+            restorer.push(piece).map_err(OpenError::Restore)?;
+            rest = tail;
+        }
+        unread.drain(..unread.len() - rest.len());
+    }
+
+    if !unread.is_empty() {
+        return Err(disk.damaged("the snapshot ends within a piece"));
+    }
+    restorer.finish().map_err(OpenError::Restore)
+}
+
+/// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot. Returns
+/// the number of chunks and their bytes.
+pub(super) fn write_chunks(
+    database: &dyn Database,
+    generation: u64,
+    state: &State,
+    mut throttle: Throttle,
+) -> Result<(u32, u64), Box<dyn Error>> {
+    let tree = Tree::snapshot(generation);
+    let mut chunks = 0_u32;
+    let mut written = 0_u64;
+    let mut write = |bytes: &[u8]| -> Result<(), Box<dyn Error>> {
+        throttle.wait_for(bytes.len());
+        database.insert(
+            tree,
+            &chunks.to_be_bytes(),
+            chunk(generation, chunks, bytes),
+        )?;
+        chunks = chunks.checked_add(1).ok_or("too large")?;
+        written += bytes.len() as u64;
+        Ok(())
+    };
+
+    let mut buffer = Vec::new();
+    for piece in state.image() {
+        let piece = postcard::to_stdvec(&piece)?;
+        buffer.extend_from_slice(&u32::try_from(piece.len())?.to_le_bytes());
+        buffer.extend_from_slice(&piece);
+
+        let full = buffer.len() - buffer.len() % CHUNK;
+        buffer[..full].chunks(CHUNK).try_for_each(&mut write)?;
+        buffer.drain(..full);
+    }
+    if !buffer.is_empty() {
+        write(&buffer)?;
+    }
+
+    remove_chunks(database, tree, chunks)?;
+    Ok((chunks, written))
+}
+
+/// Frees the space of both trees, once the active snapshot is a file.
+pub(super) fn remove_all_chunks(database: &dyn Database) -> sled::Result<()> {
+    remove_chunks(database, Tree::EvenSnapshot, 0)?;
+    remove_chunks(database, Tree::OddSnapshot, 0)
+}
+
+fn remove_chunks(database: &dyn Database, tree: Tree, from: u32) -> sled::Result<()> {
+    for item in database.records(tree, &from.to_be_bytes()) {
+        let (key, _) = item?;
+        database.remove(tree, &key)?;
+    }
+    Ok(())
+}
+
+fn chunk(generation: u64, number: u32, bytes: &[u8]) -> Vec<u8> {
+    let generation = generation.to_le_bytes();
+    let number = number.to_le_bytes();
+    record(CHUNK_SEED, &[&generation, &number, bytes])
+}
+
+/// The bytes in a chunk; `None` if it is damaged or not the expected chunk.
+fn read_chunk(chunk: &[u8], generation: u64, number: u32) -> Option<&[u8]> {
+    let rest = checked(CHUNK_SEED, chunk)?;
+    let rest = rest.strip_prefix(&generation.to_le_bytes())?;
+    rest.strip_prefix(&number.to_le_bytes())
+}
+
+/// The first piece, and what follows it; `None` if the piece is not complete.
+fn split_piece(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+}
