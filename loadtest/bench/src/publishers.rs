@@ -1,5 +1,6 @@
-//! Simulated engines with full caches, which send vLLM's messages for a prefill step.
+//! Simulated engines with full caches, which send vLLM's messages for prefill and decode steps.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -10,9 +11,12 @@ use loadtest_engines::{Feed, Prompt, payload, stamp, unix_time};
 
 pub(crate) const MODEL: &str = "bench";
 
-/// Blocks of a prompt. A message stores one prompt as one event; once the cache is full,
-/// it also removes the oldest prompt, with an event per block.
+/// Blocks of a prompt with its reply. A message stores its blocks as one event. Once the cache is
+/// full, it also removes as many blocks of the oldest prompt, with an event per block.
 pub(crate) const PROMPT_BLOCKS: usize = 64;
+
+/// Blocks that a decode message stores.
+const DECODE_BLOCKS: usize = 2;
 
 /// Groups of engines that run the same prompts.
 const GROUPS: usize = 8;
@@ -20,10 +24,32 @@ const GROUPS: usize = 8;
 /// How often a paced sender sends what has become due.
 const TICK: Duration = Duration::from_millis(1);
 
+/// The mix of large and small messages.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct MessageMix {
+    /// Decode messages after each prefill message. Each stores two of the prompt's 64 blocks, and
+    /// removes two.
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(..32))]
+    pub(crate) decode_messages: u8,
+}
+
+impl MessageMix {
+    pub(crate) const PREFILL_ONLY: Self = Self { decode_messages: 0 };
+
+    /// The blocks of a prompt that each of its messages stores.
+    fn parts(self) -> impl Iterator<Item = Range<usize>> {
+        let prefilled = PROMPT_BLOCKS - usize::from(self.decode_messages) * DECODE_BLOCKS;
+        let starts = (prefilled..PROMPT_BLOCKS).step_by(DECODE_BLOCKS);
+        std::iter::once(0..prefilled).chain(starts.map(|start| start..start + DECODE_BLOCKS))
+    }
+}
+
 /// Engines that are connected to one subscriber.
 pub(crate) struct Fleet {
     /// Prompts that one engine's cache holds.
     prompts_held: usize,
+    /// Applies once a cache is full. Whole prompts fill it sooner.
+    mix: MessageMix,
     /// By group, then by prompt. Empty if no prompt ever repeats.
     messages: Vec<Vec<PromptMessages>>,
     engines: Vec<Connected>,
@@ -35,14 +61,24 @@ struct Connected {
     feed: Feed,
     /// The timestamp of the last message, in microseconds.
     timestamp_us: u64,
+    prompts_begun: usize,
+    /// The remaining messages of the last prompt.
+    unsent: VecDeque<Unsent>,
 }
 
-/// The two messages that store one prompt.
+/// A message without a time.
+#[derive(Clone)]
+struct Unsent {
+    payload: Vec<u8>,
+    block_events: u64,
+}
+
+/// The messages that store one prompt.
 struct PromptMessages {
     /// While the cache has room.
-    filling: Vec<u8>,
+    filling: Vec<Unsent>,
     /// With the removal of the oldest prompt.
-    full: Vec<u8>,
+    full: Vec<Unsent>,
 }
 
 impl Fleet {
@@ -50,21 +86,15 @@ impl Fleet {
     /// cheap.
     pub(crate) async fn connect(
         subscriber: &str,
-        engines: usize,
-        prompts_held: usize,
-    ) -> Result<Self> {
-        Self::numbered(subscriber, 0..engines, prompts_held).await
-    }
-
-    /// The same beside another fleet, which has the other numbers.
-    pub(crate) async fn numbered(
-        subscriber: &str,
         engines: Range<usize>,
         prompts_held: usize,
+        mix: MessageMix,
     ) -> Result<Self> {
-        let messages = (0..GROUPS.min(engines.len())).map(|group| messages(group, prompts_held));
+        let groups = 0..GROUPS.min(engines.len());
+        let messages = groups.map(|group| messages_of_group(group, prompts_held, mix));
         let messages = messages.collect::<Result<_>>().context("make messages")?;
-        let fleet = Self::with_new_prompts(subscriber, engines, prompts_held).await?;
+
+        let fleet = Self::with_new_prompts(subscriber, engines, prompts_held, mix).await?;
         Ok(Self { messages, ..fleet })
     }
 
@@ -73,16 +103,20 @@ impl Fleet {
         subscriber: &str,
         engines: Range<usize>,
         prompts_held: usize,
+        mix: MessageMix,
     ) -> Result<Self> {
         let mut connected = Vec::new();
         for number in engines {
             connected.push(Connected {
                 feed: Feed::connect(subscriber, number, MODEL).await?,
                 timestamp_us: 0,
+                prompts_begun: 0,
+                unsent: VecDeque::new(),
             });
         }
         Ok(Self {
             prompts_held,
+            mix,
             messages: Vec::new(),
             engines: connected,
             next: 0,
@@ -92,6 +126,21 @@ impl Fleet {
     /// The memberships of the index once all caches are full.
     pub(crate) fn memberships(&self) -> u64 {
         (self.engines.len() * self.prompts_held * PROMPT_BLOCKS) as u64
+    }
+
+    /// Fills the empty caches. Then it brings the engines to different points of a prompt, or their
+    /// decode messages would all come at once.
+    pub(crate) async fn fill(&mut self) -> Result<()> {
+        let held = self.memberships();
+        self.send_while(|sent| sent < held).await?;
+
+        let messages_of_prompt = self.mix.parts().count();
+        for engine in 0..self.engines.len() {
+            for _ in 0..engine % messages_of_prompt {
+                self.send(engine, |_, _| {}).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends as fast as the subscriber accepts, while `more` holds of the number of block events
@@ -143,25 +192,36 @@ impl Fleet {
     async fn send_next(&mut self, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
         let number = self.next;
         self.next = (number + 1) % self.engines.len();
-        let step = usize::try_from(self.engines[number].feed.sequence)?;
-        let mut payload = self.payload(number, step)?;
-        let events = PROMPT_BLOCKS * if step < self.prompts_held { 1 } else { 2 };
-        let engine = &mut self.engines[number];
-        // An engine's timestamps are unique.
-        engine.timestamp_us = now_micros().max(engine.timestamp_us + 1);
-        stamp(&mut payload, engine.timestamp_us as f64 / 1e6);
-        on_send(number, engine.timestamp_us);
-        engine.feed.publish(payload.into()).await?;
-        Ok(events as u64)
+        self.send(number, on_send).await
     }
 
-    /// The engine's message of this step, without a time.
-    fn payload(&self, engine: usize, step: usize) -> Result<Vec<u8>> {
+    /// Sends the engine's next message, and returns its block events.
+    async fn send(&mut self, number: usize, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
+        if self.engines[number].unsent.is_empty() {
+            let messages = self.next_prompt(number)?;
+            self.engines[number].unsent = messages.into();
+            self.engines[number].prompts_begun += 1;
+        }
+        let engine = &mut self.engines[number];
+        let mut message = engine.unsent.pop_front().context("no message")?;
+
+        // An engine's timestamps are unique.
+        engine.timestamp_us = now_micros().max(engine.timestamp_us + 1);
+        stamp(&mut message.payload, engine.timestamp_us as f64 / 1e6);
+        on_send(number, engine.timestamp_us);
+
+        engine.feed.publish(message.payload.into()).await?;
+        Ok(message.block_events)
+    }
+
+    fn next_prompt(&self, engine: usize) -> Result<Vec<Unsent>> {
+        let step = self.engines[engine].prompts_begun;
         let oldest = step.checked_sub(self.prompts_held);
         if self.messages.is_empty() {
             let number = |step| step * self.engines.len() + engine;
-            return prefill(number(step), oldest.map(number));
+            return messages_of_prompt(number(step), oldest.map(number), self.mix);
         }
+
         let group = &self.messages[engine % self.messages.len()];
         // Engines of a group run the same prompts at different times.
         let offset = engine / GROUPS * group.len() / self.engines.len().div_ceil(GROUPS);
@@ -172,29 +232,48 @@ impl Fleet {
 
 /// Messages for twice as many prompts as a cache holds. A prompt has then been removed before it
 /// repeats, so the messages can be cycled for ever.
-fn messages(group: usize, prompts_held: usize) -> Result<Vec<PromptMessages>> {
+fn messages_of_group(
+    group: usize,
+    prompts_held: usize,
+    mix: MessageMix,
+) -> Result<Vec<PromptMessages>> {
     let count = 2 * prompts_held;
     let prompt = |number: usize| group * count + number % count;
     let messages = (0..count).map(|number| {
         let (new, oldest) = (prompt(number), prompt(number + count - prompts_held));
         Ok(PromptMessages {
-            filling: prefill(new, None)?,
-            full: prefill(new, Some(oldest))?,
+            filling: messages_of_prompt(new, None, mix)?,
+            full: messages_of_prompt(new, Some(oldest), mix)?,
         })
     });
     messages.collect()
 }
 
-/// The message that removes the prompt numbered `oldest` and stores the one numbered `new`.
-fn prefill(new: usize, oldest: Option<usize>) -> Result<Vec<u8>> {
+/// The messages that store the prompt numbered `new`, and remove the one numbered `oldest`.
+fn messages_of_prompt(new: usize, oldest: Option<usize>, mix: MessageMix) -> Result<Vec<Unsent>> {
     let prompt = |number| Prompt::unique(number as u32, PROMPT_BLOCKS as u32);
     let new = prompt(new);
-    let stored = new.stored(&new.hashes(), 0..PROMPT_BLOCKS);
+    let hashes = new.hashes();
+
     // Engines free a prompt's last block first.
-    let removed = oldest.map(|oldest| prompt(oldest).hashes());
-    let removed = removed.into_iter().flatten().rev();
-    let removed = removed.map(|hash| CacheEvent::Removed(hash.into()));
-    payload(0.0, &removed.chain([stored]).collect::<Vec<_>>())
+    let evicted = oldest.map(|oldest| prompt(oldest).hashes());
+    let mut evicted = evicted.into_iter().flatten().rev();
+
+    let mix = oldest.map_or(MessageMix::PREFILL_ONLY, |_| mix);
+    let messages = mix.parts().map(|blocks| {
+        let removed = evicted.by_ref().take(blocks.len());
+        let mut events: Vec<_> = removed
+            .map(|hash| CacheEvent::Removed(hash.into()))
+            .collect();
+        let block_events = (events.len() + blocks.len()) as u64;
+
+        events.push(new.stored(&hashes, blocks));
+        Ok(Unsent {
+            payload: payload(0.0, &events)?,
+            block_events,
+        })
+    });
+    messages.collect()
 }
 
 /// This machine's clock, in microseconds since the Unix epoch.

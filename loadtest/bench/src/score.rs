@@ -9,6 +9,7 @@
 
 mod client;
 mod echo;
+mod late;
 mod prompts;
 
 use std::path::Path;
@@ -67,9 +68,9 @@ struct World {
     prompts: Vec<TestPrompt>,
 }
 
-pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
+pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let no_redis = Path::new("");
-    let kvatlas = Deployment::start(Store::Embedded, kvatlas, no_redis, None, None).await?;
+    let kvatlas = Deployment::start(Store::Embedded, program, no_redis, None, None).await?;
     let placement = Placement::new(args.engines, args.memberships, args.tokens);
     let fleet = placement.publish(&kvatlas.events).await?;
     let prompts = placement.asked();
@@ -84,7 +85,10 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     };
     let latencies = latencies(args, &mut world).await.context("one at a time")?;
     let rates = rates(args, &world).await.context("many at a time")?;
-    Ok(vec![latencies, rates])
+    drop(world);
+
+    let late = late::compare(args, program, &placement).await;
+    Ok(vec![latencies, rates, late.context("a late scorer")?])
 }
 
 /// Starts an echo whose answers have this many endpoints. Also returns its port.

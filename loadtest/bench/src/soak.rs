@@ -1,5 +1,7 @@
-//! Steady churn of a large index: memory and disk of every process over time, and a scorer that
-//! starts meanwhile.
+//! Steady churn of a large index: memory and disk of every process over time, a scorer that starts
+//! meanwhile, and the age of answers during snapshots.
+
+mod ages;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -7,8 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use loadtest_engines::readyz;
 
+use self::ages::{Disturbances, sample_ages};
 use crate::Report;
-use crate::publishers::{Fleet, PROMPT_BLOCKS};
+use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS};
 use crate::store::{Deployment, ScorerView, Store};
 use crate::usage::{Usage, machine};
 
@@ -41,6 +44,8 @@ pub(crate) struct Args {
     /// Block events a second: half are stored, half removed.
     #[arg(long, default_value_t = 150_000.0)]
     rate: f64,
+    #[command(flatten)]
+    mix: MessageMix,
     /// Percent by which the peak of the last quarter may exceed that of the third.
     #[arg(long, default_value_t = 10.0)]
     growth: f64,
@@ -58,6 +63,16 @@ struct Series {
     /// The most bytes in each quarter of the run.
     memory: [u64; 4],
     disk: [u64; 4],
+}
+
+/// What was seen during the churn.
+#[derive(Default)]
+struct Observations {
+    processes: Vec<Series>,
+    /// The most memory of all processes together, in one sample.
+    total_memory: u64,
+    disturbances: Disturbances,
+    late: Option<LateScorer>,
 }
 
 struct LateScorer {
@@ -84,14 +99,19 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         Deployment::start(args.store, kvatlas, &args.redis_server, None, None).await?;
     let engines = usize::from(args.engines);
     let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
-    let mut fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts).await?;
+    let fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts, args.mix);
+    let mut fleet = fleet.await?;
     let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
-    let held = fleet.memberships();
-    fleet.send_while(|sent| sent < held).await?;
+    fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
 
+    // In a task of its own, so that sending does not delay it.
+    let sampling = tokio::spawn(sample_ages(scorer, time));
     let sending = fleet.send_paced(args.rate, time, |_, _| {});
-    let (sent, (all, late)) = tokio::try_join!(sending, watch(&mut deployment, time))?;
+    let (sent, seen) = tokio::try_join!(sending, watch(&mut deployment, time))?;
+    let ages = seen.disturbances.report(&sampling.await??);
+
+    let held = fleet.memberships();
     let rate = sent as f64 / time.as_secs_f64();
     let title = format!(
         "{} minutes of {rate:.0} block events a second over {held} memberships, {} ({})",
@@ -100,7 +120,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         machine()
     );
     let mut peaks = Report::new(title, PEAKS);
-    for series in &all {
+    for series in &seen.processes {
         peaks.row(series.row(held, time));
         for (what, [_, _, third, last]) in [("memory", series.memory), ("disk", series.disk)] {
             let allowed = third as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
@@ -111,11 +131,12 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         }
     }
 
+    let total = seen.total_report();
     let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
     if let Err(error) = compare(deployment.grpc, &fleet).await {
         scorers.finding(format!("scorer: {error:#}"));
     }
-    if let Some(mut late) = late {
+    if let Some(mut late) = seen.late {
         if let Err(error) = late.compare(&fleet).await {
             scorers.finding(format!("late-scorer: {error:#}"));
         }
@@ -124,48 +145,89 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             .map(|time| format!("{:.1}", time.as_secs_f64()));
         scorers.row(["late-scorer".to_owned(), seconds.unwrap_or_default()]);
     }
-    Ok(vec![peaks, scorers])
+    Ok(vec![peaks, scorers, total, ages])
 }
 
 /// Samples all processes for `time`, and starts the late scorer.
 #[expect(clippy::print_stderr, reason = "progress of a long run")]
-async fn watch(
-    deployment: &mut Deployment,
-    time: Duration,
-) -> Result<(Vec<Series>, Option<LateScorer>)> {
-    let (started, mut next_line) = (Instant::now(), Duration::ZERO);
-    let (mut all, mut late) = (Vec::<Series>::new(), None::<LateScorer>);
+async fn watch(deployment: &mut Deployment, time: Duration) -> Result<Observations> {
+    let started = Instant::now();
+    let mut next_line = Duration::ZERO;
+    let mut seen = Observations::default();
+
     loop {
         let elapsed = started.elapsed();
         let part = elapsed.div_duration_f64(time);
-        match &mut late {
+        match &mut seen.late {
             Some(late) => late.probe().await,
-            None if part >= LATE => late = LateScorer::start(deployment).await?,
+            None if part >= LATE => seen.late = LateScorer::start(deployment).await?,
             None => {}
         }
+
+        let quarter = ((part * 4.0) as usize).min(3);
+        seen.record(deployment, quarter)?;
+        if elapsed >= next_line {
+            next_line += time / LINES;
+            eprintln!(
+                "{:>5} s, MiB of memory/disk: {}",
+                elapsed.as_secs(),
+                seen.sizes()
+            );
+        }
+
+        if elapsed >= time {
+            return Ok(seen);
+        }
+        tokio::time::sleep(SAMPLE_PAUSE).await;
+    }
+}
+
+impl Observations {
+    fn record(&mut self, deployment: &mut Deployment, quarter: usize) -> Result<()> {
+        let mut total_memory = 0;
         for (index, (name, usage)) in deployment.usage()?.into_iter().enumerate() {
-            if index == all.len() {
-                all.push(Series {
+            if index == self.processes.len() {
+                self.processes.push(Series {
                     name,
                     first: usage,
                     ..Series::default()
                 });
             }
-            all[index].record(usage, ((part * 4.0) as usize).min(3));
+            self.processes[index].record(usage, quarter);
+            total_memory += usage.resident_bytes;
         }
-        if elapsed >= next_line {
-            next_line += time / LINES;
-            let each = all.iter().map(|Series { name, last, .. }| {
-                let (memory, disk) = (mib(last.resident_bytes), mib(last.disk_bytes));
-                format!("{name} {memory}/{disk}")
-            });
-            let (seconds, each) = (elapsed.as_secs(), each.collect::<Vec<_>>().join(", "));
-            eprintln!("{seconds:>5} s, MiB of memory/disk: {each}");
-        }
-        if elapsed >= time {
-            return Ok((all, late));
-        }
-        tokio::time::sleep(SAMPLE_PAUSE).await;
+        self.total_memory = self.total_memory.max(total_memory);
+
+        let late = self.late.as_ref();
+        let is_scorer_starting = late.is_some_and(|late| late.ready_after.is_none());
+        self.disturbances
+            .record(deployment.snapshot_files(), is_scorer_starting);
+        Ok(())
+    }
+
+    /// Each process's last memory and disk.
+    fn sizes(&self) -> String {
+        let each = self.processes.iter().map(|Series { name, last, .. }| {
+            format!(
+                "{name} {}/{}",
+                mib(last.resident_bytes),
+                mib(last.disk_bytes)
+            )
+        });
+        each.collect::<Vec<_>>().join(", ")
+    }
+
+    /// The true peak lies between the two figures, because a sample can miss it.
+    fn total_report(&self) -> Report {
+        let peaks = self
+            .processes
+            .iter()
+            .map(|series| series.last.peak_resident_bytes);
+
+        let columns = ["highest sample MiB", "sum of the processes' peaks MiB"];
+        let mut report = Report::new("Memory of all processes together", &columns);
+        report.row([mib(self.total_memory), mib(peaks.sum())]);
+        report
     }
 }
 

@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 pub(crate) use self::deployment::{Deployment, Store};
 pub(crate) use self::scorer::ScorerView;
 use crate::Report;
-use crate::publishers::{Fleet, now_micros};
+use crate::publishers::{Fleet, MessageMix, now_micros};
 use crate::quantiles::Quantiles;
-use crate::usage::machine;
+use crate::usage::{Usage, machine};
 
 /// Prompts that each engine's cache holds: 8,192 blocks.
 const PROMPTS_HELD: usize = 128;
@@ -47,6 +47,8 @@ pub(crate) struct Args {
     /// Block events that are sent as fast as they are taken.
     #[arg(long, default_value_t = 10_000_000)]
     events: u64,
+    #[command(flatten)]
+    mix: MessageMix,
     /// Seconds at half that rate, for the delay; and as many beside a flood.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
@@ -66,6 +68,7 @@ const COLUMNS: &[&str] = &[
     "delay beside a flood, p50 ms",
     "delay beside a flood, most ms",
     "processor s per million block events",
+    "bytes written per block event",
 ];
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
@@ -86,26 +89,21 @@ async fn measure(
     kvatlas: &Path,
     store: Store,
     engines: usize,
-) -> Result<[String; 10]> {
+) -> Result<[String; 11]> {
     let mut deployment =
         Deployment::start(store, kvatlas, &args.redis_server, args.cores, None).await?;
-    let mut fleet = Fleet::connect(&deployment.events, engines, PROMPTS_HELD).await?;
+    let mut fleet = Fleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
     let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
-    let held = fleet.memberships();
-    fleet.send_while(|sent| sent < held).await?;
+    fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
 
-    let (before, started) = (deployment.processor_seconds()?, Instant::now());
+    let before = deployment.usage()?;
+    let started = Instant::now();
     let sent = fleet.send_while(|sent| sent < args.events).await?;
     scorer.caught_up(&fleet).await.context("throughput")?;
     let rate = sent as f64 / started.elapsed().as_secs_f64();
-    let after = deployment.processor_seconds()?;
+    let [processor, written] = costs(&before, &deployment.usage()?, sent);
     scorer.check(&fleet).await.context("throughput")?;
-    let million = sent as f64 / 1e6;
-    let mut used = Vec::new();
-    for ((name, before), (_, after)) in before.iter().zip(&after) {
-        used.push(format!("{name} {:.2}", (after - before) / million));
-    }
 
     let time = Duration::from_secs(args.seconds);
     let delays = delays(&mut fleet, &scorer, rate / 2.0, time).await;
@@ -131,14 +129,33 @@ async fn measure(
         started,
         format!("{:.1}", flooded.at(0.5) / 1e3),
         format!("{:.1}", flooded.at(1.0) / 1e3),
-        used.join(", "),
+        processor,
+        written,
     ])
+}
+
+/// Each process's processor seconds for a million block events, and its bytes written for one.
+fn costs(before: &[(String, Usage)], after: &[(String, Usage)], events: u64) -> [String; 2] {
+    let mut processor = Vec::new();
+    let mut written = Vec::new();
+
+    for ((name, before), (_, after)) in before.iter().zip(after) {
+        let seconds = after.processor_seconds - before.processor_seconds;
+        processor.push(format!("{name} {:.2}", seconds * 1e6 / events as f64));
+
+        if after.disk_bytes > 0 {
+            let bytes = after.written_bytes - before.written_bytes;
+            written.push(format!("{name} {:.1}", bytes as f64 / events as f64));
+        }
+    }
+    [processor.join(", "), written.join(", ")]
 }
 
 /// A quiet engine's delays while another sends as fast as the ingestor reads. Both are new, and
 /// are numbered from `first`.
 async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> Result<Vec<f64>> {
-    let engine = |number| Fleet::numbered(&deployment.events, number..number + 1, PROMPTS_HELD);
+    let mix = MessageMix::PREFILL_ONLY;
+    let engine = |number| Fleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
     let (mut quiet, mut flood) = (engine(first).await?, engine(first + 1).await?);
     let scorer = ScorerView::connect(deployment.grpc, None).await?;
     let mut flooding = JoinSet::new();

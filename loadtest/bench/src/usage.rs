@@ -16,6 +16,8 @@ pub(crate) struct Usage {
     /// The most since its start, as the kernel saw it.
     pub(crate) peak_resident_bytes: u64,
     pub(crate) disk_bytes: u64,
+    /// The bytes of files that it has made dirty since its start; 0 if the kernel does not count them.
+    pub(crate) written_bytes: u64,
     pub(crate) processor_seconds: f64,
 }
 
@@ -33,9 +35,16 @@ impl Usage {
             resident_bytes: bytes("VmRSS:")?,
             peak_resident_bytes: bytes("VmHWM:")?,
             disk_bytes: disk_bytes(data),
+            written_bytes: written_bytes(process).unwrap_or(0),
             processor_seconds: processor_seconds(process)?,
         })
     }
+}
+
+fn written_bytes(process: u32) -> Option<u64> {
+    let counters = fs::read_to_string(format!("/proc/{process}/io")).ok()?;
+    let mut lines = counters.lines();
+    lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok())
 }
 
 /// Allocated bytes, as `du` counts them. Files may vanish meanwhile.

@@ -41,6 +41,17 @@ fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
     let peaks = &tables[0]["rows"];
     assert!(peaks[0]["disk peak MiB"].as_f64() > Some(0.0), "{peaks}");
     assert_eq!(peaks[5]["process"], "late-scorer", "{peaks}");
+
+    let total = &tables[2]["rows"][0];
+    let of_one_node = peaks[0]["memory peak MiB"].as_f64();
+    assert!(
+        total["highest sample MiB"].as_f64() > of_one_node,
+        "{total}"
+    );
+
+    let ages = tables[3]["rows"].as_array().expect("rows");
+    let of_start = ages.iter().find(|row| row["during"] == "a scorer's start");
+    assert!(of_start.is_some(), "{ages:?}");
 }
 
 #[test]
@@ -49,9 +60,12 @@ fn scores_are_compared_before_they_are_timed() {
         "score --engines 9 --memberships 20000 --tokens 960 --seconds 0.3 --turns 1 --callers 2";
     let tables = tables(arguments);
     assert_eq!(tables[0]["rows"].as_array().map(Vec::len), Some(3));
-    for row in tables[1]["rows"].as_array().expect("rows") {
-        assert!(row["us of the server"].as_f64().is_some(), "{row}");
+    for table in &tables[1..] {
+        for row in table["rows"].as_array().expect("rows") {
+            assert!(row["us of the server"].as_f64().is_some(), "{row}");
+        }
     }
+    assert_eq!(tables[2]["rows"][1]["scorer"], "started from a snapshot");
 }
 
 #[test]

@@ -149,8 +149,22 @@ pub(super) async fn call_for(
 /// Waits until every prompt, in every form, is answered with what the engines hold. Skips HTTP
 /// under TLS.
 pub(crate) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Result<()> {
+    verify_scorer(
+        [kvatlas.grpc, kvatlas.http],
+        kvatlas.credentials.as_ref(),
+        prompts,
+    )
+    .await
+}
+
+/// As [`verify`], for the scorer with these ports.
+pub(super) async fn verify_scorer(
+    [grpc, http]: [u16; 2],
+    credentials: Option<&Credentials>,
+    prompts: &[TestPrompt],
+) -> Result<()> {
     let started = Instant::now();
-    let mut caller = Caller::connect(kvatlas.grpc, kvatlas.credentials.as_ref()).await?;
+    let mut caller = Caller::connect(grpc, credentials).await?;
     for requests in [tokens(prompts), dense(prompts)] {
         for (prompt, encoded) in prompts.iter().zip(requests.iter()) {
             loop {
@@ -170,10 +184,10 @@ pub(crate) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Resu
             }
         }
     }
-    if kvatlas.credentials.is_some() {
+    if credentials.is_some() {
         return Ok(());
     }
-    let mut client = Client::connect(loopback(kvatlas.http)).await?;
+    let mut client = Client::connect(loopback(http)).await?;
     for (prompt, encoded) in prompts.iter().zip(queries(prompts).iter()) {
         let answer = query(&mut client, encoded).await?.json()?;
         let held = prompt.held.iter();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use loadtest_engines::{BLOCK_SIZE, Population, Prompt, payload};
 
-use crate::publishers::Fleet;
+use crate::publishers::{Fleet, MessageMix};
 
 /// Engines that hold one customer's context.
 const SHARING: usize = 8;
@@ -71,7 +71,8 @@ impl Placement {
 
     /// Connects the engines, and sends what they hold.
     pub(crate) async fn publish(&self, subscriber: &str) -> Result<Fleet> {
-        let mut fleet = Fleet::connect(subscriber, self.engines, CHURN_PROMPTS).await?;
+        let mix = MessageMix::PREFILL_ONLY;
+        let mut fleet = Fleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
         let mut time = 0.0;
         for (customer, prompts) in self.customers.iter().enumerate() {
             for (replica, tails) in prompts.chunks_exact(TAILS).enumerate() {

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use crate::credentials::{self, Credentials};
-use crate::usage::{Usage, processor_seconds};
+use crate::usage::Usage;
 
 /// How long a process may take to become ready or to exit.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -123,17 +123,6 @@ impl Deployment {
         started.ready().await
     }
 
-    /// Processor time of each process so far, in seconds.
-    pub(crate) fn processor_seconds(&self) -> Result<Vec<(String, f64)>> {
-        let members = self.members.iter();
-        members
-            .map(|member| {
-                let used = processor_seconds(member.process.id())?;
-                Ok((member.process.name().to_owned(), used))
-            })
-            .collect()
-    }
-
     /// What each process uses. Its data is in the folder of its name.
     pub(crate) fn usage(&mut self) -> Result<Vec<(String, Usage)>> {
         let members = self.members.iter_mut();
@@ -149,6 +138,23 @@ impl Deployment {
             .collect()
     }
 
+    /// The finished and unfinished snapshot files of all processes, sorted.
+    pub(crate) fn snapshot_files(&self) -> Vec<PathBuf> {
+        let mut files = Vec::new();
+        for member in &self.members {
+            let data = self.folder.path().join(member.process.name());
+            let of_node = paths_in(&data.join("snapshots"));
+            let of_standalone = paths_in(&data).filter(|path| {
+                let name = path.file_name().unwrap_or_default();
+                name.to_string_lossy().starts_with("snapshot-")
+            });
+            files.extend(of_node.chain(of_standalone));
+        }
+
+        files.sort();
+        files
+    }
+
     /// Starts one more scorer without waiting for it, and returns its gRPC and HTTP ports. `None`
     /// with a standalone.
     pub(crate) async fn add_scorer(&mut self, name: &str) -> Result<Option<[u16; 2]>> {
@@ -162,7 +168,15 @@ impl Deployment {
         Ok(Some([grpc, http]))
     }
 
-    /// The scorer's process id.
+    /// Waits until all processes are ready, as is needed after [`Self::add_scorer`].
+    pub(crate) async fn ready(mut self) -> Result<Self> {
+        for member in &mut self.members {
+            member.ready(self.credentials.is_some()).await?;
+        }
+        Ok(self)
+    }
+
+    /// The process id of the scorer that was started last.
     pub(crate) fn scorer(&self) -> Result<u32> {
         let scorer = self.members.last().context("nothing was started")?;
         Ok(scorer.process.id())
@@ -181,13 +195,6 @@ impl Deployment {
         scorer.process.start_again()?;
         scorer.ready(has_tls).await?;
         Ok(Some(started.elapsed()))
-    }
-
-    async fn ready(mut self) -> Result<Self> {
-        for member in &mut self.members {
-            member.ready(self.credentials.is_some()).await?;
-        }
-        Ok(self)
     }
 
     /// Starts the nodes. Returns the section `store` of the other roles.
@@ -249,4 +256,10 @@ impl Deployment {
         self.members.push(Member { process, http });
         Ok(())
     }
+}
+
+/// Empty if the folder does not exist.
+fn paths_in(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::Report;
 use crate::gateway::index::start_engines;
 use crate::gateway::{LIMIT, Metrics, Programs, eventually};
-use crate::publishers::Fleet;
+use crate::publishers::{Fleet, MessageMix};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -100,7 +100,12 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let (both, link_of_both) = follower("both", Vec::new()).await?;
     let (_thin, link_of_gateway) = follower("thin", vec![both.grpc]).await?;
 
-    let fleet = Fleet::with_new_prompts(&large.events, 0..args.endpoints, PROMPTS_HELD);
+    let fleet = Fleet::with_new_prompts(
+        &large.events,
+        0..args.endpoints,
+        PROMPTS_HELD,
+        MessageMix::PREFILL_ONLY,
+    );
     let mut fleet = fleet.await?;
     let held = fleet.memberships();
     fleet.send_while(|sent| sent < held).await?;

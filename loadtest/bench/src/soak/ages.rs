@@ -1,0 +1,164 @@
+//! How old a scorer's answers are, and how much older a snapshot makes them.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::Report;
+use crate::publishers::now_micros;
+use crate::quantiles::Quantiles;
+use crate::store::ScorerView;
+
+const QUESTION_PAUSE: Duration = Duration::from_millis(100);
+
+/// A disturbance counts from this long before it was seen until this long after. It begins between
+/// two samples, and a node purges its log after the snapshot.
+const MARGIN: Duration = Duration::from_millis(1500);
+
+/// The age of the newest event in one answer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Age {
+    answered: Instant,
+    seconds: f64,
+}
+
+pub(super) async fn sample_ages(mut scorer: ScorerView, time: Duration) -> Result<Vec<Age>> {
+    let started = Instant::now();
+    let mut ages = Vec::new();
+
+    while started.elapsed() < time {
+        tokio::time::sleep(QUESTION_PAUSE).await;
+        let newest = scorer.newest().await?.into_values().max().unwrap_or(0);
+        ages.push(Age {
+            answered: Instant::now(),
+            seconds: now_micros().saturating_sub(newest) as f64 / 1e6,
+        });
+    }
+    Ok(ages)
+}
+
+/// When snapshots were seen, in ascending order. Only snapshots in files can be seen, which leaves
+/// out those of Redis and of a Raft store of older rules.
+#[derive(Debug, Default)]
+pub(super) struct Disturbances {
+    files: Option<Vec<PathBuf>>,
+    store_snapshot: Vec<Instant>,
+    scorer_start: Vec<Instant>,
+}
+
+impl Disturbances {
+    pub(super) fn record(&mut self, snapshot_files: Vec<PathBuf>, is_scorer_starting: bool) {
+        let is_unfinished = |file: &PathBuf| file.extension() == Some("tmp".as_ref());
+        let has_changed = self
+            .files
+            .as_ref()
+            .is_some_and(|files| *files != snapshot_files);
+        if has_changed || snapshot_files.iter().any(is_unfinished) {
+            self.store_snapshot.push(Instant::now());
+        }
+        self.files = Some(snapshot_files);
+
+        if is_scorer_starting {
+            self.scorer_start.push(Instant::now());
+        }
+    }
+
+    /// A row for each situation that has occurred.
+    pub(super) fn report(&self, ages: &[Age]) -> Report {
+        let mut undisturbed = Vec::new();
+        let mut in_snapshot = Vec::new();
+        let mut in_start = Vec::new();
+        for age in ages {
+            let is_in_snapshot = is_near(&self.store_snapshot, age.answered);
+            let is_in_start = is_near(&self.scorer_start, age.answered);
+            if is_in_snapshot {
+                in_snapshot.push(age.seconds);
+            }
+            if is_in_start {
+                in_start.push(age.seconds);
+            }
+            if !is_in_snapshot && !is_in_start {
+                undisturbed.push(age.seconds);
+            }
+        }
+
+        let usual = Quantiles::of(undisturbed.clone()).at(0.5);
+        let situations = [
+            ("no snapshot", undisturbed),
+            ("a store's snapshot", in_snapshot),
+            ("a scorer's start", in_start),
+        ];
+
+        let columns = [
+            "during",
+            "answers",
+            "p50 s",
+            "p99 s",
+            "most s",
+            "most above the usual s",
+        ];
+        let mut report = Report::new("Age of the newest event in an answer", &columns);
+        for (name, ages) in situations.into_iter().filter(|(_, ages)| !ages.is_empty()) {
+            let count = ages.len().to_string();
+            let ages = Quantiles::of(ages);
+            let figures = [
+                ages.at(0.5),
+                ages.at(0.99),
+                ages.at(1.0),
+                ages.at(1.0) - usual,
+            ];
+            let figures = figures.map(|seconds| format!("{seconds:.3}"));
+            report.row([name.to_owned(), count].into_iter().chain(figures));
+        }
+        report
+    }
+}
+
+/// Whether one of the ascending `moments` is within the margin of `time`.
+fn is_near(moments: &[Instant], time: Instant) -> bool {
+    let first = moments.partition_point(|moment| *moment + MARGIN < time);
+    moments
+        .get(first)
+        .is_some_and(|moment| *moment <= time + MARGIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_near_a_snapshot_are_compared_with_the_median_of_the_others() {
+        let start = Instant::now();
+        let disturbances = Disturbances {
+            store_snapshot: vec![start + Duration::from_secs(10)],
+            ..Disturbances::default()
+        };
+        let samples = [(1, 0.1), (8, 0.1), (9, 0.4), (11, 0.6), (12, 0.2)];
+        let ages = samples.map(|(second, seconds)| Age {
+            answered: start + Duration::from_secs(second),
+            seconds,
+        });
+
+        let rows = &disturbances.report(&ages).json()["rows"];
+        assert_eq!(rows[0]["answers"], 3);
+        assert_eq!(rows[1]["during"], "a store's snapshot");
+        assert_eq!(rows[1]["most above the usual s"], 0.5);
+    }
+
+    #[test]
+    fn a_snapshot_shows_by_an_unfinished_file_or_by_another_name() {
+        let mut disturbances = Disturbances::default();
+        let samples: [(&[&str], usize); 4] = [
+            (&["1.kva"], 0),
+            (&["2.kva"], 1),
+            (&["2.kva"], 1),
+            (&["2.kva", "3.tmp"], 2),
+        ];
+
+        for (files, seen) in samples {
+            disturbances.record(files.iter().map(PathBuf::from).collect(), false);
+            assert_eq!(disturbances.store_snapshot.len(), seen);
+        }
+    }
+}
