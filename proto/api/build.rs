@@ -83,6 +83,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
             "ScoreResponse.peers",
             "ScoreResponse.unlisted_blocks",
             "EndpointScore.servable_tokens",
+            "EndpointScore.unheard_ms",
+            "EndpointInfo.unheard_ms",
         ],
     ),
     ("flatten", &["StoreStats.standing"]),

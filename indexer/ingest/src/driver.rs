@@ -8,19 +8,19 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use indexer_store::{AppendError, Appended, IndexWriter};
-use proto_model::Publisher;
-use tokio::sync::{mpsc, oneshot};
+use proto_model::{Batch, Command, LeaseTable, Publisher};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::PublisherView;
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
+use crate::lease::{Division, RENEWAL_INTERVAL};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
 use crate::publishers::{PublisherWork, Publishers};
@@ -31,17 +31,17 @@ use crate::settings::IngestSettings;
 /// The driver stops reading the queue at this many estimated bytes of pending messages.
 const PENDING_BYTES: usize = 32 << 20;
 
-/// Most appends in flight. No publisher is in two of them.
+/// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
 const APPENDS: usize = 4;
-
-/// How often the writer is asked whether the store may have lost batches.
-const LOSSES_CHECK: Duration = Duration::from_secs(1);
 
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
     Publishers(oneshot::Sender<Vec<PublisherView>>),
     SilentHosts(oneshot::Sender<Vec<IpAddr>>),
+    Absent(oneshot::Sender<Vec<Publisher>>),
     Forget(Publisher),
+    /// The sender is dropped when the ingestor may stop.
+    Leave(oneshot::Sender<()>),
 }
 
 /// The channels that the driver reads.
@@ -60,10 +60,15 @@ pub(crate) struct Driver {
     publishers: Publishers,
     limits: BatchLimits,
     appends: FuturesUnordered<BoxFuture<'static, FinishedAppend>>,
+    /// Those of `appends` that have more than a renewal.
+    appends_with_work: usize,
+    division: watch::Sender<Division>,
+    leaving: Option<oneshot::Sender<()>>,
 }
 
 struct FinishedAppend {
     works: Vec<PublisherWork>,
+    has_renewal: bool,
     answer: Result<Appended, AppendError>,
     started_at: Instant,
 }
@@ -76,6 +81,7 @@ impl Driver {
         health: Arc<StoreHealth>,
         stop: CancellationToken,
         publishers: Publishers,
+        division: watch::Sender<Division>,
     ) -> Self {
         Self {
             limits: BatchLimits::new(settings.batch_messages),
@@ -86,6 +92,9 @@ impl Driver {
             stop,
             publishers,
             appends: FuturesUnordered::new(),
+            appends_with_work: 0,
+            division,
+            leaving: None,
         }
     }
 
@@ -93,10 +102,10 @@ impl Driver {
     pub(crate) async fn run(mut self, mut inputs: DriverInputs) {
         let mut is_queue_open = true;
         let mut known_losses = self.writer.losses();
-        let mut losses_check = tokio::time::interval(LOSSES_CHECK);
-        losses_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut upkeep = tokio::time::interval(RENEWAL_INTERVAL);
+        upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
-        while is_queue_open || !self.appends.is_empty() || self.publishers.has_ready() {
+        while is_queue_open || self.has_work() {
             if self.is_store_closed() && !is_queue_open {
                 return;
             }
@@ -105,15 +114,13 @@ impl Driver {
 
             let has_capacity =
                 !self.is_store_closed() && self.publishers.pending_bytes() < PENDING_BYTES;
-            let due = if self.may_append() {
-                self.publishers.due()
-            } else {
-                None
-            };
+            let due = self.next_due();
 
             tokio::select! {
                 Some(finished) = self.appends.next() => self.finish_append(finished),
-                _ = losses_check.tick(), if is_queue_open => {
+                _ = upkeep.tick(), if is_queue_open => {
+                    self.publishers.want_renewal();
+
                     let losses = self.writer.losses();
                     if losses != known_losses {
                         known_losses = losses;
@@ -142,9 +149,12 @@ impl Driver {
 
     fn handle_inbound(&mut self, inbound: Inbound) {
         match inbound {
-            Inbound::Opened { connection, stream } => {
-                self.publishers.opened(connection, stream.as_deref());
-            }
+            Inbound::Opened {
+                connection,
+                stream,
+                time,
+            } => self.publishers.opened(connection, stream.as_deref(), time),
+            Inbound::Alive { connection, time } => self.publishers.alive(connection, time),
             Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
             Inbound::Live(live) => self.publishers.live(*live),
             Inbound::Closed { connection } => self.publishers.closed(connection),
@@ -159,7 +169,14 @@ impl Driver {
             MonitorRequest::SilentHosts(answer) => {
                 answer.send(self.publishers.silent_hosts()).ok();
             }
+            MonitorRequest::Absent(answer) => {
+                answer.send(self.publishers.absent()).ok();
+            }
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
+            MonitorRequest::Leave(answer) => {
+                self.publishers.leave();
+                self.leaving = Some(answer).filter(|_| !self.publishers.is_handed_over());
+            }
         }
     }
 
@@ -167,32 +184,66 @@ impl Driver {
         self.health.closed.load(Ordering::Relaxed)
     }
 
-    fn may_append(&self) -> bool {
-        self.appends.len() < APPENDS
+    fn has_work(&self) -> bool {
+        self.appends_with_work > 0 || self.publishers.has_ready() || self.publishers.has_waiting()
     }
 
-    /// Starts an append if [`APPENDS`] allows one more and the batch is large or old enough.
-    fn append_if_due(&mut self) {
-        if !self.may_append() || !self.publishers.has_ready() || self.is_store_closed() {
-            return;
+    fn may_append(&self) -> bool {
+        self.appends_with_work < APPENDS
+    }
+
+    /// When the next append is to start, if nothing else happens.
+    fn next_due(&self) -> Option<Instant> {
+        if self.is_store_closed() {
+            return None;
         }
-        let is_full = self.publishers.pending_bytes() >= self.limits.bytes;
-        if !is_full
-            && self
-                .publishers
-                .due()
-                .is_some_and(|due| Instant::now() < due)
-        {
+
+        let batch = self.publishers.due().filter(|_| self.may_append());
+        batch.into_iter().chain(self.publishers.renewal_due()).min()
+    }
+
+    /// Starts an append if the lease is to be renewed, or if [`APPENDS`] allows one more and the
+    /// batch is large or old enough.
+    fn append_if_due(&mut self) {
+        if self.is_store_closed() {
             return;
         }
 
-        let (batch, works) = self.publishers.take_batch(self.limits);
-        if batch.commands.is_empty() {
-            return;
+        let is_past = |due: Instant| due <= Instant::now();
+        if self.publishers.renewal_due().is_some_and(is_past) {
+            return self.append_with_renewal();
         }
-        self.metrics
-            .batch_messages
-            .observe(message_count(&works) as f64);
+
+        let is_full = self.publishers.pending_bytes() >= self.limits.bytes;
+        let is_due = || is_full || self.publishers.due().is_none_or(is_past);
+        if self.may_append() && self.publishers.has_ready() && is_due() {
+            let (batch, works) = self.publishers.take_batch(self.limits, false);
+            if !works.is_empty() {
+                self.start_append(batch, works);
+            }
+        }
+    }
+
+    fn append_with_renewal(&mut self) {
+        let (mut batch, works) = if self.publishers.is_lease_established() {
+            self.publishers.release_waiting();
+            self.publishers.take_batch(self.limits, true)
+        } else {
+            Default::default()
+        };
+
+        let renewal = self.publishers.renewal(&works);
+        batch.commands.push(Command::RenewLease(renewal));
+        self.start_append(batch, works);
+    }
+
+    fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>) {
+        let has_renewal = batch.renewal().is_some();
+        if !works.is_empty() {
+            self.appends_with_work += 1;
+            let messages = message_count(&works) as f64;
+            self.metrics.batch_messages.observe(messages);
+        }
 
         let appending = append_until_known(
             Arc::clone(&self.writer),
@@ -213,6 +264,7 @@ impl Driver {
             });
             FinishedAppend {
                 works,
+                has_renewal,
                 answer,
                 started_at,
             }
@@ -224,6 +276,10 @@ impl Driver {
         let seconds = finished.started_at.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
 
+        if !finished.works.is_empty() {
+            self.appends_with_work -= 1;
+        }
+
         match finished.answer {
             Ok(appended) => {
                 self.metrics.appends.add("done", 1);
@@ -234,11 +290,35 @@ impl Driver {
                         None => self.publishers.put_back(work),
                     }
                 }
+                if finished.has_renewal {
+                    self.finish_renewal(appended.leases);
+                }
+            }
+            // The renewal may be what the store refuses, so the work is tried again without one.
+            Err(AppendError::Refused { .. } | AppendError::TooLarge { .. })
+                if finished.has_renewal =>
+            {
+                self.finish_renewal(None);
+                for work in finished.works {
+                    self.publishers.put_back(work);
+                }
             }
             Err(error) => {
                 self.metrics.appends.add("failed", 1);
                 self.finish_failed(finished.works, &error);
             }
+        }
+    }
+
+    fn finish_renewal(&mut self, table: Option<LeaseTable>) {
+        self.publishers.renewed(table);
+
+        let division = self.publishers.division();
+        if *self.division.borrow() != division {
+            self.division.send_replace(division);
+        }
+        if self.leaving.is_some() && self.publishers.is_handed_over() {
+            self.leaving = None;
         }
     }
 

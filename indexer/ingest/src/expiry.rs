@@ -4,15 +4,16 @@
 //! `ingest.forget_after` its entries are removed from the store. If the engine returns, its replay
 //! or its next events rebuild them.
 //!
-//! Another ingestor of the same store may still be connected to the engine. So an ingestor removes
-//! only publishers that it has seen itself, and only if their position in the store has not moved
-//! meanwhile.
+//! An ingestor removes the publishers that it has seen or adopted, while no other ingestor hears
+//! them. An older ingestor has no lease to say so. A publisher therefore also stays if its position
+//! in the store has moved meanwhile.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Incarnation, Publisher};
+use tokio::time::Instant;
 
 use crate::Monitor;
 
@@ -24,7 +25,7 @@ type KnownPosition = Option<(Incarnation, u64)>;
 
 struct Absence {
     since: Instant,
-    /// The position at the last check.
+    /// The position in the store at that time.
     position: KnownPosition,
 }
 
@@ -48,17 +49,10 @@ impl Expiry {
 
     /// Removes the publishers that have been without a connection for long enough.
     pub async fn remove_expired(&mut self, monitor: &Monitor, store: &dyn IndexWriter) {
-        let mut absent = BTreeMap::new();
-        if let Some(stored) = &self.stored {
-            absent.extend(stored().into_iter().map(|known| (known, None)));
-        }
-        for view in monitor.publishers().await {
-            if view.connections == 0 {
-                absent.insert(view.publisher, view.cursor.map(position));
-            } else {
-                absent.remove(&view.publisher);
-            }
-        }
+        let absent = self.absent_now(monitor).await;
+        let Ok(absent) = self.with_positions(absent, store).await else {
+            return;
+        };
 
         for publisher in self.due(absent, Instant::now()) {
             match self.forget(&publisher, store).await {
@@ -69,6 +63,37 @@ impl Expiry {
                 }
             }
         }
+    }
+
+    async fn absent_now(&self, monitor: &Monitor) -> BTreeSet<Publisher> {
+        let mut absent = BTreeSet::from_iter(monitor.absent().await);
+        if let Some(stored) = &self.stored {
+            absent.extend(stored());
+            for view in monitor.publishers().await {
+                if view.connections > 0 {
+                    absent.remove(&view.publisher);
+                }
+            }
+        }
+        absent
+    }
+
+    /// Reads the positions of those publishers whose absence begins.
+    async fn with_positions(
+        &self,
+        absent: BTreeSet<Publisher>,
+        store: &dyn IndexWriter,
+    ) -> Result<BTreeMap<Publisher, KnownPosition>, AppendError> {
+        let is_new = |publisher: &&Publisher| !self.absent.contains_key(publisher);
+        let new: Vec<_> = absent.iter().filter(is_new).cloned().collect();
+        let mut positions: BTreeMap<_, _> = absent.into_iter().map(|name| (name, None)).collect();
+
+        if self.stored.is_none() && !new.is_empty() {
+            let cursors = cursors(new.clone(), store).await?;
+            let read = cursors.into_iter().map(|cursor| cursor.map(position));
+            positions.extend(new.into_iter().zip(read));
+        }
+        Ok(positions)
     }
 
     /// The publishers that have been absent for long enough. Restarts their timers.

@@ -1,5 +1,6 @@
 //! Starting, watching and stopping an ingestor.
 
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::time::Duration;
 use common_server::config::Mistakes;
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
-use proto_model::{EndpointError, Publisher};
+use proto_model::{EndpointError, IngestorId, Publisher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +19,7 @@ use crate::PublisherView;
 use crate::append::StoreHealth;
 use crate::driver::{Driver, DriverInputs, MonitorRequest};
 use crate::findings::Findings;
+use crate::lease::Division;
 use crate::metrics::IngestMetrics;
 use crate::pool::{FollowedPool, PoolEngine, PoolFollower};
 use crate::publishers::Publishers;
@@ -33,6 +35,9 @@ use crate::{AddressError, TcpAddress, decode};
 
 /// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;
+
+/// How long an ingestor that stops goes on hearing its engines, while others take them over.
+const HANDOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Why an ingestor did not start.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +88,23 @@ impl Monitor {
         let request = MonitorRequest::SilentHosts(answer);
         self.requests.send(request).await.ok();
         hosts.await.unwrap_or_default()
+    }
+
+    /// The publishers that this ingestor has seen or adopted, and that no ingestor hears now.
+    pub(crate) async fn absent(&self) -> Vec<Publisher> {
+        let (answer, absent) = oneshot::channel();
+        self.requests
+            .send(MonitorRequest::Absent(answer))
+            .await
+            .ok();
+        absent.await.unwrap_or_default()
+    }
+
+    /// Returns when other ingestors hear this one's engines, or if there is none to do so.
+    async fn hand_over(&self) {
+        let (answer, handed_over) = oneshot::channel();
+        self.requests.send(MonitorRequest::Leave(answer)).await.ok();
+        handed_over.await.ok();
     }
 
     /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
@@ -157,13 +179,15 @@ impl Ingestor {
         let health = Arc::new(StoreHealth::default());
         let context = translate_context(&config, &findings, &metrics);
         let config = Arc::new(config);
+        let (division, divided) = watch::channel(Division::default());
         let driver = Driver::new(
             Arc::clone(&config),
             writer,
             metrics,
             Arc::clone(&health),
             stop.clone(),
-            Publishers::new(Arc::clone(&config), context, replayer),
+            Publishers::new(random_id(), Arc::clone(&config), context, replayer),
+            division,
         );
         let driver = tokio::spawn(driver.run(DriverInputs {
             inbound,
@@ -181,7 +205,7 @@ impl Ingestor {
             followed,
         };
         let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
-        tasks.spawn(follower.run(pool, following));
+        tasks.spawn(follower.run(pool, divided, following));
 
         Ok(Self {
             bound,
@@ -231,10 +255,18 @@ impl Ingestor {
         self.driver.is_finished() && !self.stop.is_cancelled()
     }
 
-    /// Stops reading and appends the messages already read. Messages that are not appended within
-    /// `limit` are dropped; the engines can still replay them. Returns whether everything was
-    /// appended.
+    /// Lets other ingestors take over, stops reading, and appends the messages already read. Messages
+    /// that are not appended within `limit` are dropped; the engines can still replay them. Returns
+    /// whether everything was appended.
     pub async fn shutdown(mut self, limit: Duration) -> bool {
+        let began = tokio::time::Instant::now();
+        if self.ready() {
+            let handover = self.monitor.hand_over();
+            let handover_limit = HANDOVER_TIME.min(limit / 2);
+            tokio::time::timeout(handover_limit, handover).await.ok();
+        }
+
+        let limit = limit.saturating_sub(began.elapsed());
         self.stop.cancel();
         self.tasks.close();
         let ended = tokio::time::timeout(limit, &mut self.driver).await;
@@ -249,6 +281,10 @@ impl Drop for Ingestor {
         self.stop.cancel();
         self.driver.abort();
     }
+}
+
+fn random_id() -> IngestorId {
+    IngestorId(RandomState::new().hash_one(())).max(IngestorId(IngestorId::OLDER.0 + 1))
 }
 
 fn payload_settings(config: &IngestSettings) -> PayloadSettings {

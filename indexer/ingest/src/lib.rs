@@ -14,18 +14,22 @@
 //!  order       duplicates, gaps, restarts; pure        ◀── replay   what an engine sent before
 //!  append      a few batches under way, no publisher in two
 //!     └── outcomes ──▶ order: cursor, gap, restart
+//!  lease       which publishers are heard; it is renewed in the same batches
 //! ```
 
 mod address;
 mod append;
-mod claims;
+mod compat;
 pub mod decode;
 mod driver;
 mod expiry;
 mod findings;
 mod http;
 mod ingestor;
+mod lease;
 mod metrics;
+#[cfg(not(test))]
+mod network;
 mod order;
 mod pending;
 mod pool;
@@ -40,8 +44,10 @@ mod translate;
 mod warm_up;
 mod zmtp;
 
+#[cfg(test)]
+use simulation::network;
+
 pub use address::{AddressError, TcpAddress};
-pub use claims::Claimant;
 pub use expiry::{Expiry, StoredPublishers, cursors};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use http::http_routes;

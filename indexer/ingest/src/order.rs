@@ -44,14 +44,21 @@
 //! - No replay, a new connection, and its first message (not 0) is exactly the expected one: append
 //!   it, then an empty `Gap`.
 //! - The replay socket does not answer at all: continue as without one until it answers.
-//! - The engine is absent: an empty `Gap`. When it is back, replay from 0; if the engine still has
-//!   message 0, `Reset` and replay, which makes the publisher `exact` again.
+//! - The engine is absent: the lease says so. A store without leases gets an empty `Gap` instead.
+//!   When the engine is back there, replay from 0; if the engine still has message 0, `Reset` and
+//!   replay, which makes the publisher `exact` again.
 //! - The store may have lost batches: read the cursor. If it went back, replay, or an empty `Gap`.
 //! - Sequence 2^64-1: drop, count as rejected.
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
+//!
+//! A `Reset` or an empty `Gap` names the incarnation that was known when it was decided, however long
+//! it then waits. Every `Gap`, and a `Reset` for an engine that was replaced, first waits for what the
+//! other ingestors have heard (`doubt`).
 
+mod doubt;
 mod engine;
+mod hearing;
 mod live_order;
 mod recovery;
 mod stale;
@@ -63,6 +70,9 @@ mod work;
 use proto_model::{Cursor, Incarnation, Outcome};
 
 use crate::pending::PendingMessage;
+use doubt::Doubt;
+pub(crate) use doubt::Witness;
+use hearing::Confirmation;
 use live_order::{LiveOrder, LiveVerdict};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
@@ -81,6 +91,8 @@ pub(crate) struct SequencerSettings {
     pub(crate) attempts: u32,
     /// The most live messages that are held back during a replay.
     pub(crate) held_messages: usize,
+    /// Whether no other ingestor writes to the store, so that no doubt waits for a witness.
+    pub(crate) is_alone: bool,
 }
 
 /// A replay to start. Its results carry `run`, so that those of an earlier run can be ignored.
@@ -159,6 +171,8 @@ pub(crate) struct Sequencer {
     /// Whether the publisher was `exact` until its engine was absent.
     doubted: bool,
     verification: Option<Verification>,
+    confirmation: Confirmation,
+    doubt: Doubt,
     /// The number of the newest pause or replay.
     runs: u64,
     /// The replay and the pause that the driver has yet to start.
@@ -185,6 +199,8 @@ impl Sequencer {
             live_incarnation: None,
             doubted: false,
             verification: None,
+            confirmation: Confirmation::default(),
+            doubt: Doubt::default(),
             runs: 0,
             replay: None,
             pause: None,
@@ -196,8 +212,15 @@ impl Sequencer {
     /// unobserved restart, even if the engine is idle. Live messages wait meanwhile.
     pub(crate) fn connected(&mut self) {
         self.live_incarnation = None;
-        if !self.is_replayable() {
-            self.awaits_first_message = true;
+        self.confirmation.connected();
+        self.ask_again();
+
+        self.awaits_first_message = !self.is_replayable();
+        if self.awaits_first_message {
+            // A publisher that is still without messages in the store is heard at once.
+            if self.expected() == 0 {
+                self.verify(true);
+            }
             return;
         }
 
@@ -248,20 +271,27 @@ impl Sequencer {
             }
         }
 
-        let limit = self.held_limit();
+        self.confirmation.lacks_replay = false;
+        self.confirmation.dropped = None;
         if matches!(self.phase, SequencerPhase::Live) {
             self.ready.push_back(AppendStep::Message(pending));
-        } else if !self.held.push(pending, limit, has_capacity) {
-            self.notes.push(Note::HeldDropped);
+        } else {
+            self.hold_one(pending, self.held_limit(), has_capacity);
         }
     }
 
     /// Adds live messages to those that are held back.
     fn hold(&mut self, messages: impl IntoIterator<Item = PendingMessage>, limit: usize) {
         for message in messages {
-            if !self.held.push(message, limit, true) {
-                self.notes.push(Note::HeldDropped);
-            }
+            self.hold_one(message, limit, true);
+        }
+    }
+
+    fn hold_one(&mut self, pending: PendingMessage, limit: usize, has_capacity: bool) {
+        let sequence = pending.message.sequence;
+        if !self.held.push(pending, limit, has_capacity) {
+            self.notes.push(Note::HeldDropped);
+            self.confirmation.dropped = Some(sequence);
         }
     }
 
@@ -305,6 +335,7 @@ impl Sequencer {
             Work::Reset { .. } => self.after_reset(),
             Work::Messages(messages) => self.messages_done(messages, outcome, before),
         }
+        self.note_outcome(outcome);
     }
 
     /// Stores the state's cursor. A failed replay of another incarnation is forgotten.
@@ -325,10 +356,15 @@ impl Sequencer {
         self.phase = SequencerPhase::Live;
         self.replay = None;
         self.verification = None;
+        self.confirmation.dropped = Some(END_MARK);
     }
 
     fn position(&self) -> StoredPosition {
         position(self.cursor())
+    }
+
+    fn incarnation(&self) -> Option<Incarnation> {
+        self.cursor().map(|cursor| cursor.incarnation)
     }
 
     /// The next sequence in the state.
@@ -357,7 +393,8 @@ impl Sequencer {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.in_flight && (!self.ready.is_empty() || self.asks_cursor())
+        let has_step = !self.ready.is_empty() || self.asks_cursor();
+        has_step && !self.in_flight && !self.awaits_witness()
     }
 
     pub(crate) fn idle(&self) -> bool {

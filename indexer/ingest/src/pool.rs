@@ -12,8 +12,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{Plan, Subscription, endpoint, names, ranks_unheard};
+use self::plan::{Plan, Subscription, left_to_others, names, ranks_unheard};
 use crate::findings::{Description, FindingKind};
+use crate::lease::Division;
 use crate::receive::ReceiveContext;
 use crate::receive::dial::stay_connected;
 use crate::receive::queue::Inbound;
@@ -37,8 +38,6 @@ pub struct PoolEngine {
     pub ranks: Vec<u32>,
     /// Grows when its process restarts.
     pub run: u64,
-    /// Another ingestor hears it, so this one neither connects to it nor lets it expire.
-    pub is_left_to_peer: bool,
 }
 
 /// Where one rank of an engine listens.
@@ -56,6 +55,8 @@ pub struct FollowedPool {
     pub engines: Arc<[PoolEngine]>,
     /// The publishers that are asked for their replay once they are connected.
     pub replayed: Vec<Publisher>,
+    /// The engines that another ingestor hears, so that this one does not connect to them.
+    pub left_to_others: BTreeSet<SocketAddr>,
 }
 
 pub(crate) struct PoolFollower {
@@ -95,6 +96,7 @@ impl PoolFollower {
     pub(crate) async fn run(
         mut self,
         mut pool: watch::Receiver<Arc<[PoolEngine]>>,
+        mut division: watch::Receiver<Division>,
         followed: watch::Sender<Arc<FollowedPool>>,
     ) {
         let mut configured = self.context.configured.subscribe();
@@ -107,17 +109,19 @@ impl PoolFollower {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {
                     self.check_ranks().await;
-                    self.forget_engines_of_others().await;
                     continue;
                 }
                 Ok(()) = pool.changed() => {}
+                Ok(()) = division.changed() => {}
                 Ok(()) = configured.changed() => {}
             }
 
             let engines = Arc::clone(&pool.borrow_and_update());
             let taken = configured.borrow_and_update().clone();
             let is_taken = |socket| taken.contains(&socket) || self.is_own(socket);
-            let plan = Plan::new(&engines, &self.settings.cluster, is_taken);
+            let cluster = &self.settings.cluster;
+            let left_to_others = left_to_others(&engines, cluster, &division.borrow_and_update());
+            let plan = Plan::new(&engines, cluster, &left_to_others, is_taken);
 
             let replayed = plan
                 .subscriptions
@@ -126,7 +130,11 @@ impl PoolFollower {
                 .map(|subscription| subscription.publisher.clone())
                 .collect();
             self.apply(plan, Arc::clone(&engines)).await;
-            followed.send_replace(Arc::new(FollowedPool { engines, replayed }));
+            followed.send_replace(Arc::new(FollowedPool {
+                engines,
+                replayed,
+                left_to_others,
+            }));
         }
     }
 
@@ -184,7 +192,7 @@ impl PoolFollower {
             let has_restarted = runs
                 .get(&engine.address)
                 .is_some_and(|run| *run < engine.run);
-            if has_restarted && !engine.is_left_to_peer {
+            if has_restarted {
                 endpoints.extend(names(engine, engines, &self.settings.cluster));
             }
         }
@@ -213,26 +221,6 @@ impl PoolFollower {
             stay_connected(&context, &resolver, &[socket], backoff, &until, || true).await;
         });
         (stop, task)
-    }
-
-    /// Forgets the publishers that are left to other ingestors. A publisher that stayed known
-    /// without a connection would expire.
-    async fn forget_engines_of_others(&self) {
-        let left: BTreeSet<_> = self
-            .engines
-            .iter()
-            .filter(|engine| engine.is_left_to_peer)
-            .filter_map(|engine| endpoint(&self.settings.cluster, &engine.address.to_string()))
-            .collect();
-        if left.is_empty() {
-            return;
-        }
-
-        for view in self.monitor.publishers().await {
-            if view.connections == 0 && left.contains(&view.publisher.endpoint) {
-                self.monitor.forget(view.publisher).await;
-            }
-        }
     }
 
     async fn check_ranks(&mut self) {

@@ -2,6 +2,7 @@
 
 mod clashes;
 mod connections;
+mod lease;
 mod tracked;
 
 pub use tracked::PublisherView;
@@ -9,19 +10,21 @@ pub use tracked::PublisherView;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use proto_model::{Batch, Outcome, Publisher};
+use proto_model::{Batch, IngestorId, Outcome, Publisher};
 use tokio::time::Instant;
 
 use crate::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
-use crate::order::{ReplayEnd, Work};
+use crate::lease::LeaseKeeper;
+use crate::order::{ReplayEnd, Witness, Work};
 use crate::receive::queue::{ConnectionId, LiveMessage};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayNews, Replayed, Replayer};
 use crate::settings::IngestSettings;
 use crate::translate::models::Models;
 use crate::translate::{TranslateContext, Translator};
+use connections::OpenConnection;
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -43,8 +46,7 @@ pub(crate) struct Publishers {
     models: Models,
     replayer: Replayer,
     known: HashMap<Arc<Publisher>, TrackedPublisher>,
-    /// The publishers that each connection has delivered.
-    connections: HashMap<ConnectionId, Vec<Arc<Publisher>>>,
+    connections: HashMap<ConnectionId, OpenConnection>,
     /// The publisher that last named each replay address.
     replays: HashMap<TcpAddress, Arc<Publisher>>,
     /// Publishers without a connection.
@@ -53,6 +55,10 @@ pub(crate) struct Publishers {
     ready: VecDeque<Arc<Publisher>>,
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
+    lease: LeaseKeeper,
+    wants_renewal: bool,
+    /// Publishers whose next command waits for a renewal of the lease.
+    waiting: Vec<Arc<Publisher>>,
     pending_bytes: usize,
     held_bytes: usize,
 }
@@ -68,12 +74,16 @@ struct PublisherLimit {
 
 impl Publishers {
     pub(crate) fn new(
+        id: IngestorId,
         settings: Arc<IngestSettings>,
         context: TranslateContext,
         replayer: Replayer,
     ) -> Self {
         Self {
             models: Models::new(&settings.models),
+            lease: LeaseKeeper::new(id, settings.is_alone),
+            wants_renewal: true,
+            waiting: Vec::new(),
             settings,
             context,
             replayer,
@@ -144,6 +154,9 @@ impl Publishers {
     pub(crate) fn replayed(&mut self, replayed: Replayed) {
         let run = replayed.run;
         let publisher = &replayed.publisher;
+        if matches!(replayed.news, ReplayNews::Absent) {
+            return self.found_absent(publisher);
+        }
 
         self.update(publisher, |known, context| match replayed.news {
             ReplayNews::Message(received, topic) => {
@@ -167,7 +180,6 @@ impl Publishers {
                     known.sequencer.introduce(&known.translator.model().name);
                 }
             }
-            ReplayNews::Absent if known.connections.is_empty() => known.sequencer.absent(),
             ReplayNews::Absent => {}
             ReplayNews::Paused => known.sequencer.paused(run),
             ReplayNews::Answers => {
@@ -179,7 +191,11 @@ impl Publishers {
 
     /// Takes work from the `ready` publishers in order, up to the limits. A batch has at most one
     /// command per publisher, so that every outcome is about the newest position.
-    pub(crate) fn take_batch(&mut self, limits: BatchLimits) -> (Batch, Vec<PublisherWork>) {
+    pub(crate) fn take_batch(
+        &mut self,
+        limits: BatchLimits,
+        will_renew: bool,
+    ) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
         let mut left = limits;
         let mut batch = Batch::default();
@@ -189,6 +205,12 @@ impl Publishers {
             let Some(publisher) = self.ready.pop_front() else {
                 break;
             };
+            if !will_renew && self.needs_renewal(&publisher) {
+                self.waiting.push(publisher);
+                self.want_renewal();
+                continue;
+            }
+
             let taken = self.update(&publisher, |known, _| {
                 known.queued = false;
                 let name = Publisher::clone(&publisher);
@@ -281,8 +303,8 @@ impl Publishers {
     /// Fails if the connection may not deliver one more publisher.
     fn check_connection_limit(&self, connection: ConnectionId) -> Result<(), PublisherLimit> {
         let limit = self.settings.publishers_per_connection();
-        let delivered = self.connections.get(&connection).map_or(0, Vec::len);
-        if delivered >= limit {
+        let open = self.connections.get(&connection);
+        if open.is_some_and(|open| open.publishers.len() >= limit) {
             return Err(PublisherLimit {
                 subject: connection.remote.to_string(),
                 limit,
@@ -312,11 +334,14 @@ impl Publishers {
                 .find(|name| self.is_idle(name))
                 .map(Arc::clone)?;
             self.remove(&evicted);
+            self.lease.forget(&evicted);
         }
 
         let publisher = Arc::new(stream.publisher.clone());
         let model = self.models.resolve(&stream.model);
-        let known = TrackedPublisher::new(Arc::clone(&publisher), model, stream.replay.clone());
+        let replay = stream.replay.clone();
+        let is_alone = self.settings.is_alone;
+        let known = TrackedPublisher::new(Arc::clone(&publisher), model, replay, is_alone);
         self.known.insert(Arc::clone(&publisher), known);
 
         self.context.metrics.publishers.inc();
@@ -324,8 +349,16 @@ impl Publishers {
         Some(publisher)
     }
 
-    /// Forgets a publisher with its findings, unless a connection delivers it.
+    /// Forgets a publisher that was removed from the store, unless a connection delivers it.
     pub(crate) fn forget(&mut self, publisher: &Publisher) {
+        self.forget_if_disconnected(publisher);
+        if !self.known.contains_key(publisher) {
+            self.lease.forget(publisher);
+        }
+    }
+
+    /// Its findings go too.
+    fn forget_if_disconnected(&mut self, publisher: &Publisher) {
         if self.disconnected.contains(publisher) && self.is_idle(publisher) {
             self.remove(publisher);
         }
@@ -377,6 +410,13 @@ impl Publishers {
         let was_recovering = known.sequencer.recovering();
         let result = change(known, &self.context);
 
+        let has_lease = self.lease.is_in_use();
+        if has_lease {
+            self.wants_renewal |= known.has_news_for_lease();
+        } else {
+            known.sequencer.witnessed(Witness::Nobody);
+        }
+
         let ready = known.sequencer.ready_bytes();
         let held = known.sequencer.held_bytes();
         if ready == 0 {
@@ -400,7 +440,8 @@ impl Publishers {
         }
         start_replay_tasks(known, publisher, &self.replayer);
 
-        if known.sequencer.has_work() && !known.queued {
+        let is_held_back = has_lease && known.awaits_end_of_replay();
+        if known.sequencer.has_work() && !known.queued && !is_held_back {
             known.queued = true;
             if self.ready.is_empty() {
                 self.due = Some(Instant::now() + self.settings.batch_delay);

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -21,16 +20,16 @@ use tokio_util::task::TaskTracker;
 use crate::decode::parse_live;
 use crate::findings::{Description, FindingKind, Findings};
 use crate::metrics::IngestMetrics;
+use crate::network::{self, Socket};
 use crate::translate::{PayloadReader, PayloadSettings};
-use crate::zmtp::{Budget, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError};
+use crate::zmtp::{
+    Budget, Heartbeat, Incoming, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError,
+};
 use queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
 use resolver::{PublisherResolver, StreamCache};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Silence after which the system probes the engine. A host that vanishes closes no connection.
-const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Wait after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -95,7 +94,7 @@ impl ReceiveContext {
         resolver: &PublisherResolver,
         remote: SocketAddr,
     ) {
-        let opening = self.open(stream, resolver);
+        let opening = async { self.open(network::prepared(stream)?, resolver).await };
         match self.stop.run_until_cancelled(opening).await {
             None => {}
             Some(Ok(connection)) => {
@@ -113,15 +112,9 @@ impl ReceiveContext {
     /// Performs the ZMTP handshake and subscribes.
     pub(crate) async fn open(
         &self,
-        stream: TcpStream,
+        stream: Socket,
         resolver: &PublisherResolver,
     ) -> Result<ZmtpConnection, ZmtpError> {
-        let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE)
-            .with_interval(KEEPALIVE / 3);
-        SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-        stream.set_nodelay(true)?;
-
         let budget = self.receiving.clone();
         let mut connection = ZmtpConnection::open(
             stream,
@@ -151,6 +144,7 @@ impl ReceiveContext {
         let opened = Inbound::Opened {
             connection: id,
             stream: resolver.configured(remote.ip()).map(Arc::new),
+            time: tokio::time::Instant::now(),
         };
         self.queue.send(opened).await;
 
@@ -207,12 +201,18 @@ struct Receiver<'a> {
 
 impl Receiver<'_> {
     async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
+        let mut heartbeat = Heartbeat::new();
         loop {
-            let message = match connection.receive().await {
-                Ok(message) => message,
+            let is_queued = match connection.receive_or_sign(&mut heartbeat).await {
+                Ok(Incoming::Message(message)) => self.forward(message).await,
+                Ok(Incoming::Alive(time)) => {
+                    let connection = self.id;
+                    let alive = Inbound::Alive { connection, time };
+                    self.context.queue.send(alive).await
+                }
                 Err(error) => return error,
             };
-            if !self.forward(message).await {
+            if !is_queued {
                 return ZmtpError::Closed;
             }
             yield_if_slice_used();

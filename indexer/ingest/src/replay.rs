@@ -17,7 +17,6 @@ use std::time::Duration;
 use indexer_store::Backoff;
 use proto_model::Publisher;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -26,6 +25,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::TcpAddress;
 use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, replay_topic};
+use crate::network;
 use crate::order::{ReplayEnd, ReplayRequest};
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
@@ -223,13 +223,13 @@ impl Replayer {
     }
 
     /// Sends [`ReplayNews::Absent`] for a publisher that has lost its connection: soon if its
-    /// replay socket is closed too. Otherwise its engine may be running, and only an ingestor that
-    /// `is_alone` knows that nobody hears it.
+    /// replay socket is closed too. Otherwise its engine may be running, and it is absent only if the
+    /// caller `waits_for_return` in vain.
     pub(crate) fn await_absence(
         &self,
         publisher: &Arc<Publisher>,
         address: TcpAddress,
-        is_alone: bool,
+        waits_for_return: bool,
     ) -> AbortHandle {
         let replayer = self.clone();
         let publisher = Arc::clone(publisher);
@@ -240,7 +240,7 @@ impl Replayer {
             tokio::time::sleep(CLOSING_TIME).await;
 
             if !is_refused(&address, deadline).await {
-                if !is_alone {
+                if !waits_for_return {
                     return;
                 }
                 tokio::time::sleep_until(deadline).await;
@@ -329,8 +329,7 @@ impl Replayer {
     }
 
     async fn connect(&self, addresses: &[SocketAddr]) -> Result<ZmtpConnection, ZmtpError> {
-        let stream = TcpStream::connect(addresses).await?;
-        stream.set_nodelay(true)?;
+        let (stream, _) = network::connect(addresses).await?;
         let budget = self.receiving.clone();
         ZmtpConnection::open(
             stream,
@@ -413,7 +412,7 @@ impl Replayer {
 
 /// Whether a connection to the address is refused before the deadline.
 async fn is_refused(address: &TcpAddress, deadline: Instant) -> bool {
-    let connecting = TcpStream::connect((address.host(), address.port()));
+    let connecting = async { network::connect(&address.resolve().await?).await };
     match tokio::time::timeout_at(deadline, connecting).await {
         Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
         _ => false,

@@ -66,12 +66,17 @@ impl IngestReport {
         let findings = monitor.findings().list();
         let publishers = monitor.publishers().await;
         let pool = monitor.pool();
+        let engine = |engine: &PoolEngine| ReportedEngine {
+            address: engine.address,
+            can_publish: engine.can_publish,
+            is_left_to_other: pool.left_to_others.contains(&engine.address),
+        };
 
         Self {
             findings: findings.into_iter().map(ReportedFinding::of).collect(),
             publishers: publishers.iter().map(ReportedPublisher::of).collect(),
             silent_hosts: monitor.silent_peers().await,
-            engines: pool.engines.iter().map(ReportedEngine::of).collect(),
+            engines: pool.engines.iter().map(engine).collect(),
         }
     }
 }
@@ -98,16 +103,6 @@ impl ReportedPublisher {
             replayable: view.replayable,
             restarts: view.restarts,
             lag: view.lag(),
-        }
-    }
-}
-
-impl ReportedEngine {
-    fn of(engine: &PoolEngine) -> Self {
-        Self {
-            address: engine.address,
-            can_publish: engine.can_publish,
-            is_left_to_other: engine.is_left_to_peer,
         }
     }
 }

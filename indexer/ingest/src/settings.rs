@@ -5,9 +5,7 @@ mod sockets;
 
 use std::time::Duration;
 
-use common_server::config::{
-    ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration,
-};
+use common_server::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
 use common_server::memory;
 use indexer_store::Backoff;
 use proto_model::Medium;
@@ -33,7 +31,8 @@ pub struct IngestSettings {
     pub older_readers: bool,
     /// Subscribe only to topics that begin with this.
     pub topic_prefix: String,
-    /// A publisher is forgotten, with all its blocks, after this time without a connection.
+    /// A publisher is forgotten, with all its blocks, when no ingestor has had a connection to it
+    /// for this long.
     #[serde(with = "human_duration")]
     pub forget_after: Duration,
     pub medium_lifetimes: MediumLifetimes,
@@ -66,11 +65,10 @@ pub struct IngestSettings {
     /// Where `kvatlas ingestor` serves metrics, health and operators' requests. A standalone serves
     /// them on `scorer.http`.
     pub http: ListenAddress,
-    /// The HTTP ports of all ingestors of a store, as `host:port` or `https://host:port`. A name
-    /// stands for all its addresses. They [divide a pool's engines](events.md#several-ingestors).
-    /// None: each hears every engine.
+    /// Without effect: ingestors [divide a pool's engines](events.md#several-ingestors) through
+    /// their store.
     pub peers: Vec<String>,
-    /// The name in the certificates of `ingest.peers`. Default: their hosts.
+    /// Without effect.
     pub peer_name: Option<String>,
     /// The cluster of all endpoints.
     #[serde(skip)]
@@ -139,9 +137,6 @@ impl IngestSettings {
     /// check only the form of each value.
     pub fn validate(&self, runs: bool, mistakes: &mut Mistakes) {
         sockets::validate(self, runs, mistakes);
-        for (index, peer) in self.peers.iter().enumerate() {
-            host_port::check_url(format!("peers.{index}"), peer, mistakes);
-        }
 
         mistakes.at_least_one(&[
             ("queue_messages", self.queue_messages),

@@ -7,12 +7,15 @@
 //! ```
 //!
 //! Real are the order of events, the state, its history with its watches, and the index. Simulated
-//! are the engines' caches and everything that takes time. Each invariant has a file.
+//! are the engines' caches and everything that takes time. Each invariant has a file. `cluster` simulates whole
+//! ingestors in time, for the invariants that need a clock.
 
+mod cluster;
 mod engine;
 mod equal_scorers;
 mod exact_answers;
 mod feed;
+pub(crate) mod network;
 mod one_incarnation;
 mod scorer;
 mod store;

@@ -3,7 +3,7 @@
 //! An ingestor accepts any sender, so no input may make it allocate without bound, block it, or end
 //! the process. The protocol is ZMTP 3.0 with the NULL mechanism over TCP
 //! (<https://rfc.zeromq.org/spec/23/>): a SUB that binds or connects, and a DEALER that asks for
-//! replays. `docs/ARCHITECTURE.md` says why no library is used.
+//! replays. Of 3.1 it has the heartbeats. `docs/ARCHITECTURE.md` says why no library is used.
 //!
 //! Lengths are checked when they are announced, and a sender that breaks a limit loses only its own
 //! connection. Large messages of all connections share `ingest.queue_bytes`. A sender that
@@ -12,6 +12,7 @@
 mod connection;
 mod frame;
 mod handshake;
+mod heartbeat;
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +21,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(crate) use connection::{Received, ZmtpConnection};
 pub(crate) use frame::{Decoder, Item, MessageLimits};
+#[cfg(test)]
+pub(crate) use frame::{encode_command, encode_message};
 pub(crate) use handshake::SocketType;
 #[cfg(test)]
 pub(crate) use handshake::opening;
+pub(crate) use heartbeat::{Heartbeat, Incoming};
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +43,8 @@ pub(crate) enum ZmtpError {
     MessageTimeout { bytes: usize, seconds: u64 },
     #[error("peer takes nothing for {seconds} s")]
     WriteTimeout { seconds: u64 },
+    #[error("peer has answered no heartbeat for {seconds} s")]
+    Silent { seconds: u64 },
     #[error("not a ZMTP greeting; is the peer a ZeroMQ socket?")]
     Greeting,
     #[error("peer speaks ZMTP {major}; 3.0 or newer is needed")]
@@ -64,7 +70,7 @@ impl ZmtpError {
     /// The name used in metrics.
     pub(crate) fn label(&self) -> &'static str {
         match self {
-            Self::Io(_) => "io",
+            Self::Io(_) | Self::Silent { .. } => "io",
             Self::Closed => "closed",
             Self::Truncated => "truncated",
             Self::HandshakeTimeout { .. } => "handshake_timeout",

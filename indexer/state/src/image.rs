@@ -10,7 +10,7 @@ mod sorted;
 use std::iter::once;
 
 use proto_model::{
-    BlockKey, Configuration, DrainId, DrainRecord, Holder, Incarnation, KeySpace, MediumSet,
+    BlockKey, Configuration, DrainId, DrainRecord, Holder, Incarnation, KeySpace, Lease, MediumSet,
     Publisher, RouteKind, Rules, StreamId, Timestamp, Trust,
 };
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ const DRAINS_PER_PIECE: usize = 128;
 /// A piece of an image. The pieces come in this order:
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
-/// 2. `Drains` and `EndedDrains`, if there are any.
+/// 2. `Drains`, `EndedDrains` and each `Lease`, if there are any.
 /// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`.
 /// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
 /// 5. `End`.
@@ -73,6 +73,7 @@ pub enum ImagePiece {
     /// Oldest first.
     EndedDrains(Vec<DrainId>),
     Runs(Vec<RunImage>),
+    Lease(Lease),
 }
 
 /// A publisher without its blocks. `PublisherPosition` explains the fields from `stream` to
@@ -151,6 +152,7 @@ impl State {
         once(begin)
             .chain(self.configured_piece())
             .chain(drain_pieces(&self.drains))
+            .chain(self.leases().cloned().map(ImagePiece::Lease))
             .chain(publishers)
             .chain(route_pieces(&self.routes))
             .chain(once(ImagePiece::End))

@@ -23,6 +23,7 @@
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  routes                       what routing decisions say of caches
 //!  drains                       which endpoints operators have drained
+//!  leases                       which publishers each ingestor hears
 //!  state                        all publishers, and every command
 //!  shares                       who gives way in a full state
 //!  configure                    rules and limit from the log; the fingerprint
@@ -35,6 +36,7 @@ mod deltas;
 mod drains;
 mod groups;
 mod image;
+mod leases;
 mod limits;
 mod messages;
 mod order;
@@ -55,6 +57,7 @@ pub use image::{
     BlockImage, CopyImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
     RunCopiesImage, RunImage,
 };
+pub use leases::StoredLeases;
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedCopy;
 pub use restore::{RestoreError, Restorer};

@@ -119,6 +119,7 @@ impl Restorer {
                 Arc::make_mut(&mut self.state.drains).in_force.extend(by_id);
             }
             ImagePiece::EndedDrains(ids) => Arc::make_mut(&mut self.state.drains).ended.extend(ids),
+            ImagePiece::Lease(lease) => self.state.leases.insert(lease),
 
             ImagePiece::Publisher(image) => {
                 self.close_publisher()?;
@@ -495,5 +496,6 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::Configured { .. } => "Configured",
         ImagePiece::Drains(_) => "Drains",
         ImagePiece::EndedDrains(_) => "EndedDrains",
+        ImagePiece::Lease(_) => "Lease",
     }
 }

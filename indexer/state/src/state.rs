@@ -5,13 +5,14 @@ use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use proto_model::{
-    Command, Cursor, Delta, Endpoint, EventsCommand, Fingerprint, Incarnation, Medium, Outcome,
-    Publisher, Rank, Refusal, RouteRecorded, Source, Timestamp, Trust,
+    Command, Cursor, Delta, Endpoint, EventsCommand, Fingerprint, Incarnation, Lease, Medium,
+    Outcome, Publisher, Rank, Refusal, RouteRecorded, Source, Timestamp, Trust,
 };
 
 use crate::changes::Changes;
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::drains::StoredDrains;
+use crate::leases::StoredLeases;
 use crate::limits::{Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
@@ -32,6 +33,7 @@ pub struct State {
     pub(crate) blocks_total: usize,
     pub(crate) routes: RecordedRoutes,
     pub(crate) drains: Arc<StoredDrains>,
+    pub(crate) leases: StoredLeases,
     pub(crate) fingerprint: Option<Fingerprint>,
     counters: Counters,
 }
@@ -47,6 +49,7 @@ impl State {
             blocks_total: 0,
             routes: RecordedRoutes::default(),
             drains: Arc::default(),
+            leases: StoredLeases::default(),
             fingerprint: None,
             counters: Counters::default(),
         }
@@ -85,11 +88,14 @@ impl State {
                 }
                 Outcome::default()
             }
+            // Redis can lose a configuration, and get a later batch again from its writer.
+            _ if self.limits.rules < command.rules_needed() => Outcome::default(),
             Command::ChangeDrains(change) => {
-                // Redis can lose a configuration, and get a later batch again from its writer.
-                if self.limits.rules >= command.rules_needed() {
-                    Arc::make_mut(&mut self.drains).apply(change, deltas);
-                }
+                Arc::make_mut(&mut self.drains).apply(change, deltas);
+                Outcome::default()
+            }
+            Command::RenewLease(renewal) => {
+                self.leases.apply(renewal, deltas);
                 Outcome::default()
             }
         };
@@ -109,6 +115,11 @@ impl State {
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
         self.publishers.get(publisher).map(|state| state.cursor())
+    }
+
+    /// Ascending by ingestor.
+    pub fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.leases.iter()
     }
 
     /// The publishers known by their events, in order.

@@ -4,6 +4,8 @@
 //! where the blocks of a chain lie side by side. That order depends on the table's history, so two
 //! equal states can list their keys differently.
 
+use std::sync::Arc;
+
 use proto_model::{Delta, Medium, Publisher, Source, SpaceAnnounced};
 
 use crate::deltas::KEYS_PER_DELTA;
@@ -16,14 +18,19 @@ impl State {
     pub fn view(&self) -> impl Iterator<Item = Delta> {
         let first = self.next_publisher(None);
         let publishers = std::iter::successors(first, move |last| self.next_publisher(Some(*last)));
-        self.view_of_drains()
+        self.view_of_drains_and_leases()
             .chain(publishers.flat_map(move |publisher| self.view_of(publisher)))
     }
 
     /// The part of [`State::view`] that comes before all publishers.
-    pub fn view_of_drains(&self) -> impl Iterator<Item = Delta> {
+    pub fn view_of_drains_and_leases(&self) -> impl Iterator<Item = Delta> {
         let records = self.drains.in_force.values();
-        records.map(|record| Delta::DrainBegan(Box::new(record.clone())))
+        let drains = records.map(|record| Delta::DrainBegan(Box::new(record.clone())));
+        let leases = self.leases().map(|lease| Delta::LeaseRenewed {
+            term: lease.term,
+            publishers: Some(Arc::clone(&lease.publishers)),
+        });
+        drains.chain(leases)
     }
 
     /// The part of [`State::view`] about one publisher; empty if it is not known.

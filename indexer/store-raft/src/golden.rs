@@ -17,8 +17,9 @@ use openraft::{
 };
 use proto_api::v1::RaftHeader;
 use proto_model::{
-    Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, HistoryId, Holder,
-    Medium, Revision, Rules, Timestamp,
+    Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, Endpoint,
+    HistoryId, Holder, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium,
+    Publisher, Rank, Revision, Rules, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -224,4 +225,40 @@ fn drains_in_a_batch_and_in_an_image() {
     assert_bytes(&command, &[&[7, 1, 4], records].concat());
     assert_bytes(&ImagePiece::Drains(vec![record]), &[&[9], records].concat());
     assert_bytes(&ImagePiece::EndedDrains(vec![DrainId(4)]), &[10, 1, 4]);
+}
+
+/// Leases came with format 5 too.
+#[test]
+fn a_lease_in_a_batch_and_in_an_image() {
+    let term = LeaseTerm {
+        ingestor: IngestorId(9),
+        number: 2,
+        version: 3,
+        renewed_at: Timestamp(5),
+        heard_at: Timestamp(4),
+        is_leaving: true,
+    };
+    let entry = LeasedPublisher {
+        publisher: Publisher {
+            endpoint: Endpoint::new("c", "a").expect("a valid address"),
+            rank: Rank(6),
+        },
+        unheard_since: Some(Timestamp(1)),
+    };
+    let term_bytes: &[u8] = &[9, 2, 3, 5, 4, 1];
+    let list_bytes: &[u8] = b"\x01\x01c\x01a\x06\x01\x01";
+
+    let command = Command::RenewLease(LeaseRenewal {
+        term,
+        publishers: Some([entry.clone()].into()),
+        ended: vec![(IngestorId(7), 8)],
+    });
+    assert_bytes(
+        &command,
+        &[&[8], term_bytes, &[1], list_bytes, &[1, 7, 8]].concat(),
+    );
+
+    let publishers = [entry].into();
+    let piece = ImagePiece::Lease(Lease { term, publishers });
+    assert_bytes(&piece, &[&[12], term_bytes, list_bytes].concat());
 }

@@ -322,6 +322,7 @@ impl GroupCommitter {
                 history: Some(HistoryId(self.origin.0)),
                 revision,
                 outcomes,
+                leases: None,
             });
         }
         appended

@@ -20,6 +20,7 @@ mod error;
 mod follow;
 mod group_commit;
 mod lazy;
+mod leases;
 mod link;
 mod master;
 mod metrics;

@@ -17,6 +17,7 @@ use crate::commit::Committer;
 use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
 use crate::follow::{StreamFollower, start_watch};
+use crate::leases;
 use crate::link::{Link, check_commands, check_tls};
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
@@ -31,7 +32,7 @@ use crate::stored::Keys;
 #[derive(Debug)]
 pub struct RedisStore {
     committer: Committer,
-    /// The link for the server's clock and the negotiation. It is separate from the committer's,
+    /// The link for the server's clock, the negotiation and the leases. It is separate from the committer's,
     /// because `WAIT` needs a link that no other task reconnects.
     clock: Link,
     keys: Keys,
@@ -109,6 +110,15 @@ impl RedisStore {
         self.metrics.register(registry);
     }
 
+    /// Commits a batch that has the store's time.
+    async fn commit(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        let mut appended = self.committer.append(batch).await?;
+        if let Some(renewal) = batch.renewal() {
+            appended.leases = Some(leases::renew(&self.clock, &self.keys, renewal).await?);
+        }
+        Ok(appended)
+    }
+
     /// Refuses further batches and ends all watches. Returns at once, because acknowledged batches
     /// are already in Redis.
     pub fn close(&self) {
@@ -134,9 +144,9 @@ impl IndexWriter for RedisStore {
         let appended = if needs_store_time(batch) {
             // Use the server's clock, because the writers' clocks differ.
             let now = self.clock.server().await?.now();
-            self.committer.append(&stamped(batch, || now)).await
+            self.commit(&stamped(batch, || now)).await
         } else {
-            self.committer.append(batch).await
+            self.commit(batch).await
         };
 
         let seconds = started_at.elapsed().as_secs_f64();

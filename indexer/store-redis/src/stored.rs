@@ -7,6 +7,7 @@
 //!  {prefix}:meta      hash: epoch, revision, server, origin, publishers, total, cp and cp_* (the active
 //!                     checkpoint), configuration, challenged (the time of the last challenge)
 //!  {prefix}:readers   hash: process -> its offer, the time of renewal, uptime
+//!  {prefix}:leases    hash: ingestor -> its lease's term; ingestor:publishers -> its list
 //!  {prefix}:stream    entry <revision>-0: b (batch), t (bytes of all batches so far); a begins an epoch
 //!  {prefix}:headers:<cluster>/<address>    hash: rank -> publisher without blocks; v, its version
 //!  {prefix}:checkpoint:<number>:<index>    format | number | index | image pieces, 128 to 256 KiB
@@ -57,6 +58,11 @@ impl Keys {
         format!("{}readers", self.base)
     }
 
+    /// The ingestors' leases.
+    pub(crate) fn leases(&self) -> String {
+        format!("{}leases", self.base)
+    }
+
     /// A temporary key for trying commands.
     pub(crate) fn probe(&self) -> String {
         format!("{}probe", self.base)
@@ -99,6 +105,14 @@ pub(crate) fn encode_header(image: &PublisherImage) -> Result<Vec<u8>, LinkError
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<PublisherImage, LinkError> {
     decode(bytes, "a publisher's header")
+}
+
+pub(crate) fn encode_lease_part(part: &impl Serialize) -> Result<Vec<u8>, LinkError> {
+    encode(format_of(Rules::THIRD), part, "a lease")
+}
+
+pub(crate) fn decode_lease_part<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LinkError> {
+    decode(bytes, "an ingestor's lease")
 }
 
 /// Some pieces of an image, as one value of a checkpoint.

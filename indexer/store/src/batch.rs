@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use proto_model::{
-    Batch, Change, Command, Delta, DrainRecord, Endpoint, EventsCommand, KeySpace, Publisher,
-    RouteRecorded, Timestamp,
+    Batch, Change, Command, Delta, DrainRecord, Endpoint, EventsCommand, KeySpace, LeasedPublisher,
+    Publisher, RouteRecorded, Timestamp,
 };
 
 /// Upper bound of the encoded size of a number, tag or length.
@@ -33,7 +33,16 @@ fn command(command: &Command) -> usize {
             let begun: usize = change.begun.iter().map(drain_weight).sum();
             (3 + change.ended.len()) * FIELD + begun
         }
+        Command::RenewLease(renewal) => {
+            lease_weight(renewal.publishers.as_deref()) + 3 * renewal.ended.len() * FIELD
+        }
     }
+}
+
+fn lease_weight(publishers: Option<&[LeasedPublisher]>) -> usize {
+    let entries = publishers.unwrap_or_default().iter();
+    let weights = entries.map(|entry| publisher_weight(&entry.publisher) + 2 * FIELD);
+    10 * FIELD + weights.sum::<usize>()
 }
 
 fn drain_weight(record: &DrainRecord) -> usize {
@@ -81,7 +90,8 @@ pub(crate) fn delta_weight(delta: &Delta) -> usize {
         Delta::Status(status) => publisher_weight(&status.publisher) + status.model.len(),
         Delta::Space(announced) => publisher_weight(&announced.publisher) + space(&announced.space),
         Delta::DrainBegan(record) => drain_weight(record),
-        Delta::HolderEnded { .. } | Delta::DrainEnded { .. } => 0,
+        Delta::LeaseRenewed { publishers, .. } => lease_weight(publishers.as_deref()),
+        Delta::HolderEnded { .. } | Delta::DrainEnded { .. } | Delta::LeaseEnded { .. } => 0,
     }
 }
 
@@ -95,6 +105,7 @@ pub fn needs_store_time(batch: &Batch) -> bool {
             let mut begun = change.begun.iter();
             begun.any(|record| record.began_at == RouteRecorded::BY_STORE)
         }
+        Command::RenewLease(renewal) => renewal.term.renewed_at == RouteRecorded::BY_STORE,
         _ => false,
     })
 }
@@ -139,6 +150,10 @@ fn stamp(command: Command, now: Timestamp) -> Command {
                 }
             }
             Command::ChangeDrains(change)
+        }
+        Command::RenewLease(mut renewal) if renewal.term.renewed_at == RouteRecorded::BY_STORE => {
+            renewal.term.renewed_at = now;
+            Command::RenewLease(renewal)
         }
         other => other,
     }

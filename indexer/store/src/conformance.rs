@@ -17,6 +17,7 @@ mod edges;
 mod fleet;
 mod ingestor;
 mod ingestors;
+mod leases;
 mod make;
 mod reader;
 mod readers;
@@ -49,7 +50,8 @@ pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
     overlapping_ingestors_are_one, revisions_of_concurrent_writers_are_unique,
 };
-pub use make::drains;
+pub use leases::{an_outdated_renewal_changes_nothing, leases_are_seen_by_writers_and_watchers};
+pub use make::{drains, lease};
 pub use readers::{snapshots_under_load_are_of_one_moment, watches_resumed_from_everywhere_meet};
 pub use routes::{
     a_route_recorded_again_changes_nothing, routes_are_seen_by_watchers,
@@ -111,6 +113,8 @@ macro_rules! conformance_suite {
                 what_events_end_no_route_claims,
                 drains_are_seen_by_watchers,
                 a_drain_appended_again_changes_nothing,
+                leases_are_seen_by_writers_and_watchers,
+                an_outdated_renewal_changes_nothing,
             ],
             ShortHistory: [
                 too_old_a_revision_gets_a_snapshot,

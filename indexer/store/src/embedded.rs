@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use proto_model::{Batch, Cursor, Publisher, Revision};
+use proto_model::{Batch, Cursor, Lease, Publisher, Revision};
 use tokio::sync::Mutex;
 
 use crate::batch::{batch_weight, clock, stamped};
@@ -74,6 +74,13 @@ impl EmbeddedStore {
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
         self.history.cursor(publisher)
+    }
+
+    /// The ingestors' leases, the lapsed ones included.
+    #[must_use]
+    pub fn leases(&self) -> Vec<Lease> {
+        let (_, state) = self.history.state();
+        state.leases().cloned().collect()
     }
 
     /// The position of the last batch applied.

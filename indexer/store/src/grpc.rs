@@ -9,6 +9,7 @@
 //! The contract is `proto/kvatlas/v1/store.proto`.
 
 mod client;
+mod compat;
 mod metrics;
 mod older_readers;
 mod server;
@@ -21,6 +22,9 @@ use crate::host_and_port;
 pub use client::{RemoteSettings, RemoteStore, call_failure};
 pub use older_readers::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
+
+/// The metadata by which a writer says that it renews leases itself.
+const RENEWS_LEASES: &str = "kvatlas-leases";
 
 /// The node at `host:port`, for [`connect_lazy`].
 ///

@@ -27,7 +27,9 @@ use std::sync::Arc;
 
 use indexer_state::{State, StateStats};
 use parking_lot::Mutex;
-use proto_model::{Batch, Configuration, Cursor, HistoryId, Publisher, Revision, Rules};
+use proto_model::{
+    Batch, Configuration, Cursor, HistoryId, LeaseTable, Publisher, Revision, Rules,
+};
 use tokio::sync::watch;
 
 pub use self::core::STORE_FULL;
@@ -96,6 +98,10 @@ impl History {
 
         let revision = self.shared.core.lock().applied(&state, deltas);
         let history = state.fingerprint().map(|fingerprint| fingerprint.history);
+        let leases = batch.renewal().map(|renewal| LeaseTable {
+            now: renewal.term.renewed_at,
+            leases: state.leases().cloned().collect(),
+        });
         drop(state);
 
         self.shared.changed.send_replace(());
@@ -103,6 +109,7 @@ impl History {
             revision,
             history,
             outcomes,
+            leases,
         })
     }
 

@@ -131,6 +131,7 @@ mod tests {
                 history: None,
                 revision: proto_model::Revision(1),
                 outcomes: Vec::new(),
+                leases: None,
             })
         }
     }

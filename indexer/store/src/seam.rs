@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use proto_model::{Batch, Delta, Fingerprint, HistoryId, Outcome, Revision};
+use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Revision};
 
 /// Appends batches to the history.
 ///
@@ -47,6 +47,8 @@ pub struct Appended {
     pub history: Option<HistoryId>,
     /// One per command, in the batch's order.
     pub outcomes: Vec<Outcome>,
+    /// All leases, if the batch has a [renewal](Batch::renewal).
+    pub leases: Option<LeaseTable>,
 }
 
 /// Why a batch was not appended, or may not have been.

@@ -5,4 +5,5 @@ pub(crate) mod batch;
 mod delta;
 mod drain;
 pub(crate) mod failure;
+mod lease;
 mod outcome;

@@ -33,4 +33,7 @@ pub use state::change::{
 pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
+pub use state::lease::{
+    Hearing, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
+};
 pub use state::route::{RouteKind, RouteRecorded, Source};

@@ -4,4 +4,5 @@ pub(crate) mod change;
 pub(crate) mod configuration;
 pub(crate) mod delta;
 pub(crate) mod drain;
+pub(crate) mod lease;
 pub(crate) mod route;

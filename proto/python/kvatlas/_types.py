@@ -85,6 +85,7 @@ class EndpointScore:
     last_event_us: int
     speculative_tokens: int
     servable_tokens: int = 0  # With `include_servable`: what other engines can fetch from it.
+    unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
 
 
 @dataclass(frozen=True)
@@ -121,6 +122,7 @@ class Endpoint:
     last_event_us: int
     blocks: dict[str, int]  # By medium.
     spaces: list[dict[str, Any]]
+    unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
 
 
 def known(kind: type[T], values: Mapping[str, Any]) -> T:

@@ -134,7 +134,9 @@ impl Writer {
             | Delta::Space(_)
             | Delta::PublisherRemoved { .. }
             | Delta::DrainBegan(_)
-            | Delta::DrainEnded { .. } => {}
+            | Delta::DrainEnded { .. }
+            | Delta::LeaseRenewed { .. }
+            | Delta::LeaseEnded { .. } => {}
         }
     }
 

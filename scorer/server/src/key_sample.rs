@@ -280,7 +280,9 @@ impl Sample {
                 | Delta::Status(_)
                 | Delta::PublisherRemoved { .. }
                 | Delta::DrainBegan(_)
-                | Delta::DrainEnded { .. } => {}
+                | Delta::DrainEnded { .. }
+                | Delta::LeaseRenewed { .. }
+                | Delta::LeaseEnded { .. } => {}
             }
         }
     }

@@ -13,7 +13,7 @@ use proto_model::{Publisher, Trust};
 use scorer_prompt::with_causes;
 use serde::Deserialize;
 
-use crate::replica::{Content, KnownPublisher};
+use crate::replica::{Content, Directory, KnownPublisher};
 use crate::scoring::{Directories, Scoring, View, serves};
 
 /// Separates the parts of a page token. No name contains it.
@@ -62,7 +62,7 @@ pub(crate) fn endpoints(
     };
     let endpoints = listed
         .iter()
-        .map(|(store, known)| endpoint_info(&view.contents()[*store], known))
+        .map(|(store, known)| endpoint_info(&view.contents()[*store], &directories[*store], known))
         .collect();
     drop(directories);
 
@@ -156,11 +156,12 @@ impl ListCursor {
     }
 }
 
-fn endpoint_info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
+fn endpoint_info(content: &Content, directory: &Directory, known: &KnownPublisher) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
     let mut trust = cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
-    if content.has_overflowed() {
+    let unheard_ms = directory.unheard_ms(known.slot, tokio::time::Instant::now());
+    if content.has_overflowed() || unheard_ms > 0 {
         trust = trust.min(Trust::Suspect);
     }
 
@@ -192,6 +193,7 @@ fn endpoint_info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
         }),
         parked: status.map_or(0, |status| status.parked),
         lost: status.map_or(0, |status| status.lost),
+        unheard_ms,
         spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
     }
 }

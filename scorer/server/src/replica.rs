@@ -15,6 +15,7 @@ mod drains;
 mod follow;
 mod freshness;
 mod hosts;
+mod leases;
 mod memory;
 mod observed;
 mod replicas;

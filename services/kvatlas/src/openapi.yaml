@@ -143,7 +143,7 @@ paths:
                     type: array
                     items:
                       type: object
-                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count,
+                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count,
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
                         blocks: &media {type: object, properties: {gpu: *count, cpu: *count, disk: *count, remote: *count}},
                         spaces: &spaces {type: array, items: {type: object, properties: {profile: &profile {enum: [content, engine, text, unknown]},
@@ -584,7 +584,7 @@ components:
           type: array
           items:
             type: object
-            properties: {cluster: *text, address: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count,
+            properties: {cluster: *text, address: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
               by_medium: *media, score: *number, trust: *trust, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         unlisted_blocks: *count

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proto_model::Trust;
 
-use super::work::AppendStep;
+use super::work::{AppendStep, ResetCause};
 use super::{Note, Sequencer, SequencerPhase};
 use crate::pending::PendingMessage;
 
@@ -31,7 +31,8 @@ impl Sequencer {
         }
     }
 
-    /// No ingestor receives the engine's events, so the engine may have dropped any block.
+    /// No ingestor receives the engine's events, so the engine may have dropped any block. Only a
+    /// store without leases must be told so, and it cannot take the doubt back.
     pub(crate) fn absent(&mut self) {
         let cursor = self.cursor();
         let is_empty = cursor.is_none_or(|cursor| cursor.next == 0) && self.idle();
@@ -40,15 +41,21 @@ impl Sequencer {
         }
 
         self.doubted |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
-        self.notes.push(Note::MarkedSuspect);
-        self.ready.push_back(AppendStep::MarkSuspect);
+        self.ready
+            .push_back(AppendStep::MarkSuspect(self.incarnation()));
+        self.raise_doubt(Note::MarkedSuspect);
     }
 
     /// Another process has the engine's address, and none of its messages has arrived.
     pub(crate) fn replaced(&mut self) {
         let is_known_empty = self.cursor.is_some() && self.expected() == 0 && self.idle();
-        if !is_known_empty {
-            self.reset();
+        if is_known_empty {
+            return;
+        }
+
+        self.confirmation.withdraw();
+        if self.begin_reset(ResetCause::Replaced(self.incarnation())) {
+            self.raise_doubt(Note::ResetNeeded);
         }
     }
 
@@ -58,7 +65,8 @@ impl Sequencer {
         if self.cursor == Some(None) && self.idle() {
             let message = PendingMessage::placeholder(Arc::clone(model));
             self.ready.push_back(AppendStep::Message(message));
-            self.ready.push_back(AppendStep::Reset);
+            self.ready
+                .push_back(AppendStep::Reset(ResetCause::Placeholder));
             self.phase = SequencerPhase::Resetting;
         }
     }

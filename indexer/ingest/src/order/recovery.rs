@@ -2,7 +2,7 @@
 
 use proto_model::{Cursor, Message, SequenceGap, Timestamp};
 
-use super::work::AppendStep;
+use super::work::{AppendStep, ResetCause};
 use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
 use crate::pending::PendingMessage;
 
@@ -136,13 +136,13 @@ impl Sequencer {
 
         let missing = gap.found.saturating_sub(gap.expected);
         if is_unfillable || !self.is_replayable() {
-            self.notes.push(Note::GapGivenUp(missing));
             // The gap already records that this message may not continue the stored ones.
             if let Some(found) = left_out.first_mut() {
                 found.unverified = false;
             }
             self.put_messages_back(left_out);
-            return self.ready.push_front(AppendStep::Gap { next: gap.found });
+            self.ready.push_front(AppendStep::Gap { next: gap.found });
+            return self.raise_doubt(Note::GapGivenUp(missing));
         }
 
         self.put_messages_back(left_out);
@@ -165,20 +165,27 @@ impl Sequencer {
         self.failed_replay.is_some_and(same)
     }
 
-    /// Ends the incarnation that the state knows. New messages are held back until the reset is
-    /// appended.
+    /// Ends the incarnation that the state knows, because the engine's messages show a restart.
     pub(super) fn reset(&mut self) {
+        if self.begin_reset(ResetCause::Restarted(self.incarnation())) {
+            self.notes.push(Note::ResetNeeded);
+        }
+    }
+
+    /// New messages are held back until the reset is appended. False if one is under way already.
+    pub(super) fn begin_reset(&mut self, cause: ResetCause) -> bool {
         // The messages held so far belong to the incarnation that ends.
         self.held.take();
+        self.confirmation.dropped = None;
         if matches!(self.phase, SequencerPhase::Resetting) {
-            return;
+            return false;
         }
 
-        self.notes.push(Note::ResetNeeded);
         self.ready.clear();
-        self.ready.push_back(AppendStep::Reset);
+        self.ready.push_back(AppendStep::Reset(cause));
         self.replay = None;
         self.phase = SequencerPhase::Resetting;
+        true
     }
 
     /// Fetches the new incarnation from its beginning.
@@ -264,6 +271,7 @@ impl Sequencer {
         }
 
         self.failed_replay = newest.map(|newest| (expected, newest));
+        self.confirmation.lacks_replay = end != ReplayEnd::Complete && newest.is_none();
         self.release_held(last);
     }
 
@@ -301,7 +309,6 @@ impl Sequencer {
     /// The replay socket answers again. Missed messages are fetched as after a new connection.
     pub(crate) fn replay_answers(&mut self) {
         self.unanswered = false;
-        self.awaits_first_message = false;
         self.connected();
     }
 

@@ -124,8 +124,9 @@ impl Sequencer {
     }
 
     fn mark_suspect(&mut self) {
-        self.notes.push(Note::MarkedSuspect);
-        self.ready.push_front(AppendStep::MarkSuspect);
+        self.ready
+            .push_front(AppendStep::MarkSuspect(self.incarnation()));
+        self.raise_doubt(Note::MarkedSuspect);
     }
 }
 

@@ -67,8 +67,9 @@ impl Sequencer {
         let has_caught_up = check.has_replayed
             && (stored.timestamp, stored.next) >= (acknowledged.timestamp, acknowledged.next);
         if is_behind && !has_caught_up {
-            self.notes.push(Note::MarkedSuspect);
-            self.ready.push_back(AppendStep::MarkSuspect);
+            let step = AppendStep::MarkSuspect(Some(stored.incarnation));
+            self.ready.push_back(step);
+            self.raise_doubt(Note::MarkedSuspect);
         }
     }
 }

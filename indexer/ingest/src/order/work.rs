@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use proto_model::{Command, EventsCommand, Incarnation, Publisher};
+use proto_model::{Command, Cursor, EventsCommand, Incarnation, Publisher};
 
 use super::Sequencer;
 use crate::pending::{PendingMessage, events_command};
@@ -39,7 +39,7 @@ impl Sequencer {
     /// The next command to append, within the limits `messages` and `bytes` but with at least one
     /// message. `None` while a command is in flight.
     pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<Work> {
-        if self.in_flight {
+        if self.in_flight || self.awaits_witness() {
             return None;
         }
         let work = self.next_work(messages, bytes)?;
@@ -54,36 +54,33 @@ impl Sequencer {
             }
             Some(AppendStep::Gap { next }) => {
                 let work = Work::Gap {
-                    incarnation: self.cursor().map(|cursor| cursor.incarnation),
+                    incarnation: self.incarnation(),
                     next: *next,
                 };
                 self.ready.pop_front();
                 Some(work)
             }
             // These two steps name the incarnation, so the cursor must be read first.
-            Some(AppendStep::Reset | AppendStep::MarkSuspect) if self.cursor.is_none() => {
+            Some(AppendStep::Reset(_) | AppendStep::MarkSuspect(_)) if self.cursor.is_none() => {
                 Some(Work::AskCursor)
             }
-            Some(AppendStep::Reset) => {
+            Some(&AppendStep::Reset(cause)) => {
                 self.ready.pop_front();
 
-                // A publisher that the state does not know has no incarnation to end.
-                let Some(cursor) = self.cursor() else {
+                let Some(incarnation) = self.cursor().and_then(|cursor| cause.ends(cursor)) else {
                     self.after_reset();
                     return self.next_work(messages, bytes);
                 };
-                Some(Work::Reset {
-                    incarnation: cursor.incarnation,
-                })
+                Some(Work::Reset { incarnation })
             }
-            Some(AppendStep::MarkSuspect) => {
+            Some(&AppendStep::MarkSuspect(incarnation)) => {
                 self.ready.pop_front();
 
                 let Some(cursor) = self.cursor() else {
                     return self.next_work(messages, bytes);
                 };
                 Some(Work::Gap {
-                    incarnation: Some(cursor.incarnation),
+                    incarnation: incarnation.or(Some(cursor.incarnation)),
                     next: cursor.next,
                 })
             }
@@ -97,7 +94,10 @@ impl Sequencer {
         match work {
             Work::Messages(messages) => self.put_messages_back(messages),
             Work::Gap { next, .. } => self.ready.push_front(AppendStep::Gap { next }),
-            Work::Reset { .. } => self.ready.push_front(AppendStep::Reset),
+            Work::Reset { incarnation } => {
+                let cause = ResetCause::Restarted(Some(incarnation));
+                self.ready.push_front(AppendStep::Reset(cause));
+            }
             Work::AskCursor => {}
         }
     }
@@ -142,6 +142,8 @@ impl Sequencer {
                 incarnation: *incarnation,
             },
         };
+
+        self.note_taken(&work);
         Some((command, work))
     }
 }
@@ -181,12 +183,47 @@ pub(super) enum AppendStep {
     Gap {
         next: u64,
     },
-    Reset,
-    /// The preceding messages may not continue the stored ones.
-    MarkSuspect,
+    Reset(ResetCause),
+    /// The preceding messages may not continue the stored ones of this incarnation.
+    MarkSuspect(KnownIncarnation),
+}
+
+/// The state's incarnation when a step was decided. `None` if it was not known yet: the step is then
+/// about the one that the state names next.
+pub(super) type KnownIncarnation = Option<Incarnation>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResetCause {
+    /// The engine's messages show it.
+    Restarted(KnownIncarnation),
+    /// The pool says that another process has the engine's address.
+    Replaced(KnownIncarnation),
+    /// The incarnation has only the placeholder that made the publisher known.
+    Placeholder,
+}
+
+impl ResetCause {
+    /// The incarnation to end, where the state has this cursor.
+    fn ends(self, cursor: Cursor) -> Option<Incarnation> {
+        match self {
+            Self::Restarted(known) | Self::Replaced(known) => known.or(Some(cursor.incarnation)),
+            Self::Placeholder => {
+                let has_only_placeholder = cursor.next == 1 && cursor.timestamp.0 == 0;
+                has_only_placeholder.then_some(cursor.incarnation)
+            }
+        }
+    }
 }
 
 impl AppendStep {
+    /// Whether the step rests on what this ingestor has *not* received.
+    pub(super) fn is_doubt(&self) -> bool {
+        matches!(
+            self,
+            Self::Gap { .. } | Self::MarkSuspect(_) | Self::Reset(ResetCause::Replaced(_))
+        )
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Message(message) => message.bytes(),
@@ -232,7 +269,7 @@ impl ReadyQueue {
         let steps = std::mem::take(self).steps.into_iter();
         steps.filter_map(|step| match step {
             AppendStep::Message(message) => Some(message),
-            AppendStep::Gap { .. } | AppendStep::Reset | AppendStep::MarkSuspect => None,
+            AppendStep::Gap { .. } | AppendStep::Reset(_) | AppendStep::MarkSuspect(_) => None,
         })
     }
 

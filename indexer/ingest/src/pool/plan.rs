@@ -9,6 +9,7 @@ use super::PoolEngine;
 use crate::PublisherView;
 use crate::decode::Topic;
 use crate::findings::Description;
+use crate::lease::Division;
 
 /// One connection to keep. If any part changes, the connection is made anew.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -35,16 +36,18 @@ pub(super) struct Plan {
 
 impl Plan {
     /// A socket that `is_taken` is left out, because the ingestor receives its events in another
-    /// way.
+    /// way. So are the engines that are `left_to_others`.
     pub(super) fn new(
         engines: &[PoolEngine],
         cluster: &str,
+        left_to_others: &BTreeSet<SocketAddr>,
         is_taken: impl Fn(SocketAddr) -> bool,
     ) -> Self {
         let mut by_socket = EnginesBySocket::new();
         let mut wanted = Vec::new();
         for engine in engines {
-            let identity = identity(engine, cluster);
+            let is_own = !left_to_others.contains(&engine.address);
+            let identity = identity(engine, cluster).filter(|_| is_own);
             let socket = |port| SocketAddr::new(engine.address.ip().to_canonical(), port);
             for rank in &engine.sockets {
                 if is_taken(socket(rank.port)) {
@@ -94,17 +97,34 @@ impl Plan {
 }
 
 /// The endpoint and the model under which an engine's events are stored. `None` if this ingestor
-/// cannot or must not subscribe to the engine.
+/// cannot subscribe to the engine.
 fn identity<'a>(engine: &'a PoolEngine, cluster: &str) -> Option<(Endpoint, &'a str)> {
-    if engine.is_left_to_peer {
-        return None;
-    }
-
     let endpoint = endpoint(cluster, &engine.address.to_string())?;
     let model = engine.model.as_deref()?;
     // The limits of a model's name are those of a topic.
     Topic::parse(&format!("kv@a@{model}")).ok()?;
     Some((endpoint, model))
+}
+
+/// The engines that another ingestor keeps. One without a replay is never left, because a change of
+/// ingestors could lose its messages.
+pub(super) fn left_to_others(
+    engines: &[PoolEngine],
+    cluster: &str,
+    division: &Division,
+) -> BTreeSet<SocketAddr> {
+    let is_left = |engine: &&PoolEngine| {
+        let sockets = &engine.sockets;
+        let has_replays =
+            !sockets.is_empty() && sockets.iter().all(|rank| rank.replay_port.is_some());
+        let ranks: Vec<_> = sockets.iter().map(|sockets| Rank(sockets.rank)).collect();
+
+        has_replays
+            && endpoint(cluster, &engine.address.to_string())
+                .is_some_and(|endpoint| division.is_kept_by_another(&endpoint, &ranks))
+    };
+    let left = engines.iter().filter(is_left);
+    left.map(|engine| engine.address).collect()
 }
 
 pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, Description> {
@@ -125,7 +145,7 @@ pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, Descripti
     contested.into_iter().map(finding).collect()
 }
 
-pub(super) fn endpoint(cluster: &str, address: &str) -> Option<Endpoint> {
+fn endpoint(cluster: &str, address: &str) -> Option<Endpoint> {
     Some(Endpoint::new(cluster, address).ok()?.canonical())
 }
 

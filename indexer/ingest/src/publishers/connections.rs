@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use proto_model::{Endpoint, Publisher};
+use tokio::time::Instant;
 
 use super::Publishers;
 use super::tracked::check_port;
@@ -11,10 +12,23 @@ use crate::findings::FindingKind;
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::Stream;
 
+#[derive(Debug, Default)]
+pub(super) struct OpenConnection {
+    /// The publishers that it has delivered.
+    pub(super) publishers: Vec<Arc<Publisher>>,
+    /// Its newest sign of life.
+    alive_at: Option<Instant>,
+}
+
 impl Publishers {
-    /// A connection came up. It has a `stream` if its publisher is known in advance.
-    pub(crate) fn opened(&mut self, connection: ConnectionId, stream: Option<&Stream>) {
-        self.connections.entry(connection).or_default();
+    /// A connection came up at `time`. It has a `stream` if its publisher is known in advance.
+    pub(crate) fn opened(
+        &mut self,
+        connection: ConnectionId,
+        stream: Option<&Stream>,
+        time: Instant,
+    ) {
+        self.connections.entry(connection).or_default().alive_at = Some(time);
         if let Some(stream) = stream
             && let Err(full) = self.admit(connection, stream)
         {
@@ -22,11 +36,25 @@ impl Publishers {
         }
     }
 
+    /// The connection has delivered all that its engine had sent at `time`.
+    pub(crate) fn alive(&mut self, connection: ConnectionId, time: Instant) {
+        let Some(open) = self.connections.get_mut(&connection) else {
+            return;
+        };
+
+        open.alive_at = Some(time);
+        for publisher in &open.publishers {
+            if let Some(known) = self.known.get_mut(publisher) {
+                known.sequencer.alive(time);
+            }
+        }
+    }
+
     /// The remote address of each connection that has not named a publisher yet.
     pub(crate) fn silent_hosts(&self) -> Vec<IpAddr> {
         self.connections
             .iter()
-            .filter(|(_, publishers)| publishers.is_empty())
+            .filter(|(_, open)| open.publishers.is_empty())
             .map(|(connection, _)| connection.remote)
             .collect()
     }
@@ -38,8 +66,9 @@ impl Publishers {
         connection: ConnectionId,
         stream: &Stream,
     ) {
-        let delivered = self.connections.entry(connection).or_default();
-        delivered.push(Arc::clone(publisher));
+        let open = self.connections.entry(connection).or_default();
+        open.publishers.push(Arc::clone(publisher));
+        let alive_at = open.alive_at;
         self.disconnected.remove(publisher);
 
         check_port(publisher, stream, &self.context.findings);
@@ -65,12 +94,18 @@ impl Publishers {
             if known.connections.len() <= 1 {
                 known.last_sender = None;
             }
+
+            known.is_joining = true;
             known.sequencer.connected();
+            if let Some(alive_at) = alive_at {
+                known.sequencer.alive(alive_at);
+            }
         });
     }
 
     pub(crate) fn closed(&mut self, connection: ConnectionId) {
-        for publisher in self.connections.remove(&connection).unwrap_or_default() {
+        let closed = self.connections.remove(&connection).unwrap_or_default();
+        for publisher in closed.publishers {
             let Some(known) = self.known.get_mut(&publisher) else {
                 continue;
             };
@@ -91,32 +126,49 @@ impl Publishers {
     /// The publisher has lost its last connection.
     fn disconnect(&mut self, publisher: Arc<Publisher>) {
         let replayer = self.replayer.clone();
-        let is_alone = self.settings.is_alone;
+        let waits_for_return = self.settings.is_alone && !self.lease.is_in_use();
 
-        self.update(&publisher, |known, _| {
+        let is_lost = self.update(&publisher, |known, _| {
             if let Some(watch) = known.replay_watch.take() {
                 watch.abort();
             }
             if replayer.is_stopping() {
-                return;
+                return false;
             }
+            let Some(address) = known.replay.clone() else {
+                return true;
+            };
 
-            match known.replay.clone() {
-                Some(address) => {
-                    let watch = replayer.await_absence(&publisher, address, is_alone);
-                    known.absence_watch = Some(watch);
-                }
-                None if is_alone => known.sequencer.absent(),
-                None => {}
-            }
+            let watch = replayer.await_absence(&publisher, address, waits_for_return);
+            known.absence_watch = Some(watch);
 
             // The sockets that a pooled engine named hold for one connection only.
             if known.is_pooled {
                 known.lose_replay();
             }
+            false
         });
 
+        // Without a replay, whatever the engine sends from now on is lost to this ingestor.
+        if is_lost == Some(true) && (self.lease.is_in_use() || self.settings.is_alone) {
+            self.found_absent(&publisher);
+        }
         self.disconnected.insert(publisher);
+    }
+
+    /// The publisher's engine has ended, or cannot be heard again without a loss.
+    pub(super) fn found_absent(&mut self, publisher: &Arc<Publisher>) {
+        let has_lease = self.lease.is_in_use();
+        self.wants_renewal |= has_lease;
+
+        self.update(publisher, |known, _| {
+            if known.connections.is_empty() {
+                known.sequencer.gone();
+                if !has_lease {
+                    known.sequencer.absent();
+                }
+            }
+        });
     }
 
     /// Checks every publisher's cursor, because the store may have lost batches.

@@ -72,6 +72,10 @@ pub(crate) struct TrackedPublisher {
     pub(crate) shares: Vec<Reservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
+    /// Whether the store has a lease of this ingestor that names it.
+    pub(crate) is_leased: bool,
+    /// Whether the lease has yet to say that its newest connection is up to date.
+    pub(crate) is_joining: bool,
     /// The engine's replay socket.
     pub(crate) replay: Option<TcpAddress>,
     pub(crate) replay_task: Option<AbortHandle>,
@@ -116,17 +120,21 @@ impl TrackedPublisher {
         name: Arc<Publisher>,
         model: Arc<ModelRules>,
         replay: Option<TcpAddress>,
+        is_alone: bool,
     ) -> Self {
         Self {
             sequencer: Sequencer::new(SequencerSettings {
                 replayable: replay.is_some(),
                 attempts: REPLAY_ATTEMPTS,
                 held_messages: HELD_MESSAGES,
+                is_alone,
             }),
             translator: Translator::new(name, model),
             connections: Vec::new(),
             shares: Vec::new(),
             queued: false,
+            is_leased: false,
+            is_joining: false,
             replay,
             replay_task: None,
             replay_watch: None,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_store::Backoff;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +17,7 @@ use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::TcpAddress;
 use crate::findings::{Description, FindingKind};
+use crate::network::{self, Socket};
 use crate::zmtp::ZmtpError;
 
 /// How often names are looked up again.
@@ -145,8 +145,7 @@ pub(crate) async fn stay_connected(
 
     while !stop.is_cancelled() && is_wanted() {
         let opening = async {
-            let stream = connect(engine).await?;
-            let remote = stream.peer_addr()?;
+            let (stream, remote) = connect(engine).await?;
             Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
         };
         match stop.run_until_cancelled(opening).await {
@@ -172,8 +171,8 @@ pub(crate) async fn stay_connected(
     context.findings.clear(FindingKind::NotConnected, &subject);
 }
 
-async fn connect(engine: &[SocketAddr]) -> io::Result<TcpStream> {
-    let connecting = TcpStream::connect(engine);
+async fn connect(engine: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
+    let connecting = network::connect(engine);
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(result) => result,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),

@@ -39,6 +39,12 @@ pub(crate) enum Inbound {
         connection: ConnectionId,
         /// `None` if only its messages tell who publishes.
         stream: Option<Arc<Stream>>,
+        time: tokio::time::Instant,
+    },
+    /// All that the engine had sent at `time` is before this in the queue.
+    Alive {
+        connection: ConnectionId,
+        time: tokio::time::Instant,
     },
     /// The engine's process has restarted, or its events may have been another engine's.
     Replaced(Endpoint),

@@ -38,6 +38,8 @@ impl Feed {
             replayable: true,
             attempts: 3,
             held_messages: 5,
+            // As at a store without leases, where no doubt waits for a witness.
+            is_alone: true,
         };
         Self {
             publisher,

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use super::frame::{encode_command, encode_message};
 use super::handshake::{
-    GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, opening,
+    GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, has_heartbeats,
+    opening,
 };
+use super::heartbeat::{Beat, Heartbeat, Incoming, PING, PONG};
 use super::{Budget, Decoder, Item, MessageLimits, Reservation, ZmtpError};
+use crate::network::Socket;
 
 /// Bytes of one read; large enough that a burst costs few calls.
 const READ_BYTES: usize = 64 * 1024;
@@ -26,7 +28,7 @@ const SMALL_BYTES: usize = 128 * 1024;
 const MESSAGE_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub(crate) struct ZmtpConnection<S = TcpStream> {
+pub(crate) struct ZmtpConnection<S = Socket> {
     stream: S,
     decoder: Decoder,
     buffer: BytesMut,
@@ -35,6 +37,8 @@ pub(crate) struct ZmtpConnection<S = TcpStream> {
     reservation: Option<Reservation>,
     /// The deadline of the unfinished message.
     deadline: Option<Instant>,
+    /// Whether the other side's version has heartbeats.
+    has_heartbeats: bool,
 }
 
 #[derive(Debug)]
@@ -60,6 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             budget,
             reservation: None,
             deadline: None,
+            has_heartbeats: false,
         };
 
         match tokio::time::timeout(timeout, connection.handshake(kind)).await {
@@ -83,6 +88,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         let mut greeting = [0; GREETING_BYTES];
         greeting.copy_from_slice(&self.buffer.split_to(GREETING_BYTES));
         check_greeting(&greeting)?;
+        self.has_heartbeats = has_heartbeats(&greeting);
 
         match self.next_item().await? {
             Item::Command(body) => check_ready(kind, &body)?,
@@ -127,6 +133,62 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         }
     }
 
+    /// As [`Self::receive`], with a sign of life about every second.
+    pub(crate) async fn receive_or_sign(
+        &mut self,
+        heartbeat: &mut Heartbeat,
+    ) -> Result<Incoming, ZmtpError> {
+        loop {
+            if self.is_between_messages() {
+                if let Some(time) = heartbeat.take_sign() {
+                    return Ok(Incoming::Alive(time));
+                }
+
+                // A read between messages is safe to cancel.
+                let has_heartbeats = self.has_heartbeats;
+                let beat = tokio::select! {
+                    biased;
+                    beat = heartbeat.beat(has_heartbeats) => Some(beat),
+                    read = self.read_some() => read.map(|()| None)?,
+                };
+                if let Some(beat) = beat {
+                    self.act_on(beat).await?;
+                    continue;
+                }
+            }
+
+            match self.next_item().await? {
+                Item::Message(frames) => {
+                    let reservation = self.reservation.take();
+                    return Ok(Incoming::Message(Received {
+                        frames,
+                        reservation,
+                    }));
+                }
+                Item::Command(body) if body.starts_with(PONG) => heartbeat.answered(),
+                Item::Command(body) => self.answer_heartbeat(&body).await?,
+            }
+        }
+    }
+
+    async fn act_on(&mut self, beat: Beat) -> Result<(), ZmtpError> {
+        match beat {
+            Beat::Nothing => Ok(()),
+            // An engine that has ended may have left messages, so the end is left to the reading.
+            Beat::Ping => match self.send_command(PING).await {
+                Err(ZmtpError::Io(_)) => Ok(()),
+                sent => sent,
+            },
+            Beat::GiveUp(silence) => Err(ZmtpError::Silent {
+                seconds: silence.as_secs(),
+            }),
+        }
+    }
+
+    fn is_between_messages(&self) -> bool {
+        self.decoder.at_boundary() && self.buffer.is_empty()
+    }
+
     async fn answer_heartbeat(&mut self, body: &[u8]) -> Result<(), ZmtpError> {
         // `04 PING | time to live (2) | context (at most 16)`
         let Some(context) = body
@@ -136,10 +198,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             return Ok(());
         };
 
-        let mut pong = b"\x04PONG".to_vec();
+        let mut pong = PONG.to_vec();
         pong.extend_from_slice(&context[..context.len().min(16)]);
+        self.send_command(&pong).await
+    }
+
+    async fn send_command(&mut self, body: &[u8]) -> Result<(), ZmtpError> {
         let mut out = BytesMut::new();
-        encode_command(&pong, &mut out);
+        encode_command(body, &mut out);
         self.write(&out).await
     }
 
@@ -191,7 +257,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     async fn read_some(&mut self) -> Result<(), ZmtpError> {
-        let between_messages = self.decoder.at_boundary() && self.buffer.is_empty();
+        let between_messages = self.is_between_messages();
         self.buffer.reserve(READ_BYTES);
         let mut piece = (&mut self.buffer).limit(READ_BYTES);
         let reading = self.stream.read_buf(&mut piece);

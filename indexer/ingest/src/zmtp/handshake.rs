@@ -73,6 +73,12 @@ pub(crate) fn check_greeting(bytes: &[u8; GREETING_BYTES]) -> Result<(), ZmtpErr
     Ok(())
 }
 
+/// Heartbeats came with ZMTP 3.1. libzmq answers them whichever version this side has named. A
+/// socket of 3.0 may hang up on one.
+pub(crate) fn has_heartbeats(greeting: &[u8; GREETING_BYTES]) -> bool {
+    (greeting[10], greeting[11]) >= (3, 1)
+}
+
 pub(crate) fn check_ready(kind: SocketType, body: &[u8]) -> Result<(), ZmtpError> {
     let mut rest = body.strip_prefix(b"\x05READY").ok_or(ZmtpError::Command)?;
     let mut seen: &[u8] = b"";

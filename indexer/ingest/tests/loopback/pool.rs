@@ -1,5 +1,8 @@
 //! Engines that name their own sockets, restart, and go away.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use indexer_ingest::{FindingKind, IngestSettings, PoolEngine, RankSockets};
 use proto_model::Trust;
 use serde_json::{Value, json};
@@ -26,7 +29,6 @@ fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
         sockets,
         ranks: vec![0],
         run: 0,
-        is_left_to_peer: false,
     }
 }
 
@@ -118,25 +120,51 @@ async fn an_engine_that_was_not_heard_for_a_while_is_exact_again() {
     rig.expect(&engine, Trust::Exact).await;
 }
 
+/// libzmq answers heartbeats, though the ingestor names ZMTP 3.0.
 #[tokio::test]
-async fn an_engine_that_is_left_to_a_peer_stays_exact_and_is_taken_back_without_a_gap() {
-    let (rig, mut peers) = (Rig::start(bound()).await, Peers::start().await);
+async fn an_idle_engine_is_heard_again_and_again() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let listed = listen(&mut peers, &engine).await;
     engine.store(&mut peers, true).await;
     follow(&rig, &[&listed]);
     rig.expect(&engine, Trust::Exact).await;
-    let left = PoolEngine {
-        is_left_to_peer: true,
-        ..listed.clone()
+
+    for _ in 0..2 {
+        let since = Some(indexer_store::clock());
+        let is_heard_since = || async { rig.heard_at(&engine) > since };
+        eventually(is_heard_since, || "a later sign of life".to_owned()).await;
+    }
+    assert_eq!(rig.ingestor.findings().list(), []);
+}
+
+#[tokio::test]
+async fn one_of_two_ingestors_keeps_an_engine_and_hands_it_over_when_it_stops() {
+    let (first, mut peers) = (Rig::start(bound()).await, Peers::start().await);
+    let second = Rig::on(Arc::clone(&first.store), bound()).await;
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let listed = listen(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+
+    let mut rigs = [first, second];
+    for rig in &rigs {
+        follow(rig, &[&listed]);
+    }
+    let has_left = async |rig: &Rig| {
+        let is_left = !rig.ingestor.monitor().pool().left_to_others.is_empty();
+        is_left && rig.ingestor.publishers().await.is_empty()
     };
-    follow(&rig, &[&left]);
-    let is_forgotten = || async { rig.ingestor.publishers().await.is_empty() };
-    eventually(is_forgotten, || "it cannot expire here".to_owned()).await;
-    rig.expect(&engine, Trust::Exact).await;
+    let is_divided = || async { has_left(&rigs[0]).await || has_left(&rigs[1]).await };
+    eventually(is_divided, || "one leaves the engine".to_owned()).await;
+    if has_left(&rigs[0]).await {
+        rigs.swap(0, 1);
+    }
+
+    let [owner, other] = rigs;
+    other.expect(&engine, Trust::Exact).await;
+    assert!(owner.ingestor.shutdown(Duration::from_secs(60)).await);
     engine.evict(&mut peers, true).await;
-    follow(&rig, &[&listed]);
-    rig.expect(&engine, Trust::Exact).await;
+    other.expect(&engine, Trust::Exact).await;
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
 use prometheus_client::registry::Registry;
-use proto_model::{Cursor, Delta, Endpoint, Publisher, Rank, Trust};
+use proto_model::{Cursor, Delta, Endpoint, Hearing, Publisher, Rank, Timestamp, Trust};
 
 use crate::engine::Engine;
 
@@ -95,8 +95,28 @@ impl Rig {
         line.and_then(|value| value.parse().ok()).unwrap_or(0)
     }
 
+    /// With the trust that a reader gives, while no lease lapses.
     pub(crate) fn cursor(&self, engine: &Engine) -> Option<Cursor> {
-        self.store.cursor(&publisher(engine))
+        let publisher = publisher(engine);
+        let mut cursor = self.store.cursor(&publisher)?;
+
+        let mut hearing = Hearing::default();
+        for lease in self.store.leases() {
+            if let Some(entry) = lease.entry_of(&publisher) {
+                hearing.add(&lease.term, entry.unheard_since, Duration::ZERO);
+            }
+        }
+        if hearing.unheard_for().is_some() {
+            cursor.trust = cursor.trust.min(Trust::Suspect);
+        }
+        Some(cursor)
+    }
+
+    /// The newest time at which a lease says that it has heard the engine.
+    pub(crate) fn heard_at(&self, engine: &Engine) -> Option<Timestamp> {
+        let leases = self.store.leases().into_iter();
+        let hearing = leases.filter(|lease| lease.hears(&publisher(engine)));
+        hearing.map(|lease| lease.term.heard_at).max()
     }
 
     /// Waits until the store stands where the engine does, and compares what it

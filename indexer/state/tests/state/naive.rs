@@ -90,7 +90,9 @@ impl Naive {
                 self.routes.expire(until.0);
                 Outcome::default()
             }
-            Command::Configure { .. } | Command::ChangeDrains(_) => Outcome::default(),
+            Command::Configure { .. } | Command::ChangeDrains(_) | Command::RenewLease(_) => {
+                Outcome::default()
+            }
         }
     }
 

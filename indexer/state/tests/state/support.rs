@@ -214,7 +214,10 @@ impl Replica {
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
             }
-            Delta::DrainBegan(_) | Delta::DrainEnded { .. } => {}
+            Delta::DrainBegan(_)
+            | Delta::DrainEnded { .. }
+            | Delta::LeaseRenewed { .. }
+            | Delta::LeaseEnded { .. } => {}
         }
     }
 }

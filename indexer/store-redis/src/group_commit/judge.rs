@@ -47,7 +47,8 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
         Command::RouteRecorded(_)
         | Command::Expire { .. }
         | Command::Configure { .. }
-        | Command::ChangeDrains(_) => None,
+        | Command::ChangeDrains(_)
+        | Command::RenewLease(_) => None,
     })
 }
 
@@ -130,7 +131,8 @@ impl<'a> Judge<'a> {
             Command::RouteRecorded(_)
             | Command::Expire { .. }
             | Command::Configure { .. }
-            | Command::ChangeDrains(_) => Ok((Outcome::default(), None)),
+            | Command::ChangeDrains(_)
+            | Command::RenewLease(_) => Ok((Outcome::default(), None)),
         }
     }
 

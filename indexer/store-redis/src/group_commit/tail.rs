@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use proto_model::{Batch, Command, Revision};
+use proto_model::{Command, Revision};
 
 use crate::commit::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES};
 use crate::error::LinkError;
@@ -35,7 +35,7 @@ impl Tail {
     }
 
     pub(crate) fn keep(&mut self, revision: Revision, encoded: &EncodedBatch) {
-        if has_only_routes(&encoded.batch) {
+        if !encoded.batch.commands.iter().any(is_worth_repeating) {
             return;
         }
 
@@ -90,10 +90,11 @@ fn weight(payload: &[u8]) -> usize {
     size_of::<(Revision, Vec<u8>)>() + payload.len()
 }
 
-/// Routes are hints, and one that is recorded again later would count as a new use.
-fn has_only_routes(batch: &Batch) -> bool {
-    batch
-        .commands
-        .iter()
-        .all(|command| matches!(command, Command::RouteRecorded(_) | Command::Expire { .. }))
+/// Routes are hints, and one that is recorded again later would count as a new use. A lease is
+/// renewed anyway.
+fn is_worth_repeating(command: &Command) -> bool {
+    !matches!(
+        command,
+        Command::RouteRecorded(_) | Command::Expire { .. } | Command::RenewLease(_)
+    )
 }

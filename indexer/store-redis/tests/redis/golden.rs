@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use indexer_store::conformance::drains;
+use indexer_store::conformance::{drains, lease};
 use indexer_store_redis::FORMAT;
 
 use crate::make::{append, batch, events, message, publisher};
@@ -48,10 +48,18 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         reader.follow(&store, last).await;
         let expected: &[u64] = if format >= 4 { &[2, 3] } else { &[] };
         assert_eq!(reader.index.drains, expected, "format {format}");
+
+        if format >= 4 {
+            assert_eq!(reader.index.leases, [1, 3].into());
+            let renewed = append(&store, &lease(1, 9, None, &[])).await;
+            let leases = renewed.leases.expect("all leases").leases;
+            let numbers = leases.iter().map(|lease| lease.term.number);
+            assert!(numbers.eq([9, 1]), "format {format}");
+        }
     }
 }
 
-/// Both the checkpoint and the stream get drains. Drain 1 has ended, and stays so.
+/// Both the checkpoint and the stream get drains and leases. Drain 1 has ended, and stays so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "writes testdata; for a format that has not been released"]
 async fn write_newest_format() {
@@ -62,6 +70,8 @@ async fn write_newest_format() {
     let mut reader = Reader::new(&store);
 
     append(&store, &drains(&[1], &[2])).await;
+    append(&store, &lease(1, 1, Some(2), &[])).await;
+    append(&store, &lease(2, 1, Some(1), &[])).await;
     for sequence in 0..6 {
         let command = events(&publisher(1, 0), vec![message(sequence, 10)]);
         let revision = append(&store, &batch(vec![command])).await.revision;
@@ -69,6 +79,7 @@ async fn write_newest_format() {
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     append(&store, &drains(&[], &[1, 3])).await;
+    append(&store, &lease(3, 1, Some(1), &[(2, 1)])).await;
 
     let mut text = String::new();
     for words in dump(&server).await {
@@ -100,7 +111,7 @@ async fn dump(server: &Server) -> Vec<Words> {
                 &["SET", key],
                 vec![server.ask(&["GET", key]).await],
             ));
-        } else if key.ends_with(":meta") || key.contains(":headers:") {
+        } else if key.ends_with(":meta") || key.ends_with(":leases") || key.contains(":headers:") {
             commands.push(command(&["HSET", key], server.ask(&["HGETALL", key]).await));
         } else if key.ends_with(":stream") {
             let entries: Vec<(String, Words)> = server.ask(&["XRANGE", key, "-", "+"]).await;

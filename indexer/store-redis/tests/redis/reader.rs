@@ -23,6 +23,8 @@ pub(crate) struct Reader {
 pub(crate) struct Index {
     holders: BTreeMap<Holder, (Publisher, BTreeSet<(u8, BlockKey)>)>,
     cursors: BTreeMap<Publisher, Cursor>,
+    /// The ingestors that have a lease.
+    pub(crate) leases: BTreeSet<u64>,
     /// The ids of the drains in force.
     pub(crate) drains: Vec<u64>,
 }
@@ -69,6 +71,8 @@ impl Index {
                 self.cursors.insert(publisher, status.cursor);
             }
             Delta::PublisherRemoved { publisher } => drop(self.cursors.remove(publisher)),
+            Delta::LeaseRenewed { term, .. } => drop(self.leases.insert(term.ingestor.0)),
+            Delta::LeaseEnded { ingestor } => drop(self.leases.remove(&ingestor.0)),
             Delta::DrainBegan(record) => self.drains.push(record.id.0),
             Delta::DrainEnded { id } => self.drains.retain(|drain| *drain != id.0),
             Delta::Space(_) => {}

@@ -9,8 +9,8 @@ use super::make::{drain_record, drains, one};
 use super::reader::Reader;
 use crate::seam::{AppendError, IndexWatch, IndexWriter};
 
-/// Waits until the store has agreed on rules that have drains.
-async fn await_newest_rules(store: &impl IndexWriter) {
+/// Waits until the store has agreed on rules that have drains and leases.
+pub(super) async fn await_newest_rules(store: &impl IndexWriter) {
     const ATTEMPTS_MAX: usize = 600;
 
     let unchanged = drains(&[], &[]);

@@ -2,8 +2,9 @@
 
 use proto_model::{
     Batch, BlockKey, Change, Command, ContentChain, DrainChange, DrainId, DrainRecord,
-    DrainedEndpoint, Endpoint, EngineHash, EventsCommand, Extras, KeySpace, LocalHash, Medium,
-    Message, Profile, Publisher, Rank, RouteKind, RouteRecorded, StoredBlock, Timestamp,
+    DrainedEndpoint, Endpoint, EngineHash, EventsCommand, Extras, IngestorId, KeySpace,
+    LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium, Message, Profile, Publisher, Rank,
+    RouteKind, RouteRecorded, StoredBlock, Timestamp,
 };
 
 pub(super) fn publisher(number: u32) -> Publisher {
@@ -124,4 +125,30 @@ pub fn drains(ended: &[u64], begun: &[u64]) -> Batch {
         begun: begun.iter().copied().map(drain_record).collect(),
     };
     batch(vec![Command::ChangeDrains(change)])
+}
+
+/// A renewal whose list has version 1. Of its `publishers`, all but the first are heard.
+#[must_use]
+pub fn lease(ingestor: u64, number: u64, publishers: Option<u32>, ended: &[(u64, u64)]) -> Batch {
+    let entry = |rank| LeasedPublisher {
+        publisher: Publisher {
+            endpoint: Endpoint::new("c", "leased:8000").expect("a valid address"),
+            rank: Rank(rank),
+        },
+        unheard_since: (rank == 0).then_some(Timestamp(7)),
+    };
+    let ended = ended.iter().map(|&(id, number)| (IngestorId(id), number));
+
+    batch(vec![Command::RenewLease(LeaseRenewal {
+        term: LeaseTerm {
+            ingestor: IngestorId(ingestor),
+            number,
+            version: 1,
+            renewed_at: RouteRecorded::BY_STORE,
+            heard_at: Timestamp(9),
+            is_leaving: false,
+        },
+        publishers: publishers.map(|count| (0..count).map(entry).collect()),
+        ended: ended.collect(),
+    })])
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use indexer_state::State;
 use proto_model::{
-    BlockKey, Delta, DrainId, DrainRecord, Holder, KeySpace, Medium, Publisher, PublisherStatus,
-    Source,
+    BlockKey, Delta, DrainId, DrainRecord, Holder, IngestorId, KeySpace, Lease, Medium, Publisher,
+    PublisherStatus, Source,
 };
 
 /// What a publisher holds.
@@ -23,6 +23,7 @@ pub(super) struct Replica {
     status: BTreeMap<Publisher, PublisherStatus>,
     spaces: BTreeMap<Publisher, BTreeSet<KeySpace>>,
     drains: BTreeMap<DrainId, DrainRecord>,
+    leases: BTreeMap<IngestorId, Lease>,
 }
 
 impl PartialEq for Replica {
@@ -31,6 +32,7 @@ impl PartialEq for Replica {
             && self.status == other.status
             && self.spaces == other.spaces
             && self.drains == other.drains
+            && self.leases == other.leases
     }
 }
 
@@ -67,6 +69,10 @@ impl Replica {
 
     pub(super) fn drains(&self) -> impl Iterator<Item = &DrainRecord> {
         self.drains.values()
+    }
+
+    pub(super) fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.leases.values()
     }
 
     /// Panics if the delta breaks a guarantee.
@@ -127,6 +133,19 @@ impl Replica {
                 );
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
+            }
+            Delta::LeaseRenewed { term, publishers } => {
+                let before = self.leases.remove(&term.ingestor);
+                let before = before.map(|lease| lease.publishers);
+                let lease = Lease {
+                    term: *term,
+                    publishers: publishers.clone().or(before).expect("a lease has a list"),
+                };
+                self.leases.insert(term.ingestor, lease);
+            }
+            Delta::LeaseEnded { ingestor } => {
+                let before = self.leases.remove(ingestor);
+                assert!(before.is_some(), "{ingestor} ended unknown");
             }
             Delta::DrainBegan(record) => {
                 let before = self.drains.insert(record.id, DrainRecord::clone(record));

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use indexer_state::State;
-use proto_model::{Delta, Publisher, Revision};
+use proto_model::{BlockKey, Delta, Publisher, Revision};
+
+use crate::batch::delta_weight;
 
 /// Keys after which a piece is closed.
 const PIECE_KEYS: usize = 4096;
@@ -28,11 +30,11 @@ pub(crate) struct Pieces {
 
 impl PinnedSnapshot {
     /// The pieces that follow `after`: those of one large publisher, or one piece
-    /// with many small ones. The drains come before the first publisher.
+    /// with many small ones. Drains and leases come before the first publisher.
     pub(crate) fn pieces(&self, after: Option<&Publisher>) -> Pieces {
         let mut piece = PieceBuilder::default();
         if after.is_none() {
-            for delta in self.state.view_of_drains() {
+            for delta in self.state.view_of_drains_and_leases() {
                 piece.push(delta);
             }
         }
@@ -67,9 +69,11 @@ struct PieceBuilder {
 
 impl PieceBuilder {
     fn push(&mut self, delta: Delta) {
-        if let Delta::Stored { keys, .. } = &delta {
-            self.keys += keys.len();
-        }
+        self.keys += match &delta {
+            Delta::Stored { keys, .. } => keys.len(),
+            Delta::LeaseRenewed { .. } => delta_weight(&delta) / size_of::<BlockKey>(),
+            _ => 0,
+        };
         self.open.push(delta);
         if self.keys >= PIECE_KEYS || self.open.len() >= PIECE_DELTAS {
             self.close();

@@ -97,6 +97,9 @@ async fn write_newest_format() {
     for change in [drains(&[], &[1, 2, 3]), drains(&[1], &[])] {
         store.append(&change).await.expect("appended");
     }
+    for renewal in [lease(1, 1, Some(2), &[]), lease(2, 1, Some(1), &[])] {
+        store.append(&renewal).await.expect("appended");
+    }
     for sequence in 0..12 {
         let mut batch = batch(sequence as u32 % 2, sequence / 2);
         batch.commands.extend(routes(sequence));
@@ -107,7 +110,8 @@ async fn write_newest_format() {
 
     // The journal gets another limit, and commands after it. Drain 1 has ended, and stays so.
     let store = open_set(directory.path(), |history| history.limits.blocks = 5000);
-    for batch in [batch(0, 6), batch(1, 6), drains(&[2], &[1, 4])] {
+    let takeover = lease(3, 1, Some(1), &[(2, 1)]);
+    for batch in [batch(0, 6), batch(1, 6), drains(&[2], &[1, 4]), takeover] {
         store.append(&batch).await.expect("appended");
     }
     let lines = content(&store).await;

@@ -28,7 +28,7 @@ fn serve(routes: Routes) -> String {
     address
 }
 
-fn serve_store(keep_format: bool) -> String {
+pub(crate) fn serve_store(keep_format: bool) -> String {
     let mut settings = EmbeddedSettings::default();
     settings.history.keep_format = keep_format;
     let store = Arc::new(EmbeddedStore::in_memory(settings));
@@ -38,11 +38,11 @@ fn serve_store(keep_format: bool) -> String {
     serve(Routes::new(service))
 }
 
-fn remote(address: &str) -> RemoteStore {
+pub(crate) fn remote(address: &str) -> RemoteStore {
     RemoteStore::connect(RemoteSettings::new(vec![address.to_owned()])).expect("valid")
 }
 
-async fn raw(address: &str) -> StoreClient<Channel> {
+pub(crate) async fn raw(address: &str) -> StoreClient<Channel> {
     let connected = StoreClient::connect(format!("http://{address}")).await;
     connected.expect("connects")
 }

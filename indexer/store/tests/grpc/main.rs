@@ -10,6 +10,7 @@ mod drains;
 mod failover;
 mod flood;
 mod hostile;
+mod leases;
 mod never_back;
 mod node;
 mod proxy;

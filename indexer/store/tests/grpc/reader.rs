@@ -134,6 +134,8 @@ fn apply(held: &mut Held, delta: &Delta) {
         | Delta::Space(_)
         | Delta::PublisherRemoved { .. }
         | Delta::DrainBegan(_)
-        | Delta::DrainEnded { .. } => {}
+        | Delta::DrainEnded { .. }
+        | Delta::LeaseRenewed { .. }
+        | Delta::LeaseEnded { .. } => {}
     }
 }

@@ -98,12 +98,14 @@ fn decode_commands(mut bytes: &[u8]) -> Result<Vec<v1::Command>, DecodeError> {
 /// them, and the size of one element in memory.
 const REPEATED: [&[(u32, usize)]; 4] = [
     &[(COMMANDS, size_of::<v1::Command>())],
-    // `Command.events` is not repeated.
-    &[(1, 0)],
-    // `Events.spaces` and `Events.messages`.
+    // `Command.events` and `Command.renew_lease` are not repeated.
+    &[(1, 0), (7, 0)],
+    // `Events.spaces`, `Events.messages`, `Lease.publishers` and `Lease.ended`.
     &[
         (3, size_of::<v1::Space>()),
         (4, size_of::<v1::EngineMessage>()),
+        (5, size_of::<v1::LeasedPublisher>()),
+        (6, size_of::<v1::EndedLease>()),
     ],
     // `EngineMessage.changes`.
     &[(4, size_of::<v1::Change>())],

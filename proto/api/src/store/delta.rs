@@ -1,10 +1,11 @@
 //! Deltas of the index, to the wire and back.
 
 use proto_model::{
-    BlockKey, Cursor, Delta, DrainId, Fingerprint, HistoryId, Holder, Incarnation, Medium,
-    Publisher, PublisherStatus, Source, SpaceAnnounced, Timestamp,
+    BlockKey, Cursor, Delta, DrainId, Fingerprint, HistoryId, Holder, Incarnation, IngestorId,
+    Medium, Publisher, PublisherStatus, Source, SpaceAnnounced, Timestamp,
 };
 
+use super::lease;
 use crate::v1::delta::Change;
 use crate::{InvalidResponse, names, v1};
 
@@ -41,6 +42,10 @@ impl From<&Delta> for v1::Delta {
             Delta::PublisherRemoved { publisher } => Change::PublisherRemoved(publisher.into()),
             Delta::DrainBegan(record) => Change::DrainBegan(Box::new(record.as_ref().into())),
             Delta::DrainEnded { id } => Change::DrainEnded(id.0),
+            Delta::LeaseRenewed { term, publishers } => {
+                Change::LeaseRenewed(lease::to_wire(term, publishers.as_ref()))
+            }
+            Delta::LeaseEnded { ingestor } => Change::LeaseEnded(ingestor.0),
         };
 
         Self {
@@ -111,6 +116,10 @@ impl TryFrom<v1::Delta> for Delta {
             },
             Change::DrainBegan(record) => Self::DrainBegan(Box::new((*record).into())),
             Change::DrainEnded(id) => Self::DrainEnded { id: DrainId(id) },
+            Change::LeaseRenewed(wire) => lease::delta(&wire)?,
+            Change::LeaseEnded(ingestor) => Self::LeaseEnded {
+                ingestor: IngestorId(ingestor),
+            },
         })
     }
 }

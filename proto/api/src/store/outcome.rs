@@ -44,6 +44,7 @@ impl v1::AppendResponse {
             revision: revision.0,
             history: history.map(|history| history.0),
             outcomes: outcomes.iter().map(Into::into).collect(),
+            leases: None,
         }
     }
 

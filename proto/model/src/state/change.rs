@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace, LocalHash, Medium,
-    Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp, Trust,
+    Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace, LeaseRenewal,
+    LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp, Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.
@@ -19,6 +19,15 @@ impl Batch {
     pub fn rules_needed(&self) -> Rules {
         let needed = self.commands.iter().map(Command::rules_needed);
         needed.max().unwrap_or(Rules::FIRST)
+    }
+
+    /// The renewal of a lease, which is the last command of its batch.
+    #[must_use]
+    pub fn renewal(&self) -> Option<&LeaseRenewal> {
+        match self.commands.last() {
+            Some(Command::RenewLease(renewal)) => Some(renewal),
+            _ => None,
+        }
     }
 }
 
@@ -71,6 +80,9 @@ pub enum Command {
     /// Begins and ends operators' drains. It must be alone in its batch, because it needs another
     /// right than the other commands.
     ChangeDrains(DrainChange),
+    /// Says which publishers an ingestor hears, the commands before it included. If it is the last
+    /// command of its batch, the store answers with all leases.
+    RenewLease(LeaseRenewal),
 }
 
 impl Command {
@@ -85,7 +97,7 @@ impl Command {
             | Self::RouteRecorded(_)
             | Self::Expire { .. } => Rules::FIRST,
             Self::Configure { configuration, .. } => configuration.rules,
-            Self::ChangeDrains(_) => Rules::THIRD,
+            Self::ChangeDrains(_) | Self::RenewLease(_) => Rules::THIRD,
         }
     }
 }

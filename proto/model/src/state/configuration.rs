@@ -35,7 +35,7 @@ impl Rules {
     pub const FIRST: Self = Self(1);
     /// Adds the configuration, the fingerprint, and each publisher's share of a full state.
     pub const SECOND: Self = Self(2);
-    /// Adds operators' drains.
+    /// Adds operators' drains, ingestors' leases, and images of runs.
     pub const THIRD: Self = Self(3);
     /// The highest version that this program can apply.
     pub const NEWEST: Self = Self::THIRD;
@@ -80,7 +80,7 @@ pub struct Fingerprint {
 const WORDS_AT_ONCE: usize = 30;
 
 impl Fingerprint {
-    /// Continues the hash with a delta. The numbers 0 to 8 tell the kinds of deltas apart.
+    /// Continues the hash with a delta. The numbers 0 to 11 tell the kinds of deltas apart.
     pub fn add(&mut self, delta: &Delta) {
         match delta {
             Delta::Stored {
@@ -123,6 +123,15 @@ impl Fingerprint {
                 }
             }
             Delta::DrainEnded { id } => self.add_words([8, id.0]),
+            Delta::LeaseRenewed { term, publishers } => {
+                let (renewed_at, heard_at) = (term.renewed_at.0, term.heard_at.0);
+                self.add_words([9, term.ingestor.0, term.number, renewed_at, heard_at]);
+                for entry in publishers.iter().flat_map(|list| list.iter()) {
+                    let since = entry.unheard_since.unwrap_or_default();
+                    self.add_about(&entry.publisher, [10, since.0]);
+                }
+            }
+            Delta::LeaseEnded { ingestor } => self.add_words([11, ingestor.0]),
         }
     }
 

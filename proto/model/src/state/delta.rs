@@ -1,9 +1,12 @@
 //! What comes out of the replicated state, for readers.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BlockKey, Cursor, DrainId, DrainRecord, Holder, KeySpace, Medium, Publisher, Rules, Source,
+    BlockKey, Cursor, DrainId, DrainRecord, Holder, IngestorId, KeySpace, LeaseTerm,
+    LeasedPublisher, Medium, Publisher, Rules, Source,
 };
 
 /// One change that a reader applies to its replica, in order.
@@ -50,6 +53,14 @@ pub enum Delta {
     DrainBegan(Box<DrainRecord>),
     /// A drain that was in force has ended.
     DrainEnded { id: DrainId },
+    /// An ingestor's lease has begun or was renewed.
+    LeaseRenewed {
+        term: LeaseTerm,
+        /// `None` if the list has not changed.
+        publishers: Option<Arc<[LeasedPublisher]>>,
+    },
+    /// Another ingestor answers for the publishers of this lease.
+    LeaseEnded { ingestor: IngestorId },
 }
 
 impl Delta {
@@ -64,7 +75,10 @@ impl Delta {
             | Self::Status(_)
             | Self::Space(_)
             | Self::PublisherRemoved { .. } => Rules::FIRST,
-            Self::DrainBegan(_) | Self::DrainEnded { .. } => Rules::THIRD,
+            Self::DrainBegan(_)
+            | Self::DrainEnded { .. }
+            | Self::LeaseRenewed { .. }
+            | Self::LeaseEnded { .. } => Rules::THIRD,
         }
     }
 }

@@ -29,10 +29,11 @@ type ReplicaMetric = (
 struct ReplicaSample {
     revision: u64,
     publishers: u64,
+    unheard: u64,
     index: IndexStats,
 }
 
-const GAUGES: [ReplicaMetric; 10] = [
+const GAUGES: [ReplicaMetric; 11] = [
     (
         "revision",
         "Revision up to which answers count everything",
@@ -64,6 +65,11 @@ const GAUGES: [ReplicaMetric; 10] = [
     ("publishers", "Endpoints times ranks", |_, sample| {
         sample.publishers
     }),
+    (
+        "unheard_publishers",
+        "Publishers that no ingestor hears",
+        |_, sample| sample.unheard,
+    ),
     (
         "memberships",
         "(endpoint, medium, block) triples",
@@ -106,9 +112,17 @@ const COUNTERS: [ReplicaMetric; 4] = [
 impl ReplicaSample {
     fn of(replica: &Arc<Replica>) -> Self {
         let content = replica.content();
+        let directory = content.directory();
+        let now = tokio::time::Instant::now();
+        let publishers = directory.publishers();
+        let unheard = publishers.filter_map(|known| directory.unheard_for(known.slot, now));
+        let (publishers, unheard) = (directory.len() as u64, unheard.count() as u64);
+        drop(directory);
+
         Self {
             revision: content.revision().0,
-            publishers: content.directory().len() as u64,
+            publishers,
+            unheard,
             index: content.index().stats(),
         }
     }

@@ -3,14 +3,17 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use proto_model::{Delta, DrainRecord, Revision};
 use scorer_index::{IndexLimits, PrefixIndex};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::Directory;
 use super::drains::ReplicatedDrains;
+use super::leases::DeltaTime;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,6 +46,7 @@ pub struct Content {
     index: PrefixIndex,
     directory: RwLock<Directory>,
     drains: Mutex<ReplicatedDrains>,
+    delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
     observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
@@ -54,6 +58,7 @@ impl Content {
             index: PrefixIndex::new(limits),
             directory: RwLock::new(Directory::new(label)),
             drains: Mutex::default(),
+            delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
             revision: AtomicU64::new(0),
             observer: Mutex::default(),
             replaced: CancellationToken::new(),
@@ -115,6 +120,13 @@ impl Content {
         routed
     }
 
+    /// The deltas that follow are live changes, which the store has applied `delay` ago. Until the
+    /// first call they are those of a snapshot.
+    pub(super) fn set_delay(&self, delay: Duration) {
+        let arrived = Instant::now();
+        *self.delta_time.lock() = DeltaTime::Live { arrived, delay };
+    }
+
     /// Applies changes in order. Only one caller at a time.
     pub(crate) fn apply(&self, deltas: &[Delta]) {
         for delta in deltas {
@@ -136,6 +148,12 @@ impl Content {
                 }
                 Delta::DrainBegan(record) => self.drains.lock().begin(record),
                 Delta::DrainEnded { id } => self.drains.lock().end(*id),
+                Delta::LeaseRenewed { term, publishers } => {
+                    let time = *self.delta_time.lock();
+                    let mut directory = self.directory.write();
+                    directory.renew_lease(*term, publishers.as_ref(), time);
+                }
+                Delta::LeaseEnded { ingestor } => self.directory.write().end_lease(*ingestor),
             }
         }
     }

@@ -1,15 +1,19 @@
-//! Publishers, their holders, and the key spaces of every model.
+//! Publishers, their holders and leases, and the key spaces of every model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    Delta, Endpoint, Holder, KeySpace, Publisher, PublisherStatus, Source, SpaceAnnounced,
+    Delta, Endpoint, Holder, IngestorId, KeySpace, LeaseTerm, LeasedPublisher, Publisher,
+    PublisherStatus, Source, SpaceAnnounced,
 };
 use slab::Slab;
+use tokio::time::Instant;
 
 use super::hosts::Hosts;
+use super::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.
 #[derive(Debug, Clone)]
@@ -29,6 +33,9 @@ pub struct KnownPublisher {
     pub spaces: BTreeSet<Arc<KeySpace>>,
     /// The spaces of its KV-cache groups that need not hold every block.
     pub groups: Vec<KeySpace>,
+    /// Its place in the directory.
+    pub(crate) slot: usize,
+    leases: NamingLeases,
 }
 
 impl KnownPublisher {
@@ -74,6 +81,7 @@ pub struct Directory {
     /// The number of publishers in each original cluster that the label replaces.
     own_clusters: BTreeMap<String, usize>,
     holders: HashMap<Holder, (usize, Source)>,
+    leases: ReplicatedLeases,
 }
 
 /// A base model's spaces and groups, each with the number of publishers that use it.
@@ -98,6 +106,20 @@ impl Directory {
     pub fn holder(&self, holder: Holder) -> Option<(&KnownPublisher, Source)> {
         let (slot, source) = *self.holders.get(&holder)?;
         Some((self.publishers.get(slot)?, source))
+    }
+
+    /// How long ago an ingestor last heard the publisher in this slot. `None` if one hears it now, if
+    /// it needs no lease, or if the store has none of its events.
+    pub(crate) fn unheard_for(&self, slot: usize, now: Instant) -> Option<Duration> {
+        let known = self.publishers.get(slot)?;
+        known.status.as_ref()?;
+        self.leases.unheard_for(&known.leases, now)
+    }
+
+    /// The same as in answers, where 0 means that it is heard.
+    pub(crate) fn unheard_ms(&self, slot: usize, now: Instant) -> u64 {
+        let age = self.unheard_for(slot, now);
+        age.map_or(0, |age| (age.as_millis() as u64).max(1))
     }
 
     pub fn publishers(&self) -> impl Iterator<Item = &KnownPublisher> {
@@ -207,13 +229,42 @@ impl Directory {
             Delta::Stored { .. }
             | Delta::Removed { .. }
             | Delta::DrainBegan(_)
-            | Delta::DrainEnded { .. } => {}
+            | Delta::DrainEnded { .. }
+            | Delta::LeaseRenewed { .. }
+            | Delta::LeaseEnded { .. } => {}
+        }
+    }
+
+    pub(super) fn renew_lease(
+        &mut self,
+        term: LeaseTerm,
+        publishers: Option<&Arc<[LeasedPublisher]>>,
+        time: DeltaTime,
+    ) {
+        let before = self.leases.renew(term, publishers, time);
+        if let Some(after) = publishers {
+            self.update_leases_of(differing(&before, after));
+        }
+    }
+
+    pub(super) fn end_lease(&mut self, ingestor: IngestorId) {
+        let before = self.leases.end(ingestor);
+        self.update_leases_of(differing(&before, &[]));
+    }
+
+    fn update_leases_of(&mut self, publishers: Vec<&Publisher>) {
+        for publisher in publishers {
+            if let Some(slot) = self.by_name.get(&self.key(publisher)) {
+                self.publishers[*slot].leases = self.leases.naming(publisher);
+            }
         }
     }
 
     fn begin(&mut self, holder: Holder, publisher: &Publisher, source: Source) {
         let key = self.key(publisher);
+        let leases = self.leases.naming(publisher);
         let known = self.entry(&key);
+        known.leases = leases;
         let replaced = known.holder_of(source).replace(holder);
 
         if source == Source::Confirmed {
@@ -260,8 +311,8 @@ impl Directory {
     fn entry(&mut self, key: &Key) -> &mut KnownPublisher {
         let (name, own_cluster) = key;
         let slot = *self.by_name.entry(key.clone()).or_insert_with(|| {
-            self.hosts
-                .add(name.endpoint.address(), self.publishers.vacant_key());
+            let slot = self.publishers.vacant_key();
+            self.hosts.add(name.endpoint.address(), slot);
             if let Some(cluster) = own_cluster {
                 *self.own_clusters.entry(cluster.clone()).or_default() += 1;
             }
@@ -274,6 +325,8 @@ impl Directory {
                 estimated: None,
                 spaces: BTreeSet::new(),
                 groups: Vec::new(),
+                slot,
+                leases: NamingLeases::default(),
             })
         });
         &mut self.publishers[slot]

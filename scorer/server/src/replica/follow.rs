@@ -254,6 +254,8 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
             applied_at_ms,
             ..
         } => advance(replica, revision, |content| {
+            content.set_delay(delay);
+
             // The count of stored blocks applies each delta after it has looked at it.
             replica
                 .stored_blocks

@@ -13,6 +13,7 @@ use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
 use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
 use proto_model::{Cursor, KeySpace, Medium, Publisher, Trust};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::lookup::{HolderMatch, hybrid};
 use super::resolve::CandidateSet;
@@ -50,6 +51,9 @@ pub struct Row {
     /// The publisher's position in its events. `None` until the store has reported it, and in
     /// estimates.
     pub(crate) cursor: Option<Cursor>,
+    /// The publisher's place in its directory, if the row is about its events.
+    pub(crate) slot: Option<usize>,
+    pub(crate) unheard_ms: u64,
     /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
     pub(crate) score: f64,
@@ -127,6 +131,7 @@ impl Row {
             last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
+            unheard_ms: self.unheard_ms,
         }
     }
 
@@ -146,6 +151,8 @@ impl Row {
             publisher: Arc::clone(&known.name),
             held: MatchedBlocks::default(),
             cursor: known.status.as_ref().map(|status| status.cursor),
+            slot: Some(known.slot),
+            unheard_ms: 0,
             format,
             score: 0.0,
         }
@@ -162,6 +169,8 @@ impl Row {
             publisher: Arc::clone(&known.name),
             held: MatchedBlocks::of_text(blocks),
             cursor: None,
+            slot: None,
+            unheard_ms: 0,
             format: Some(format),
             score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
         }
@@ -266,6 +275,8 @@ impl<'a> Listing<'a> {
                 row.cap_trust(Trust::Suspect);
             }
         }
+
+        doubt_unheard(directory, &mut rows);
         self.rows.append(&mut rows);
     }
 
@@ -328,6 +339,16 @@ impl<'a> Listing<'a> {
                 prompt_extent: PromptExtent::Whole.into(),
                 ..ScoreResponse::default()
             },
+        }
+    }
+}
+
+fn doubt_unheard(directory: &Directory, rows: &mut [Row]) {
+    let now = Instant::now();
+    for row in rows {
+        row.unheard_ms = row.slot.map_or(0, |slot| directory.unheard_ms(slot, now));
+        if row.unheard_ms > 0 {
+            row.cap_trust(Trust::Suspect);
         }
     }
 }

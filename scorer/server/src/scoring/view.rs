@@ -22,6 +22,15 @@ pub(crate) struct Directories<'a> {
     each: Vec<RwLockReadGuard<'a, Directory>>,
 }
 
+impl std::ops::Index<usize> for Directories<'_> {
+    type Output = Directory;
+
+    /// By the position of the store.
+    fn index(&self, store: usize) -> &Directory {
+        &self.each[store]
+    }
+}
+
 impl View {
     pub(crate) fn of(replicas: &Replicas) -> Self {
         let contents: Vec<_> = replicas.iter().map(|replica| replica.content()).collect();

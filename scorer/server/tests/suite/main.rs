@@ -15,6 +15,7 @@ mod grpc_index;
 mod http;
 mod key_sample;
 mod keying;
+mod leases;
 mod reports;
 mod reuse;
 mod routes_grpc;

@@ -13,6 +13,7 @@ impl Config {
     /// A role logs these at its start, and `kvatlas config check` prints them.
     pub(crate) async fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.telemetry.note());
+        notes.extend(self.ingest.note().map(str::to_owned));
         notes.extend(unread_variables());
         notes.extend(empty_variables());
 

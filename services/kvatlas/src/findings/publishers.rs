@@ -163,6 +163,10 @@ fn publisher(
     );
     let mut found = Vec::new();
 
+    if endpoint.unheard_ms > 0 {
+        return Vec::from_iter(unheard(endpoint, &subject, context));
+    }
+
     if !context.explained.contains(subject.as_str()) {
         found.extend(lack_of_trust(endpoint, &subject, context));
         if endpoint.parked > 0 {
@@ -192,6 +196,31 @@ fn publisher(
         ));
     }
     found
+}
+
+/// An ingestor that has lost the connection reports that itself.
+fn unheard(
+    endpoint: &EndpointInfo,
+    subject: &str,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
+    if context.disconnected.contains(subject) && !context.may_be_idle(subject) {
+        return None;
+    }
+
+    let advice = if context.connected.contains(subject) || context.may_be_idle(subject) {
+        "an ingestor is connected, and cannot confirm that the store is up to date: check the \
+         network to the engine and to the store. An engine without a replay_endpoint is confirmed \
+         by its next event"
+    } else {
+        "start an ingestor that reaches the engine and the store. If the engine is gone: kvatlas \
+         forget CLUSTER/ADDRESS, or wait for ingest.forget_after"
+    };
+    let seen = format!(
+        "trust suspect: no ingestor has heard it for {} s",
+        endpoint.unheard_ms / 1000
+    );
+    Some(warning(subject, &seen, "an ingestor that hears it", advice))
 }
 
 fn lack_of_trust(

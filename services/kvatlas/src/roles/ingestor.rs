@@ -2,7 +2,6 @@
 
 mod pool_engines;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +9,10 @@ use anyhow::{Context, Result};
 use axum::Router;
 use common_server::admin::ReadyGate;
 use common_server::metrics::{Metrics, Registry};
-use indexer_ingest::{Claimant, Expiry, IngestSettings, Ingestor, Monitor};
+use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pool_engines::follow_engines;
@@ -56,12 +54,11 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     process.overview.ingestor.get_or_init(|| ingestor.monitor());
     cluster::join(config, process, Role::Ingestor, http.address()?.port());
 
-    let claimant = Claimant::default();
-    let claims_route = claimant.routes(ingestor.monitor(), process.readiness.clone());
     let page = dashboard::routes(config, process);
-    process.serve_http(http, ingestor.routes().merge(claims_route).merge(page));
+    process.serve_http(http, ingestor.routes().merge(page));
     if config.epp.is_used() {
-        share_pool(config, claimant, ingestor.monitor(), process);
+        let following = pool_engines::follow_pool(config.clone(), ingestor.monitor());
+        process.spawn_until_stop("engines' event sources", following);
     }
 
     let events = ingestor.events();
@@ -69,26 +66,6 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     process.stop_after_drain(std::future::ready(()));
     tracing::info!(events, http = http_url, "ingestor is up");
     Ok(())
-}
-
-/// Connects the ingestor to those engines of the pool that no other ingestor claims.
-fn share_pool(config: &Config, claimant: Claimant, monitor: Monitor, process: &mut Process) {
-    let certificate_name = config.ingest.peer_name.as_deref();
-    let other_ingestors = config
-        .ingest
-        .peers
-        .iter()
-        .map(|url| config.access.client_for(url, certificate_name))
-        .collect();
-
-    let (sender, left_to_others) = watch::channel(BTreeSet::new());
-    process.spawn_until_stop(
-        "other ingestors",
-        claimant.follow_others(other_ingestors, sender),
-    );
-
-    let following = pool_engines::follow_pool(config.clone(), left_to_others, monitor);
-    process.spawn_until_stop("engines' event sources", following);
 }
 
 pub(super) struct IngestorRole {
@@ -103,7 +80,7 @@ impl IngestorRole {
     /// Binds the sockets and starts receiving messages.
     ///
     /// Pass `replica` if no other process writes to the store. Every publisher in it then expires
-    /// without a connection. Otherwise only publishers that this ingestor has seen expire.
+    /// without a connection. Otherwise only publishers that this ingestor has seen or adopted expire.
     pub(super) async fn start(
         settings: IngestSettings,
         store: OpenStore,

@@ -21,7 +21,6 @@ use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_decision::Scorers;
 use scorer_server::MoreServices;
-use tokio::sync::watch;
 
 use self::prompts_file::prompts_file;
 use super::Process;
@@ -219,8 +218,7 @@ fn connect_pool_to_ingestor(
         pool.prompts_file = prompts_file(http_port);
     }
 
-    let none_left_to_others = watch::Sender::default().subscribe();
-    let following = follow_engines(pool.descriptions(), none_left_to_others, ingestor.clone());
+    let following = follow_engines(pool.descriptions(), ingestor.clone());
     process.spawn_until_stop("engines' event sources", following);
 
     if config.epp.is_announced() {

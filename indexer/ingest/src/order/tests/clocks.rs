@@ -24,6 +24,7 @@ impl Bench {
             replayable,
             attempts: 3,
             held_messages: 100,
+            is_alone: true,
         };
         let mut bench = Self {
             sequencer: Sequencer::new(rules),

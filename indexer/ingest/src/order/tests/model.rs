@@ -72,6 +72,7 @@ impl World {
             replayable,
             attempts: 3,
             held_messages: 3,
+            is_alone: true,
         };
         let mut world = Self {
             sequencer: Sequencer::new(rules),

@@ -9,6 +9,7 @@ pub(super) fn rules(replayable: bool) -> SequencerSettings {
         replayable,
         attempts: 2,
         held_messages: 4,
+        is_alone: true,
     }
 }
 

@@ -179,16 +179,18 @@ impl Attempts<'_> {
             nodes.disconnect(&self.target);
             return Err(unavailable(format!("no answer within {limit:?}")));
         };
-        let answer =
+        let mut answer =
             answer.map_err(|status| self.request.failure(&status, settings.tls.is_some()))?;
 
         let history = answer.history.map(HistoryId);
+        let leases = answer.leases.take().map(TryInto::try_into).transpose();
         let read = answer.read(self.commands);
         let (revision, outcomes) = read.map_err(unavailable)?;
         Ok(Appended {
             revision,
             history,
             outcomes,
+            leases: leases.map_err(unavailable)?,
         })
     }
 

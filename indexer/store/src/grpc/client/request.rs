@@ -3,16 +3,21 @@
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure, v1};
 use proto_model::{Batch, Command};
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Extensions, Request, Status};
 
 use super::diagnosis::failure;
 use crate::AppendError;
+use crate::grpc::RENEWS_LEASES;
 
 /// A change of drains has a call of its own, because it needs more than the right to write.
 pub(super) enum BatchRequest {
-    Append(AppendRequest),
+    Append {
+        request: AppendRequest,
+        /// The position of the command that renews a lease.
+        renewal: Option<usize>,
+    },
     ChangeDrains(v1::DrainChange),
 }
 
@@ -20,19 +25,23 @@ impl BatchRequest {
     pub(super) fn of(batch: &Batch) -> Self {
         match &batch.commands[..] {
             [Command::ChangeDrains(change)] => Self::ChangeDrains(change.into()),
-            _ => Self::Append(AppendRequest::of(batch)),
+            commands => Self::Append {
+                request: AppendRequest::of(batch),
+                renewal: batch.renewal().map(|_| commands.len() - 1),
+            },
         }
     }
 
     pub(super) async fn send(
         &self,
         store: &mut StoreClient<Channel>,
-        metadata: MetadataMap,
+        mut metadata: MetadataMap,
     ) -> Result<v1::AppendResponse, Status> {
         let extensions = Extensions::new();
         let response = match self {
-            Self::Append(batch) => {
-                let request = Request::from_parts(metadata, extensions, batch.clone());
+            Self::Append { request, .. } => {
+                metadata.insert(RENEWS_LEASES, MetadataValue::from_static("1"));
+                let request = Request::from_parts(metadata, extensions, request.clone());
                 store.append(request).await
             }
             Self::ChangeDrains(change) => {
@@ -51,6 +60,15 @@ impl BatchRequest {
             (Self::ChangeDrains(_), Code::PermissionDenied | Code::Unauthenticated) => {
                 format!("the store refuses the scorer: {}", status.message())
             }
+            (Self::Append { renewal, .. }, _) => match failure(status, tls) {
+                // Such a node does not know the command either.
+                StoreFailure::Invalid {
+                    field: Some(field), ..
+                } if is_unknown_command(&field, *renewal) => {
+                    AppendError::older_format().to_string()
+                }
+                other => return other,
+            },
             _ => return failure(status, tls),
         };
         StoreFailure::Refused { message }
@@ -59,8 +77,13 @@ impl BatchRequest {
     /// The encoded size in bytes. A change of drains is far below every limit, and counts as 0.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Append(batch) => batch.len(),
+            Self::Append { request, .. } => request.len(),
             Self::ChangeDrains(_) => 0,
         }
     }
+}
+
+/// Whether a node has refused the command at `position` as being of no kind that it knows.
+fn is_unknown_command(field: &str, position: Option<usize>) -> bool {
+    position.is_some_and(|position| field == format!("commands[{position}].command"))
 }

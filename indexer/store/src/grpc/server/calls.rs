@@ -14,8 +14,9 @@ use tonic::{Request, Response, Status};
 
 use super::watch::WatchMessages;
 use super::{AppendPermit, StoreServiceSettings, draining};
+use crate::grpc::compat::OlderIngestors;
 use crate::grpc::metrics::ServerMetrics;
-use crate::grpc::requested_watch;
+use crate::grpc::{RENEWS_LEASES, requested_watch};
 use crate::{Appended, IndexWatch, IndexWriter};
 
 /// A batch in memory takes less than this times its size on the wire, unless it was
@@ -30,26 +31,33 @@ pub(super) struct Calls {
     pub(super) watches: Arc<Semaphore>,
     pub(super) drain: CancellationToken,
     pub(super) metrics: ServerMetrics,
+    pub(super) older_ingestors: Arc<OlderIngestors>,
 }
 
 impl Calls {
     async fn append_batch(
         &self,
-        request: &AppendRequest,
-        permit: Option<AppendPermit>,
+        mut request: Request<AppendRequest>,
     ) -> Result<Appended, StoreFailure> {
+        let permit = request.extensions_mut().remove::<AppendPermit>();
+        let is_older = !request.metadata().contains_key(RENEWS_LEASES);
+        let request = request.into_inner();
+
         let memory_max = self.settings.batch_bytes_max.saturating_mul(MEMORY_FACTOR);
         let batch = request.batch(memory_max)?;
         self.metrics.append_bytes.inc_by(request.len() as u64);
-        self.append_in_time(batch, permit).await
+
+        let older = is_older.then(|| Arc::clone(&self.older_ingestors));
+        self.append_in_time(batch, permit, older).await
     }
 
     async fn append_in_time(
         &self,
         batch: Batch,
         permit: Option<AppendPermit>,
+        older: Option<Arc<OlderIngestors>>,
     ) -> Result<Appended, StoreFailure> {
-        let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit));
+        let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit, older));
         let limit = self.settings.append_deadline;
         match timeout(limit, work).await {
             Ok(Ok(result)) => result,
@@ -68,26 +76,32 @@ async fn append(
     writer: Arc<dyn IndexWriter>,
     batch: Batch,
     permit: Option<AppendPermit>,
+    older: Option<Arc<OlderIngestors>>,
 ) -> Result<Appended, StoreFailure> {
     let appended = writer.append(&batch).await;
+    if let Some(older) = older.filter(|_| appended.is_ok()) {
+        older.appended(&batch, &writer);
+    }
+
     drop((batch, permit));
     Ok(appended?)
 }
 
 fn response(appended: &Appended) -> Response<v1::AppendResponse> {
-    let message = v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes);
-    Response::new(message)
+    Response::new(v1::AppendResponse {
+        leases: appended.leases.as_ref().map(Into::into),
+        ..v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes)
+    })
 }
 
 #[tonic::async_trait]
 impl Store for Calls {
     async fn append(
         &self,
-        mut request: Request<AppendRequest>,
+        request: Request<AppendRequest>,
     ) -> Result<Response<v1::AppendResponse>, Status> {
         let since = Instant::now();
-        let permit = request.extensions_mut().remove::<AppendPermit>();
-        let result = self.append_batch(&request.into_inner(), permit).await;
+        let result = self.append_batch(request).await;
 
         let kind = result.as_ref().map_or_else(StoreFailure::as_str, |_| "ok");
         self.metrics.append_ended(kind);
@@ -104,7 +118,7 @@ impl Store for Calls {
         let change = request.into_inner().try_into();
         let commands = vec![Command::ChangeDrains(change.map_err(StoreFailure::from)?)];
 
-        let appended = self.append_in_time(Batch { commands }, None).await?;
+        let appended = self.append_in_time(Batch { commands }, None, None).await?;
         Ok(response(&appended))
     }
 

@@ -4,7 +4,8 @@ use std::fmt::Display;
 
 use proto_model::{
     BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, Incarnation, KeySpace,
-    LocalHash, Message, Publisher, Rank, RouteRecorded, StoredBlock, StreamId, Timestamp,
+    LeaseRenewal, LeasedPublisher, LocalHash, Message, Publisher, Rank, RouteRecorded, StoredBlock,
+    StreamId, Timestamp,
 };
 
 use super::InvalidBatch;
@@ -69,7 +70,22 @@ pub(super) fn command(wire: v1::Command) -> Result<Command, InvalidBatch> {
         WireCommand::Expire(wire) => Ok(Command::Expire {
             until: Timestamp(wire.until_us),
         }),
+        WireCommand::RenewLease(wire) => within("renew_lease", renew_lease(&wire)),
     }
+}
+
+fn renew_lease(wire: &v1::Lease) -> Result<Command, InvalidBatch> {
+    let renewal =
+        LeaseRenewal::try_from(wire).map_err(|error| InvalidBatch::of("publishers", error))?;
+
+    let entries = renewal.publishers.iter().flat_map(|list| list.iter());
+    let bytes: usize = entries.map(LeasedPublisher::weight).sum();
+    let max = LeasedPublisher::WEIGHT_MAX;
+    if bytes > max {
+        let problem = format!("about {bytes} bytes; at most {max} are allowed");
+        return Err(InvalidBatch::of("publishers", problem));
+    }
+    Ok(Command::RenewLease(renewal))
 }
 
 /// Prefixes the path in an error with `field`.

@@ -35,6 +35,7 @@ impl From<&Command> for v1::Command {
             }
             Command::RouteRecorded(route) => WireCommand::RouteRecorded(route_recorded(route)),
             Command::Expire { until } => WireCommand::Expire(v1::Expire { until_us: until.0 }),
+            Command::RenewLease(renewal) => WireCommand::RenewLease(renewal.into()),
             // The right to write must not suffice for these. A node refuses the empty command.
             Command::Configure { .. } | Command::ChangeDrains(_) => return Self::default(),
         };

@@ -183,6 +183,8 @@ impl TierLookup<'_> {
             publisher: Arc::new(name),
             held: Default::default(),
             cursor: None,
+            slot: None,
+            unheard_ms: 0,
             format: Some(format),
             score: 0.0,
         }));

@@ -1,28 +1,18 @@
 //! Tells the ingestor what the engines of a pool say about their events.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_engine::{Descriptions, EngineDescription, EngineKind};
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
 use router_monitor::MonitorSettings;
-use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::roles::Pool;
 
-/// The engines that other ingestors have claimed.
-type LeftToOthers = watch::Receiver<BTreeSet<SocketAddr>>;
-
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 ///
 /// One file of settings may serve all roles, so a pool that cannot be read here is only a warning.
-pub(super) async fn follow_pool(
-    mut config: Config,
-    left_to_others: LeftToOthers,
-    monitor: Monitor,
-) {
+pub(super) async fn follow_pool(mut config: Config, monitor: Monitor) {
     // An ingestor needs no other clusters and no load, only restarts and ranks.
     config.epp.peers.clear();
     config.epp.scrape = MonitorSettings {
@@ -48,34 +38,24 @@ pub(super) async fn follow_pool(
         }
     };
     tokio::join!(
-        follow_engines(pool.descriptions(), left_to_others, monitor),
+        follow_engines(pool.descriptions(), monitor),
         discard_departures
     );
 }
 
 /// Never returns.
-pub(crate) async fn follow_engines(
-    mut descriptions: Descriptions,
-    mut left_to_others: LeftToOthers,
-    monitor: Monitor,
-) {
+pub(crate) async fn follow_engines(mut descriptions: Descriptions, monitor: Monitor) {
     loop {
         let described = descriptions.borrow_and_update().clone();
-        let left = left_to_others.borrow_and_update().clone();
-        let engines = described
-            .iter()
-            .map(|engine| pool_engine(engine, left.contains(&engine.location.address)));
-        monitor.follow(engines.collect());
+        monitor.follow(described.iter().map(|engine| pool_engine(engine)).collect());
 
-        tokio::select! {
-            Ok(()) = descriptions.changed() => {}
-            Ok(()) = left_to_others.changed() => {}
-            else => return std::future::pending().await,
+        if descriptions.changed().await.is_err() {
+            return std::future::pending().await;
         }
     }
 }
 
-fn pool_engine(engine: &EngineDescription, is_left_to_other: bool) -> PoolEngine {
+fn pool_engine(engine: &EngineDescription) -> PoolEngine {
     let sockets = engine
         .event_sources
         .iter()
@@ -101,6 +81,5 @@ fn pool_engine(engine: &EngineDescription, is_left_to_other: bool) -> PoolEngine
         sockets: sockets.collect(),
         ranks: engine.ranks.clone(),
         run: engine.run,
-        is_left_to_peer: is_left_to_other,
     }
 }

@@ -1,0 +1,346 @@
+//! This ingestor's lease: which publishers it tells the store that it hears. Pure.
+//!
+//! ```text
+//!  connection ── sign of life ──▶ sequencer ── heard at ──▶ LeaseKeeper ── renewal ──▶ store
+//!                                     ▲                        │    ◀───── all leases ──
+//!                                     └──────── witness ───────┤
+//!  pool ◀───────────────── engines that others keep ───────────┘
+//! ```
+//!
+//! A publisher is *heard* while the store has everything that its engine had sent a few seconds ago.
+//! A publisher that is not heard stays in the lease, because readers believe one that no lease names.
+//! It leaves when it is removed from the store, or when another ingestor has heard it since. The
+//! publishers of a lapsed lease are adopted, so that some ingestor always answers for each.
+
+mod clock;
+mod others;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_model::{
+    IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher, Publisher,
+    RouteRecorded, Timestamp,
+};
+use tokio::time::Instant;
+
+use self::clock::StoreClock;
+pub(crate) use self::others::Division;
+use self::others::OtherLeases;
+use crate::order::Witness;
+
+pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A publisher stops being heard when its last confirmation is this old. That leaves time to
+/// connect again and read a replay.
+pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(5);
+
+/// The least time between two renewals, for each publisher in the list. It bounds what the lists of
+/// a changing fleet add to the store's log.
+const PAUSE_PER_PUBLISHER: Duration = Duration::from_micros(50);
+
+/// How one publisher stands when the lease is renewed.
+pub(crate) struct Standing<'a> {
+    pub(crate) publisher: &'a Publisher,
+    /// The store has everything that the engine had sent at this time.
+    pub(crate) heard_at: Option<Instant>,
+    pub(crate) is_connected: bool,
+    /// Whether another ingestor can connect to the engine while this one is connected.
+    pub(crate) is_dialled: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct LeaseKeeper {
+    id: IngestorId,
+    number: u64,
+    is_leaving: bool,
+    entries: BTreeMap<Publisher, Entry>,
+    /// The entries as the newest renewal listed them, and that list's version.
+    list: Arc<[LeasedPublisher]>,
+    version: u64,
+    /// When the list was last sent; `None` if the store may lack it.
+    list_sent_at: Option<Instant>,
+    /// When the newest renewal was made, and whether its answer is still to come.
+    renewed_at: Option<Instant>,
+    is_in_flight: bool,
+    /// Whether the last renewal failed, as all do at a store of an older format.
+    is_refused: bool,
+    /// `None` until the store has answered.
+    clock: Option<StoreClock>,
+    others: OtherLeases,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// `None` while the publisher is heard.
+    unheard_since: Option<Timestamp>,
+    /// The newest time at which it was heard, or else when it entered the lease.
+    heard_at: Timestamp,
+    /// Since when it has had no connection.
+    disconnected_at: Option<Instant>,
+    is_dialled: bool,
+}
+
+impl LeaseKeeper {
+    /// If the ingestor `is_alone`, all other leases are those of its earlier runs.
+    pub(crate) fn new(id: IngestorId, is_alone: bool) -> Self {
+        Self {
+            id,
+            number: 0,
+            is_leaving: false,
+            entries: BTreeMap::new(),
+            list: Arc::default(),
+            version: 1,
+            list_sent_at: None,
+            renewed_at: None,
+            is_in_flight: false,
+            is_refused: false,
+            clock: None,
+            others: OtherLeases::new(id, is_alone),
+        }
+    }
+
+    /// Whether the store has leases, or may have them.
+    pub(crate) fn is_in_use(&self) -> bool {
+        !self.is_refused
+    }
+
+    /// Until the store has told its time, a renewal only asks for it and has no effect. The store
+    /// may refuse such a renewal, so it has a batch of its own.
+    pub(crate) fn is_established(&self) -> bool {
+        self.clock.is_some()
+    }
+
+    /// When the next renewal may be made; `None` while one is in flight.
+    pub(crate) fn earliest_renewal(&self, now: Instant) -> Option<Instant> {
+        let pause = PAUSE_PER_PUBLISHER * self.list.len() as u32;
+        let earliest = self.renewed_at.map_or(now, |last| last + pause);
+        (!self.is_in_flight).then_some(earliest)
+    }
+
+    /// The next renewal. `standings` has every publisher that the ingestor knows.
+    pub(crate) fn renewal<'a>(
+        &mut self,
+        standings: impl Iterator<Item = Standing<'a>>,
+        now: Instant,
+    ) -> LeaseRenewal {
+        self.number += 1;
+        self.renewed_at = Some(now);
+        self.is_in_flight = true;
+
+        let Some(clock) = self.clock else {
+            return LeaseRenewal {
+                term: self.term(0, Timestamp::default()),
+                publishers: None,
+                ended: Vec::new(),
+            };
+        };
+
+        for standing in standings {
+            self.update_entry(&standing, clock, now);
+        }
+        self.update_list();
+
+        // The list is repeated now and then, in case the store has lost it unnoticed.
+        let is_recent = |sent_at: Instant| now - sent_at < Lease::DURATION;
+        let sends_list = !self.list_sent_at.is_some_and(is_recent);
+        if sends_list {
+            self.list_sent_at = Some(now);
+        }
+
+        let heard = self.entries.values().filter(|entry| entry.is_heard());
+        let heard_at = heard.map(|entry| entry.heard_at).min();
+        LeaseRenewal {
+            term: self.term(
+                self.version,
+                heard_at.unwrap_or_else(|| clock.at_least(now)),
+            ),
+            publishers: sends_list.then(|| Arc::clone(&self.list)),
+            ended: self.others.lapsed().map(last_number).collect(),
+        }
+    }
+
+    /// Takes the store's answer. Returns the publishers that are another ingestor's from now on.
+    pub(crate) fn answered(&mut self, table: LeaseTable, now: Instant) -> Vec<Publisher> {
+        let asked_at = self.renewed_at.unwrap_or(now);
+        let clock = StoreClock::after_answer(self.clock, asked_at, table.now, now);
+        self.clock = Some(clock);
+        self.is_in_flight = false;
+        self.is_refused = false;
+
+        let is_own =
+            |lease: &Lease| lease.term.ingestor == self.id && lease.term.version == self.version;
+        if !table.leases.iter().any(is_own) {
+            self.list_sent_at = None;
+        }
+
+        self.others.replace(table, now);
+        self.adopt_lapsed(now);
+        self.release_taken_over()
+    }
+
+    /// The store has not taken the renewal, or knows no leases.
+    pub(crate) fn refused(&mut self) {
+        self.is_in_flight = false;
+        self.is_refused = true;
+        self.clock = None;
+        self.list_sent_at = None;
+        self.others.clear();
+    }
+
+    /// What the other ingestors say of a publisher, for the time after `since`.
+    pub(crate) fn witness(&self, publisher: &Publisher, since: Instant) -> Witness {
+        match self.clock {
+            Some(clock) => self.others.witness(publisher, clock.at_most(since)),
+            None => Witness::Nobody,
+        }
+    }
+
+    pub(crate) fn names(&self, publisher: &Publisher) -> bool {
+        self.entries.contains_key(publisher)
+    }
+
+    pub(crate) fn is_heard_elsewhere(&self, publisher: &Publisher) -> bool {
+        self.others.hear(publisher)
+    }
+
+    /// The publishers without a connection, the adopted ones included.
+    pub(crate) fn disconnected(&self) -> impl Iterator<Item = &Publisher> {
+        let entries = self.entries.iter();
+        entries.filter_map(|(publisher, entry)| entry.disconnected_at.map(|_| publisher))
+    }
+
+    /// The publisher was removed from the store. If it is still known here, it enters the lease again.
+    pub(crate) fn forget(&mut self, publisher: &Publisher) {
+        self.entries.remove(publisher);
+    }
+
+    pub(crate) fn division(&self) -> Division {
+        self.others.division()
+    }
+
+    /// Asks the other ingestors to take over.
+    pub(crate) fn leave(&mut self) {
+        self.is_leaving = true;
+    }
+
+    /// Whether the ingestor can stop without a break in the hearing that another could prevent.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        let is_awaited = |(publisher, entry): (&Publisher, &Entry)| {
+            entry.is_heard() && entry.is_dialled && !self.others.hear(publisher)
+        };
+        !self.others.has_successor() || !self.entries.iter().any(is_awaited)
+    }
+
+    fn term(&self, version: u64, heard_at: Timestamp) -> LeaseTerm {
+        LeaseTerm {
+            ingestor: self.id,
+            number: self.number,
+            version,
+            renewed_at: RouteRecorded::BY_STORE,
+            heard_at,
+            is_leaving: self.is_leaving,
+        }
+    }
+
+    fn update_entry(&mut self, standing: &Standing<'_>, clock: StoreClock, now: Instant) {
+        let publisher = standing.publisher;
+        if !self.entries.contains_key(publisher) {
+            let entry = Entry::unheard(clock.at_least(now), now);
+            self.entries.insert(publisher.clone(), entry);
+        }
+        let Some(entry) = self.entries.get_mut(publisher) else {
+            return;
+        };
+
+        entry.is_dialled = standing.is_dialled;
+        entry.disconnected_at = if standing.is_connected {
+            None
+        } else {
+            entry.disconnected_at.or(Some(now))
+        };
+
+        let is_recent = |heard_at: &Instant| now - *heard_at <= HEARD_WITHIN;
+        if let Some(heard_at) = standing.heard_at.filter(is_recent) {
+            entry.heard_at = clock.at_least(heard_at);
+            entry.unheard_since = None;
+        } else if entry.is_heard() {
+            entry.unheard_since = Some(entry.heard_at);
+            tracing::info!(%publisher, "this ingestor does not hear the engine any more");
+        }
+    }
+
+    /// Publishers beyond the store's limit for one lease are left out, and so need none.
+    fn update_list(&mut self) {
+        let mut weight = 0;
+        let listed = self
+            .entries
+            .iter()
+            .map(|(publisher, entry)| LeasedPublisher {
+                publisher: publisher.clone(),
+                unheard_since: entry.unheard_since,
+            });
+        let list: Vec<_> = listed
+            .take_while(|listed| {
+                weight += listed.weight();
+                weight <= LeasedPublisher::WEIGHT_MAX
+            })
+            .collect();
+
+        if *list != *self.list {
+            self.list = list.into();
+            self.version += 1;
+            self.list_sent_at = None;
+        }
+    }
+
+    fn adopt_lapsed(&mut self, now: Instant) {
+        for lease in self.others.lapsed() {
+            for listed in lease.publishers.iter() {
+                let since = listed.unheard_since.unwrap_or(lease.term.heard_at);
+                self.entries
+                    .entry(listed.publisher.clone())
+                    .or_insert_with(|| Entry::unheard(since, now));
+            }
+        }
+    }
+
+    /// It takes a witness for the time after the disconnection. Otherwise two ingestors that lose an
+    /// engine together would each leave it to the other.
+    fn release_taken_over(&mut self) -> Vec<Publisher> {
+        let mut released = Vec::new();
+        for (publisher, entry) in &self.entries {
+            let witness = entry
+                .disconnected_at
+                .map(|since| self.witness(publisher, since));
+            if witness == Some(Witness::Confirms) {
+                released.push(publisher.clone());
+            }
+        }
+
+        for publisher in &released {
+            self.entries.remove(publisher);
+        }
+        released
+    }
+}
+
+impl Entry {
+    fn unheard(since: Timestamp, now: Instant) -> Self {
+        Self {
+            unheard_since: Some(since),
+            heard_at: since,
+            disconnected_at: Some(now),
+            is_dialled: false,
+        }
+    }
+
+    fn is_heard(&self) -> bool {
+        self.unheard_since.is_none()
+    }
+}
+
+fn last_number(lease: &Lease) -> (IngestorId, u64) {
+    (lease.term.ingestor, lease.term.number)
+}

@@ -1,0 +1,161 @@
+//! The other ingestors' leases, and how they divide the engines of a pool.
+//!
+//! An ingestor leaves an engine alone for as long as one with a higher bid hears it. So an engine is
+//! given up only once another ingestor hears it, and nobody needs a list of the ingestors.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank, Timestamp};
+use tokio::time::Instant;
+
+use super::RENEWAL_INTERVAL;
+use crate::order::Witness;
+
+/// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
+/// well before the lease lapses, and a needless takeover costs only a replay.
+const TAKE_OVER_AFTER: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(super) struct OtherLeases {
+    own: IngestorId,
+    is_alone: bool,
+    by_ingestor: BTreeMap<IngestorId, OtherLease>,
+    read_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct OtherLease {
+    lease: Lease,
+    /// How long it has gone without a renewal while this ingestor could renew its own.
+    silent_for: Duration,
+}
+
+/// The leases of the running ingestors that keep their engines.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Division {
+    own: Option<IngestorId>,
+    leases: Vec<Lease>,
+}
+
+impl OtherLeases {
+    pub(super) fn new(own: IngestorId, is_alone: bool) -> Self {
+        Self {
+            own,
+            is_alone,
+            by_ingestor: BTreeMap::new(),
+            read_at: None,
+        }
+    }
+
+    pub(super) fn replace(&mut self, table: LeaseTable, now: Instant) {
+        // While the store was away, the others could not renew either.
+        let read_before = self.read_at.replace(now).unwrap_or(now);
+        let elapsed = (now - read_before).min(RENEWAL_INTERVAL * 3 / 2);
+
+        let before = std::mem::take(&mut self.by_ingestor);
+        for lease in table.leases {
+            let term = lease.term;
+            let age = Duration::from_micros(table.now.0.saturating_sub(term.renewed_at.0));
+            let silent_for = match before.get(&term.ingestor) {
+                Some(known) if known.lease.term.number == term.number => known.silent_for + elapsed,
+                Some(_) => age.min(elapsed),
+                None => age,
+            };
+
+            if term.ingestor != self.own {
+                let other = OtherLease { lease, silent_for };
+                self.by_ingestor.insert(term.ingestor, other);
+            }
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.by_ingestor.clear();
+    }
+
+    pub(super) fn lapsed(&self) -> impl Iterator<Item = &Lease> {
+        let others = self.by_ingestor.values();
+        others
+            .filter(|other| other.silent_for > Lease::DURATION && !other.is_of_older_ingestors())
+            .map(|other| &other.lease)
+    }
+
+    /// Whether a running ingestor hears the publisher.
+    pub(super) fn hear(&self, publisher: &Publisher) -> bool {
+        self.running().any(|lease| lease.hears(publisher))
+    }
+
+    pub(super) fn witness(&self, publisher: &Publisher, since: Timestamp) -> Witness {
+        let confirms =
+            |other: &OtherLease| other.lease.term.heard_at > since && other.lease.hears(publisher);
+
+        if self.witnesses().any(confirms) {
+            Witness::Confirms
+        } else if self.hear(publisher) {
+            Witness::Undecided
+        } else {
+            Witness::Nobody
+        }
+    }
+
+    pub(super) fn has_successor(&self) -> bool {
+        self.staying().next().is_some()
+    }
+
+    pub(super) fn division(&self) -> Division {
+        Division {
+            own: Some(self.own),
+            leases: self.staying().cloned().collect(),
+        }
+    }
+
+    fn witnesses(&self) -> impl Iterator<Item = &OtherLease> {
+        let others = self.by_ingestor.values();
+        others.filter(|other| !self.is_alone && !other.is_of_older_ingestors())
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Lease> {
+        self.witnesses()
+            .filter(|other| other.silent_for < TAKE_OVER_AFTER)
+            .map(|other| &other.lease)
+    }
+
+    fn staying(&self) -> impl Iterator<Item = &Lease> {
+        self.running().filter(|lease| !lease.term.is_leaving)
+    }
+}
+
+impl OtherLease {
+    /// That lease says only that older ingestors run, and what they have once written. It is never
+    /// ended, because their idle engines would be missing from the next one.
+    fn is_of_older_ingestors(&self) -> bool {
+        self.lease.term.ingestor == IngestorId::OLDER
+    }
+}
+
+impl Division {
+    /// Whether an ingestor with a higher bid hears all these ranks of the endpoint.
+    pub(crate) fn is_kept_by_another(&self, endpoint: &Endpoint, ranks: &[Rank]) -> bool {
+        let own_bid = self.own.map(|own| own.bid_for(endpoint));
+        let hears_all = |lease: &Lease| {
+            ranks.iter().all(|&rank| {
+                let endpoint = endpoint.clone();
+                lease.hears(&Publisher { endpoint, rank })
+            })
+        };
+
+        let mut leases = self.leases.iter();
+        leases
+            .any(|lease| Some(lease.term.ingestor.bid_for(endpoint)) > own_bid && hears_all(lease))
+    }
+}
+
+/// Divisions are equal if they leave the same engines to others.
+impl PartialEq for Division {
+    fn eq(&self, other: &Self) -> bool {
+        let list_of = |lease: &Lease| (lease.term.ingestor, lease.term.version);
+        let own = self.leases.iter().map(list_of);
+        own.eq(other.leases.iter().map(list_of))
+    }
+}

@@ -1,0 +1,98 @@
+//! One ingestor's doubt never overrules what another has heard without a gap.
+//!
+//! A step that would lower the trust or end an incarnation on this ingestor's word alone waits for a
+//! *witness*: another ingestor that has heard the publisher since the doubt arose. The step is dropped
+//! if there is one, and appended once no other ingestor hears the publisher. Meanwhile this ingestor
+//! does not count as hearing it, so two that have the same doubt do not wait for each other.
+
+use tokio::time::Instant;
+
+use super::work::AppendStep;
+use super::{Note, Sequencer};
+
+/// What the other ingestors' leases say of a publisher.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Witness {
+    /// One has confirmed a time after the question arose.
+    Confirms,
+    /// One hears it, and has not confirmed such a time yet.
+    Undecided,
+    Nobody,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Doubt {
+    /// When the open question was first put to the other ingestors.
+    asked_at: Option<Instant>,
+    /// Whether nobody contradicts the step at the front of the queue.
+    is_upheld: bool,
+    /// What is reported if the step is appended.
+    note: Option<Note>,
+}
+
+impl Sequencer {
+    /// A step that [is a doubt](AppendStep::is_doubt) was queued.
+    pub(super) fn raise_doubt(&mut self, note: Note) {
+        self.doubt = Doubt {
+            note: Some(note),
+            ..Doubt::default()
+        };
+        if self.settings.is_alone {
+            self.uphold_doubt();
+        }
+    }
+
+    /// A new connection is a new question.
+    pub(super) fn ask_again(&mut self) {
+        self.doubt.asked_at = None;
+    }
+
+    pub(crate) fn awaits_witness(&self) -> bool {
+        !self.doubt.is_upheld && self.ready.front().is_some_and(AppendStep::is_doubt)
+    }
+
+    /// Whether a step waits for a witness, and the others have not been asked yet.
+    pub(crate) fn has_new_doubt(&self) -> bool {
+        self.awaits_witness() && self.doubt.asked_at.is_none()
+    }
+
+    /// The other ingestors' leases are about to be read. Besides a doubt, a witness can settle
+    /// whether the connection to an idle engine continues the stored messages.
+    pub(crate) fn ask_witnesses(&mut self, now: Instant) {
+        let has_question = self.awaits_witness() || (self.is_unverified() && self.idle());
+        self.doubt.asked_at = self.doubt.asked_at.or(Some(now)).filter(|_| has_question);
+    }
+
+    /// Since when a witness is wanted.
+    pub(crate) fn question(&self) -> Option<Instant> {
+        self.doubt.asked_at
+    }
+
+    pub(crate) fn witnessed(&mut self, witness: Witness) {
+        match witness {
+            Witness::Confirms => self.drop_doubt(),
+            Witness::Nobody if self.awaits_witness() => self.uphold_doubt(),
+            Witness::Nobody | Witness::Undecided => {}
+        }
+    }
+
+    fn uphold_doubt(&mut self) {
+        self.doubt.is_upheld = true;
+        self.doubt.asked_at = None;
+        self.notes.extend(self.doubt.note.take());
+    }
+
+    /// The store is up to date without this ingestor, which has been connected since before.
+    fn drop_doubt(&mut self) {
+        self.awaits_first_message = false;
+        self.confirmation.lacks_replay = false;
+        self.doubt.asked_at = None;
+
+        if self.awaits_witness() {
+            self.doubt.note = None;
+            if let Some(AppendStep::Reset(_)) = self.ready.pop_front() {
+                self.after_reset();
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Up to which time the store has all of an engine's messages.
+//!
+//! A connection gives a sign of life every second: all that the engine had sent by then has arrived.
+//! That time is *confirmed* once those messages are in the store, and are known to continue the
+//! stored ones.
+
+use proto_model::Outcome;
+use tokio::time::Instant;
+
+use super::work::AppendStep;
+use super::{Sequencer, SequencerPhase, Work};
+use crate::pending::PendingMessage;
+
+#[derive(Debug, Default)]
+pub(super) struct Confirmation {
+    /// The newest sign of life.
+    received: Option<Instant>,
+    confirmed: Option<Instant>,
+    /// The command in flight, unless a connection has come since it was taken.
+    taken: Option<TakenCommand>,
+    /// Whether the replay for this connection has failed, and no live message has come since.
+    pub(super) lacks_replay: bool,
+    /// The newest live message, if it was dropped.
+    pub(super) dropped: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct TakenCommand {
+    /// The time that its success confirms; `None` if other work was left.
+    confirms: Option<Instant>,
+    /// Whether it has only messages that continue the stored ones.
+    is_in_order: bool,
+}
+
+impl Confirmation {
+    pub(super) fn connected(&mut self) {
+        self.taken = None;
+        self.lacks_replay = false;
+        self.dropped = None;
+    }
+
+    /// What the store has is known to be out of date.
+    pub(super) fn withdraw(&mut self) {
+        self.confirmed = None;
+        self.taken = None;
+    }
+}
+
+impl Sequencer {
+    /// Every message that the engine had sent at `time` has been passed to [`Self::live`].
+    pub(crate) fn alive(&mut self, time: Instant) {
+        let received = &mut self.confirmation.received;
+        *received = (*received).max(Some(time));
+    }
+
+    /// The engine has ended, or whatever it has sent since its last connection is lost.
+    pub(crate) fn gone(&mut self) {
+        self.confirmation.received = None;
+        self.confirmation.withdraw();
+    }
+
+    /// The newest confirmed time. If the lease is renewed in the batch of the command in flight,
+    /// `with_command` counts that command, so that readers get messages and trust at once.
+    pub(crate) fn heard_at(&mut self, with_command: bool) -> Option<Instant> {
+        if self.awaits_witness() {
+            return None;
+        }
+        if self.is_up_to_date() {
+            self.confirmation.confirmed = self.confirmation.received;
+        }
+
+        let taken = self.confirmation.taken;
+        let counted = taken.filter(|taken| with_command && taken.is_in_order);
+        let by_command = counted.and_then(|taken| taken.confirms);
+        self.confirmation.confirmed.max(by_command)
+    }
+
+    /// Whether the store has all that was received.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.idle() && self.has_whole_stream()
+    }
+
+    /// Whether one command of at most `bytes` is likely to bring the store up to date.
+    pub(crate) fn is_one_command_behind(&self, bytes: usize) -> bool {
+        let has_next = matches!(
+            self.ready.front(),
+            Some(AppendStep::Message(first)) if self.continues_store(first)
+        );
+        has_next && self.ready_bytes() <= bytes && self.has_whole_stream()
+    }
+
+    pub(crate) fn is_replaying(&self) -> bool {
+        matches!(self.phase, SequencerPhase::Replaying(_))
+    }
+
+    /// Whether nothing shows yet that the connection continues the stored messages.
+    pub(super) fn is_unverified(&self) -> bool {
+        self.awaits_first_message || self.confirmation.lacks_replay
+    }
+
+    /// Whether the stored messages and the waiting ones are all that the engine has sent.
+    fn has_whole_stream(&self) -> bool {
+        let is_missing = |dropped| dropped >= self.expected();
+        matches!(self.phase, SequencerPhase::Live)
+            && self.verification.is_none()
+            && !self.is_unverified()
+            && !self.confirmation.dropped.is_some_and(is_missing)
+    }
+
+    pub(super) fn note_taken(&mut self, work: &Work) {
+        let messages = work.messages();
+        let is_next = |pair: &[PendingMessage]| {
+            pair[0].message.sequence.checked_add(1) == Some(pair[1].message.sequence)
+                && !pair[1].unverified
+        };
+        let begins_in_order = messages
+            .first()
+            .is_some_and(|first| self.continues_store(first));
+
+        let is_last = self.ready.is_empty() && self.has_whole_stream();
+        self.confirmation.taken = Some(TakenCommand {
+            confirms: self.confirmation.received.filter(|_| is_last),
+            is_in_order: begins_in_order && messages.windows(2).all(is_next),
+        });
+    }
+
+    /// Called when the sequencer has reacted to the outcome.
+    pub(super) fn note_outcome(&mut self, outcome: &Outcome) {
+        let Some(taken) = self.confirmation.taken.take() else {
+            return;
+        };
+
+        // There is nothing that a new connection could fail to continue.
+        if self.expected() == 0 {
+            self.awaits_first_message = false;
+        }
+
+        let has_doubt = self.ready.front().is_some_and(AppendStep::is_doubt);
+        if outcome.gap.is_none() && !has_doubt && self.has_whole_stream() {
+            self.confirmation.confirmed = self.confirmation.confirmed.max(taken.confirms);
+        }
+    }
+
+    /// Whether the state will take this message without a gap or a doubt, by its last known cursor.
+    fn continues_store(&self, pending: &PendingMessage) -> bool {
+        let message = &pending.message;
+        let continues = self.cursor().is_some_and(|cursor| {
+            let is_repeated =
+                message.sequence < cursor.next && message.timestamp <= cursor.timestamp;
+            is_repeated || message.sequence == cursor.next
+        });
+        !pending.unverified && (message.sequence == 0 || continues)
+    }
+}

@@ -1,0 +1,165 @@
+//! Keeps the lease in step with the publishers and their batches.
+//!
+//! A publisher's first messages go in the batch of the renewal that names it, or after it. So no
+//! ingestor dies and leaves behind blocks that no lease names. The messages that bring a new
+//! connection up to date go with a renewal too, so that readers get them and their trust at once.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use proto_model::{LeaseRenewal, LeaseTable, Publisher};
+use tokio::time::Instant;
+
+use super::tracked::TrackedPublisher;
+use super::{COMMAND_BYTES, PublisherWork, Publishers};
+use crate::lease::{Division, Standing};
+
+impl Publishers {
+    /// The lease is to be renewed as soon as it may be.
+    pub(crate) fn want_renewal(&mut self) {
+        self.wants_renewal = true;
+    }
+
+    /// When the next renewal is due; `None` if none is wanted, or one is in flight.
+    pub(crate) fn renewal_due(&self) -> Option<Instant> {
+        if !self.wants_renewal {
+            return None;
+        }
+        self.lease.earliest_renewal(Instant::now())
+    }
+
+    /// Whether a renewal may share its batch with other commands.
+    pub(crate) fn is_lease_established(&self) -> bool {
+        self.lease.is_established()
+    }
+
+    /// The renewal that is to follow `works` in their batch.
+    pub(crate) fn renewal(&mut self, works: &[PublisherWork]) -> LeaseRenewal {
+        self.wants_renewal = false;
+        let now = Instant::now();
+        let in_batch: HashSet<_> = works.iter().map(|(publisher, _)| publisher).collect();
+        let dials_all = !self.settings.connect.is_empty();
+
+        let standings = self.known.iter_mut().map(|(publisher, known)| {
+            let is_in_batch = in_batch.contains(publisher);
+            let before = known.sequencer.heard_at(false);
+            let heard_at = known.sequencer.heard_at(is_in_batch);
+            known.is_joining &= heard_at == before && !known.sequencer.is_up_to_date();
+            known.sequencer.ask_witnesses(now);
+
+            Standing {
+                publisher,
+                heard_at,
+                is_connected: !known.connections.is_empty(),
+                is_dialled: known.is_pooled || dials_all,
+            }
+        });
+        self.lease.renewal(standings, now)
+    }
+
+    /// The store has answered a renewal; with `None` it has not taken it.
+    pub(crate) fn renewed(&mut self, table: Option<LeaseTable>) {
+        let was_established = self.lease.is_established();
+        match table {
+            Some(table) => {
+                for released in self.lease.answered(table, Instant::now()) {
+                    self.forget_if_disconnected(&released);
+                }
+                self.wants_renewal |= !was_established;
+            }
+            None => {
+                self.lease.refused();
+                self.wants_renewal = false;
+            }
+        }
+
+        let mut changed = Vec::new();
+        for (publisher, known) in &mut self.known {
+            known.is_leased = was_established && self.lease.names(publisher);
+            if known.sequencer.question().is_some() || known.sequencer.has_work() {
+                changed.push(Arc::clone(publisher));
+            }
+        }
+        for publisher in changed {
+            self.hear_witnesses(&publisher);
+        }
+        self.release_waiting();
+    }
+
+    /// Queues the publishers that have waited for a renewal, before all others.
+    pub(crate) fn release_waiting(&mut self) {
+        while let Some(publisher) = self.waiting.pop() {
+            self.ready.push_front(publisher);
+            self.due = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(crate) fn division(&self) -> Division {
+        self.lease.division()
+    }
+
+    /// The publishers that this ingestor answers for, which have no connection here and which no other
+    /// ingestor hears.
+    pub(crate) fn absent(&self) -> Vec<Publisher> {
+        let adopted = self
+            .lease
+            .disconnected()
+            .filter(|publisher| !self.known.contains_key(*publisher));
+        let known = self.disconnected.iter().map(AsRef::as_ref);
+
+        known
+            .chain(adopted)
+            .filter(|publisher| !self.lease.is_heard_elsewhere(publisher))
+            .cloned()
+            .collect()
+    }
+
+    /// Asks the other ingestors to take over.
+    pub(crate) fn leave(&mut self) {
+        self.lease.leave();
+        self.want_renewal();
+    }
+
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.lease.is_handed_over()
+    }
+
+    /// Whether the publisher's next command must go in the batch of a renewal.
+    pub(super) fn needs_renewal(&self, publisher: &Publisher) -> bool {
+        let needs_it = |known: &TrackedPublisher| {
+            !known.is_leased
+                || (known.is_joining && known.sequencer.is_one_command_behind(COMMAND_BYTES))
+        };
+        self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)
+    }
+
+    fn hear_witnesses(&mut self, publisher: &Arc<Publisher>) {
+        let known = self.known.get(publisher);
+        let since = known.and_then(|known| known.sequencer.question());
+        let witness = since.map(|since| self.lease.witness(publisher, since));
+
+        self.update(publisher, |known, _| {
+            if let Some(witness) = witness {
+                known.sequencer.witnessed(witness);
+            }
+        });
+    }
+}
+
+impl TrackedPublisher {
+    /// Whether the lease should not wait for its next regular renewal.
+    pub(super) fn has_news_for_lease(&self) -> bool {
+        self.sequencer.has_new_doubt() || (self.is_joining && self.sequencer.is_up_to_date())
+    }
+
+    /// A short replay is appended whole, once its end shows that the store is then up to date.
+    pub(super) fn awaits_end_of_replay(&self) -> bool {
+        self.is_joining
+            && self.sequencer.is_replaying()
+            && self.sequencer.ready_bytes() < COMMAND_BYTES / 2
+    }
+}

@@ -1,0 +1,337 @@
+//! Whole ingestors in virtual time, with their engines, a store and a scorer, under overlapping faults.
+//!
+//! ```text
+//!  engine ──ZMTP──▶ Ingestor ──▶ store: State, History ──▶ scorer
+//!         └─ network: any link may be cut, in one direction or in both ─┘
+//! ```
+//!
+//! All of an ingestor above TCP is the product's code. A seed fixes the faults and the engines' work.
+//! It does not fix the ingestors' random pauses and bids, so a violation may need several runs to
+//! repeat. `docs/testing.md` has the commands.
+
+mod checks;
+mod engine;
+mod scorer;
+mod store;
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use proto_model::{Endpoint, Publisher, Rank, Rules};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::checks::UnbrokenHearing;
+use self::engine::Engine;
+use self::scorer::Scorer;
+use self::store::{Store, StoreLink};
+use super::Random;
+use super::network::{Machine, Network, address_of, events_port};
+use crate::{Expiry, IngestSettings, Ingestor, PoolEngine, RankSockets};
+
+const INGESTORS: usize = 3;
+
+/// The messages that each engine keeps for replays: all, a few, or none.
+const KEPT: [usize; 4] = [usize::MAX, usize::MAX, 5, 0];
+
+/// The time between two checks.
+const TICK: Duration = Duration::from_millis(100);
+
+/// An ingestor asks the engines of its pool about themselves once in this many ticks.
+const TICKS_PER_SCRAPE: u64 = 20;
+
+const FORGET_AFTER: Duration = Duration::from_secs(20);
+
+/// No engine starts faster.
+const START_TIME: Duration = Duration::from_secs(2);
+
+/// Each names an engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Violation {
+    UntrueAnswer(usize),
+    Overruled(usize),
+    NotHealed(usize),
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    /// From and to.
+    Cut(Machine, Machine),
+    Separate(Machine, Machine),
+    Mend(Machine, Machine),
+    MendAll,
+    /// An engine's firewall refuses an ingestor, whose connection ends.
+    Refuse {
+        engine: usize,
+        ingestor: usize,
+    },
+    HangUp {
+        engine: usize,
+        ingestor: usize,
+    },
+    StopEngine(usize),
+    StartEngine(usize),
+    KillIngestor(usize),
+    StopIngestor(usize),
+    StartIngestor(usize),
+    /// By this many seconds.
+    SetStoreClock(i64),
+}
+
+struct Cluster {
+    random: Random,
+    began: Instant,
+    ticks: u64,
+    network: Arc<Network>,
+    store: Arc<Store>,
+    engines: Vec<Engine>,
+    ingestors: [Option<RunningIngestor>; INGESTORS],
+    /// The ingestors that hand over, and the expiry of each ingestor.
+    tasks: JoinSet<()>,
+    scorer: Scorer,
+    /// A scorer that is never cut off, and so shows what the store has.
+    observer: Scorer,
+    unbroken: UnbrokenHearing,
+    /// Which engines work. The others are idle.
+    is_busy: [bool; KEPT.len()],
+    trace: Vec<String>,
+}
+
+struct RunningIngestor {
+    ingestor: Ingestor,
+    /// The engines as it last saw them.
+    pool: Vec<PoolEngine>,
+    ended: DropGuard,
+}
+
+fn publisher(engine: usize) -> Publisher {
+    let address = address_of(engine).to_string();
+    Publisher {
+        endpoint: Endpoint::new("default", &address).expect("a valid address"),
+        rank: Rank(0),
+    }
+}
+
+impl Cluster {
+    /// The engines run, and no ingestor does yet.
+    async fn new(seed: u64, rules: Rules) -> Self {
+        let store = Store::new(rules);
+        let mut cluster = Self {
+            random: Random(seed),
+            began: Instant::now(),
+            ticks: 0,
+            network: Network::install(),
+            engines: (0..)
+                .zip(KEPT)
+                .map(|(number, kept)| Engine::new(number, kept))
+                .collect(),
+            ingestors: Default::default(),
+            tasks: JoinSet::new(),
+            scorer: Scorer::new(&store),
+            observer: Scorer::new(&store),
+            unbroken: UnbrokenHearing::default(),
+            is_busy: [false; KEPT.len()],
+            trace: Vec::new(),
+            store,
+        };
+
+        cluster.scorer.read(&cluster.store).await;
+        cluster.observer.read(&cluster.store).await;
+        for engine in &mut cluster.engines {
+            engine.start(&cluster.network);
+        }
+        cluster
+    }
+
+    async fn take(&mut self, step: Step) {
+        self.note(format!("{step:?}"));
+        match step {
+            Step::Cut(from, to) => self.network.cut(from, to),
+            Step::Separate(one, other) => {
+                self.network.cut(one, other);
+                self.network.cut(other, one);
+            }
+            Step::Mend(one, other) => self.network.mend(one, other),
+            Step::MendAll => self.network.mend_all(),
+            Step::Refuse { engine, ingestor } => {
+                self.network.refusals.lock().insert((ingestor, engine));
+                self.engines[engine].hang_up(ingestor);
+            }
+            Step::HangUp { engine, ingestor } => self.engines[engine].hang_up(ingestor),
+            Step::StopEngine(engine) => self.engines[engine].stop(),
+            Step::StartEngine(engine) => {
+                let engine = &mut self.engines[engine];
+                let changed_at = engine.history.last().map(|(began, _)| *began);
+                let has_started = changed_at.is_some_and(|since| since.elapsed() >= START_TIME);
+                if !engine.is_running() && has_started {
+                    engine.start(&self.network);
+                }
+            }
+            Step::KillIngestor(ingestor) => self.ingestors[ingestor] = None,
+            Step::StopIngestor(ingestor) => {
+                if let Some(running) = self.ingestors[ingestor].take() {
+                    self.tasks.spawn(running.stop());
+                }
+            }
+            Step::StartIngestor(ingestor) => {
+                if self.ingestors[ingestor].is_none() {
+                    self.ingestors[ingestor] = Some(self.start_ingestor(ingestor).await);
+                }
+            }
+            Step::SetStoreClock(seconds) => {
+                let mut epoch = self.store.epoch.lock();
+                *epoch = epoch.saturating_add_signed(seconds * 1_000_000);
+            }
+        }
+    }
+
+    async fn start_ingestor(&mut self, number: usize) -> RunningIngestor {
+        let ended = CancellationToken::new();
+        let link = Arc::new(StoreLink {
+            store: Arc::clone(&self.store),
+            network: Arc::clone(&self.network),
+            ingestor: Machine::Ingestor(number),
+            ended: ended.clone(),
+        });
+        let settings = IngestSettings {
+            bind: Vec::new(),
+            replay_pause: Duration::from_secs(1),
+            ..IngestSettings::default()
+        };
+        let mut registry = Registry::default();
+        let started = Ingestor::start(settings, Arc::clone(&link) as _, &mut registry).await;
+        let ingestor = started.expect("valid settings");
+
+        let monitor = ingestor.monitor();
+        let until = ended.clone();
+        self.tasks.spawn(async move {
+            let mut expiry = Expiry::new(FORGET_AFTER, None);
+            while !until.is_cancelled() {
+                expiry.remove_expired(&monitor, &*link).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+
+        RunningIngestor {
+            ingestor,
+            pool: Vec::new(),
+            ended: ended.drop_guard(),
+        }
+    }
+
+    /// Lets time pass, and checks the invariants meanwhile.
+    async fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            self.ticks += 1;
+            self.scrape();
+            for engine in 0..KEPT.len() {
+                if self.random.below(4) == 0 && self.is_busy[engine] {
+                    self.work(engine);
+                }
+            }
+
+            sleep(TICK).await;
+            self.check().await?;
+        }
+        Ok(())
+    }
+
+    fn work(&mut self, engine: usize) {
+        let seconds = 1.7e9 + self.began.elapsed().as_secs_f64();
+        self.engines[engine].work(&mut self.random, seconds);
+    }
+
+    /// Some ingestors learn of the engines that they reach.
+    fn scrape(&mut self) {
+        for (number, running) in self.ingestors.iter_mut().enumerate() {
+            let is_due = (self.ticks + 7 * number as u64).is_multiple_of(TICKS_PER_SCRAPE);
+            let Some(running) = running
+                .as_mut()
+                .filter(|running| is_due || running.pool.is_empty())
+            else {
+                continue;
+            };
+
+            let ingestor = Machine::Ingestor(number);
+            for engine in self.engines.iter().filter(|engine| engine.is_running()) {
+                if self.network.joins(ingestor, Machine::Engine(engine.number)) {
+                    let address = address_of(engine.number);
+                    running.pool.retain(|known| known.address != address);
+                    running.pool.push(described(engine, number));
+                }
+            }
+            running
+                .ingestor
+                .monitor()
+                .follow(running.pool.as_slice().into());
+        }
+    }
+
+    async fn check(&mut self) -> Result<(), Violation> {
+        self.observer.read(&self.store).await;
+        if self.network.joins(Machine::Scorer, Machine::Store) {
+            self.scorer.read(&self.store).await;
+        }
+
+        let is_running = |ingestor: usize| self.ingestors[ingestor].is_some();
+        for engine in &self.engines {
+            checks::exact_was_true(&self.scorer, engine)?;
+            self.unbroken
+                .check(&self.observer, engine, &self.network, is_running)?;
+        }
+        Ok(())
+    }
+
+    fn is_exact(&self, engine: usize) -> bool {
+        self.scorer.is_live_and_exact(&publisher(engine))
+    }
+
+    fn ingestors_of(&self, engine: usize) -> Vec<usize> {
+        let subscriptions = self.engines[engine].subscriptions().into_iter();
+        subscriptions
+            .map(|subscription| subscription.ingestor)
+            .collect()
+    }
+
+    fn note(&mut self, event: String) {
+        let seconds = self.began.elapsed().as_secs_f64();
+        let engines = (0..KEPT.len()).map(|engine| {
+            let known = self.observer.known(&publisher(engine));
+            let cursor = known
+                .cursor
+                .map(|cursor| (cursor.incarnation.0, cursor.next, cursor.trust));
+            format!("{cursor:?} at {:?}", self.ingestors_of(engine))
+        });
+        let engines = engines.collect::<Vec<_>>().join("; ");
+        self.trace
+            .push(format!("{seconds:6.1} {event:<42} {engines}"));
+    }
+}
+
+impl RunningIngestor {
+    async fn stop(self) {
+        self.ingestor.shutdown(Duration::from_secs(20)).await;
+        drop(self.ended);
+    }
+}
+
+fn described(engine: &Engine, ingestor: usize) -> PoolEngine {
+    let port = events_port(ingestor);
+    PoolEngine {
+        address: address_of(engine.number),
+        model: Some("m".to_owned()),
+        can_publish: true,
+        sockets: vec![RankSockets {
+            rank: 0,
+            port,
+            replay_port: (engine.kept > 0).then_some(port + 1),
+            topic: String::new(),
+        }],
+        ranks: vec![0],
+        run: engine.run,
+    }
+}

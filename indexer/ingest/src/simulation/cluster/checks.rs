@@ -1,0 +1,134 @@
+//! The invariants of a cluster. Each returns what is wrong.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto_model::{Incarnation, Lease, Trust};
+use tokio::time::Instant;
+
+use super::engine::{Content, Engine, Subscription};
+use super::scorer::{Known, Scorer};
+use super::{Violation, publisher};
+use crate::simulation::network::{Machine, Network};
+
+/// An ingestor has taken an engine over this long after it has connected.
+const SETTLING_TIME: Duration = Duration::from_secs(6);
+
+/// I14: whatever is answered as `exact` and `live` was true a lease ago.
+///
+/// An index without blocks is left out. It promises no hit, and nothing shows an ingestor that an
+/// idle engine without a replay has published before they met.
+pub(super) fn exact_was_true(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
+    let publisher = publisher(engine.number);
+    let content = scorer.known(&publisher).content;
+    if content.is_empty() || !scorer.is_live_and_exact(&publisher) {
+        return Ok(());
+    }
+
+    if held_within(engine, Lease::DURATION).any(|held| *held == content) {
+        return Ok(());
+    }
+    Err(Violation::UntrueAnswer(engine.number))
+}
+
+/// The contents that the engine has had lately, newest first.
+fn held_within(engine: &Engine, time: Duration) -> impl Iterator<Item = &Content> {
+    let history = &engine.history;
+    let later = history.iter().rev();
+    let recent = later
+        .take_while(|(began, _)| began.elapsed() < time)
+        .count();
+    let contents = history.iter().rev().map(|(_, content)| content);
+    contents.take(recent + 1)
+}
+
+/// Whether the store has the engine as `exact`, and as it is or was a moment ago.
+fn is_right(known: &Known, engine: &Engine) -> bool {
+    let is_exact = known
+        .cursor
+        .is_some_and(|cursor| cursor.trust == Trust::Exact);
+    let mut recent = held_within(engine, Duration::from_secs(1));
+    is_exact && recent.any(|held| *held == known.content)
+}
+
+/// One ingestor's doubt never overrules what another has heard without a gap: an index that is right
+/// stays right while an ingestor keeps its connection to the engine and its link to the store.
+#[derive(Default)]
+pub(super) struct UnbrokenHearing {
+    /// By engine and connection.
+    connections: BTreeMap<(usize, Subscription), Connection>,
+}
+
+struct Connection {
+    opened_at: Instant,
+    is_broken: bool,
+    /// The incarnation that was right while the connection was unbroken.
+    right: Option<Incarnation>,
+}
+
+impl UnbrokenHearing {
+    /// `store` has read everything.
+    pub(super) fn check(
+        &mut self,
+        store: &Scorer,
+        engine: &Engine,
+        network: &Network,
+        is_running: impl Fn(usize) -> bool,
+    ) -> Result<(), Violation> {
+        let known = store.known(&publisher(engine.number));
+        let incarnation = known.cursor.map(|cursor| cursor.incarnation);
+        let right = incarnation.filter(|_| is_right(&known, engine));
+
+        for subscription in engine.subscriptions() {
+            let key = (engine.number, subscription);
+            let connection = self.connections.entry(key).or_insert_with(|| Connection {
+                opened_at: Instant::now(),
+                is_broken: false,
+                right: None,
+            });
+
+            let ingestor = Machine::Ingestor(subscription.ingestor);
+            let is_refused = network
+                .refusals
+                .lock()
+                .contains(&(subscription.ingestor, engine.number));
+            connection.is_broken |= is_refused
+                || !is_running(subscription.ingestor)
+                || !network.joins(ingestor, Machine::Engine(engine.number))
+                || !network.joins(ingestor, Machine::Store);
+            if connection.is_broken || connection.opened_at.elapsed() < SETTLING_TIME {
+                continue;
+            }
+
+            if connection.right.is_some() && connection.right != right {
+                return Err(Violation::Overruled(engine.number));
+            }
+            // An idle engine without a replay may have sent what nobody received.
+            connection.right =
+                right.filter(|_| connection.right.is_some() || !known.content.is_empty());
+        }
+        Ok(())
+    }
+}
+
+/// Once all has healed, an engine that keeps all its messages is `exact` and has one ingestor, even
+/// if it is idle. A stopped engine is forgotten.
+pub(super) fn has_healed(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
+    let publisher = publisher(engine.number);
+    let known = scorer.known(&publisher);
+
+    let has_healed = if !engine.is_running() {
+        known.cursor.is_none()
+    } else if engine.kept == usize::MAX {
+        let is_exact = scorer.is_live_and_exact(&publisher) && is_right(&known, engine);
+        let has_given_up = known
+            .cursor
+            .is_some_and(|cursor| cursor.trust < Trust::Exact);
+        (is_exact || has_given_up) && engine.subscriptions().len() == 1
+    } else {
+        !engine.subscriptions().is_empty()
+    };
+    has_healed
+        .then_some(())
+        .ok_or(Violation::NotHealed(engine.number))
+}

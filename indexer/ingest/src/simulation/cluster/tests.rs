@@ -1,0 +1,281 @@
+//! Random schedules, and fixed ones for the faults that leases exist for.
+
+use std::time::Duration;
+
+use proto_model::Rules;
+
+use super::checks::has_healed;
+use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
+use crate::simulation::Random;
+
+/// The engines of [`KEPT`] that keep all their messages, a few, and none.
+const WHOLE_REPLAY: usize = 0;
+const SHORT_REPLAY: usize = 2;
+const NO_REPLAY: usize = 3;
+
+const STEPS: usize = 30;
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn draw(random: &mut Random) -> Step {
+    let engine = random.below(KEPT.len());
+    let ingestor = random.below(INGESTORS);
+    let link = match random.below(8) {
+        0..4 => [Machine::Ingestor(ingestor), Machine::Engine(engine)],
+        4..7 => [Machine::Ingestor(ingestor), Machine::Store],
+        _ => [Machine::Scorer, Machine::Store],
+    };
+    let from = random.below(2);
+
+    match random.below(100) {
+        0..12 => Step::Cut(link[from], link[1 - from]),
+        12..24 => Step::Separate(link[0], link[1]),
+        24..36 => Step::Mend(link[0], link[1]),
+        36..44 => Step::MendAll,
+        44..48 => Step::Refuse { engine, ingestor },
+        48..54 => Step::HangUp { engine, ingestor },
+        54..62 => Step::StopEngine(engine),
+        62..78 => Step::StartEngine(engine),
+        78..82 => Step::KillIngestor(ingestor),
+        82..86 => Step::StopIngestor(ingestor),
+        86..98 => Step::StartIngestor(ingestor),
+        _ => Step::SetStoreClock([-3600, 3600][from]),
+    }
+}
+
+impl Cluster {
+    /// Some ingestors run and have divided the engines, which hold blocks and are idle now.
+    async fn settled(seed: u64, rules: Rules, ingestors: usize) -> Self {
+        let mut cluster = Self::new(seed, rules).await;
+        for ingestor in 0..ingestors {
+            cluster.take(Step::StartIngestor(ingestor)).await;
+        }
+
+        cluster.wait(6).await;
+        cluster.is_busy.fill(true);
+        cluster.wait(4).await;
+        cluster.is_busy.fill(false);
+        cluster.wait(2).await;
+        cluster
+    }
+
+    async fn wait(&mut self, count: u64) {
+        let result = self.run_for(seconds(count)).await;
+        assert_eq!(result, Ok(()), "{}", self.trace.join("\n"));
+    }
+
+    /// Lets the engine store or evict this many blocks.
+    async fn fill(&mut self, engine: usize, messages: usize) {
+        for _ in 0..messages {
+            self.work(engine);
+            self.run_for(super::TICK).await.expect("no violation");
+        }
+    }
+
+    fn is_right(&self, engine: usize) -> bool {
+        let held = self.engines[engine].history.last().map(|(_, held)| held);
+        self.is_exact(engine) && held == Some(&self.scorer.known(&publisher(engine)).content)
+    }
+
+    async fn run_schedule(&mut self, random: &mut Random) -> Result<(), Violation> {
+        for _ in 0..STEPS {
+            self.is_busy[random.below(KEPT.len())] = random.below(2) == 0;
+            self.take(draw(random)).await;
+            let pause = [100, 700, 2_500, 6_000, 13_000][random.below(5)];
+            self.run_for(Duration::from_millis(pause)).await?;
+        }
+
+        self.is_busy.fill(false);
+        self.take(Step::MendAll).await;
+        for ingestor in 0..INGESTORS {
+            self.take(Step::StartIngestor(ingestor)).await;
+        }
+        self.run_for(3 * FORGET_AFTER).await?;
+
+        for engine in &self.engines {
+            has_healed(&self.scorer, engine)?;
+        }
+        assert_eq!(self.scorer.leases(), INGESTORS, "lapsed leases have ended");
+        Ok(())
+    }
+}
+
+/// The violation and the steps that led to it.
+fn run(seed: u64) -> Result<(), String> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build();
+
+    runtime.expect("a runtime").block_on(async {
+        let mut cluster = Cluster::settled(seed, Rules::NEWEST, INGESTORS).await;
+        let result = cluster.run_schedule(&mut Random(!seed)).await;
+        result.map_err(|violation| {
+            cluster.note(format!("{violation:?}"));
+            format!("seed {seed}: {violation:?}\n{}", cluster.trace.join("\n"))
+        })
+    })
+}
+
+#[test]
+fn a_dozen_seeds_keep_the_invariants() {
+    for seed in 0..12 {
+        run(seed).unwrap_or_else(|trace| panic!("{trace}"));
+    }
+}
+
+/// `KVATLAS_SEEDS` is the first seed. No seed begins after `KVATLAS_MINUTES`, by default 60.
+#[test]
+#[ignore = "takes an hour; a command of its own"]
+#[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
+#[expect(clippy::print_stdout, reason = "the result of a command")]
+fn many_seeds() {
+    let number = |name, default: u64| match std::env::var(name) {
+        Ok(text) => text.trim_end_matches('.').parse().expect("a number"),
+        Err(_) => default,
+    };
+    let first = number("KVATLAS_SEEDS", 0);
+    let end = std::time::Instant::now() + seconds(60 * number("KVATLAS_MINUTES", 60));
+
+    let (mut done, mut failed) = (0, 0);
+    while std::time::Instant::now() < end {
+        if let Err(trace) = run(first + done) {
+            println!("{trace}");
+            failed += 1;
+        }
+        done += 1;
+    }
+    println!("{done} seeds, {failed} with a violation");
+    assert_eq!(failed, 0);
+}
+
+/// A store of an older format shows that the check can fail.
+#[tokio::test(start_paused = true)]
+async fn without_leases_a_dead_ingestor_leaves_untrue_answers() {
+    let mut cluster = Cluster::settled(1, Rules::SECOND, 1).await;
+    assert!(cluster.is_right(WHOLE_REPLAY));
+
+    cluster.take(Step::KillIngestor(0)).await;
+    cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
+    let result = cluster.run_for(seconds(15)).await;
+    assert_eq!(result, Err(Violation::UntrueAnswer(WHOLE_REPLAY)));
+}
+
+/// The faults that end the hearing of an engine by one ingestor.
+fn ends_of_hearing(engine: usize, ingestor: usize) -> [Step; 8] {
+    let (near, far) = (Machine::Ingestor(ingestor), Machine::Engine(engine));
+    [
+        Step::KillIngestor(ingestor),
+        Step::StopIngestor(ingestor),
+        Step::Refuse { engine, ingestor },
+        Step::Separate(near, far),
+        Step::Cut(near, far),
+        Step::Cut(far, near),
+        Step::Cut(near, Machine::Store),
+        Step::Cut(Machine::Store, near),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_engine_is_exact_until_its_hearing_ends_and_again_when_that_resumes() {
+    for fault in ends_of_hearing(WHOLE_REPLAY, 0) {
+        let mut cluster = Cluster::settled(2, Rules::NEWEST, 1).await;
+        cluster.wait(60).await;
+        assert!((0..KEPT.len()).all(|engine| cluster.is_right(engine)));
+
+        cluster.take(fault).await;
+        cluster.wait(11).await;
+        assert!(!cluster.is_exact(WHOLE_REPLAY), "{fault:?}");
+
+        cluster.take(Step::MendAll).await;
+        cluster.take(Step::StartIngestor(0)).await;
+        cluster.wait(10).await;
+        assert!(cluster.is_right(WHOLE_REPLAY), "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_ingestor_takes_over_whatever_ends_the_hearing() {
+    for kind in 0..ends_of_hearing(0, 0).len() {
+        let mut cluster = Cluster::settled(3, Rules::NEWEST, 2).await;
+        let [owner] = cluster.ingestors_of(WHOLE_REPLAY)[..] else {
+            panic!("the engine is not left to one ingestor");
+        };
+
+        let fault = ends_of_hearing(WHOLE_REPLAY, owner)[kind];
+        cluster.take(fault).await;
+        cluster.fill(WHOLE_REPLAY, 10).await;
+        cluster.wait(10).await;
+        assert!(cluster.is_right(WHOLE_REPLAY), "{fault:?}");
+
+        // Longer than it takes to forget an engine.
+        cluster.wait(60).await;
+        assert!(cluster.is_right(WHOLE_REPLAY), "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ingestor_that_returns_leaves_a_right_index_alone() {
+    let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+    let owner = Machine::Ingestor(cluster.ingestors_of(SHORT_REPLAY)[0]);
+    cluster.take(Step::Separate(owner, Machine::Store)).await;
+    cluster.fill(SHORT_REPLAY, 1).await;
+    cluster.wait(6).await;
+
+    cluster.take(Step::StopEngine(SHORT_REPLAY)).await;
+    cluster.wait(3).await;
+    cluster.take(Step::StartEngine(SHORT_REPLAY)).await;
+    cluster.wait(12).await;
+    cluster.fill(SHORT_REPLAY, 20).await;
+    cluster.wait(1).await;
+    assert!(cluster.is_right(SHORT_REPLAY));
+
+    cluster.take(Step::MendAll).await;
+    cluster.wait(20).await;
+    assert!(cluster.is_right(SHORT_REPLAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() {
+    for is_busy in [false, true] {
+        let mut cluster = Cluster::settled(5, Rules::NEWEST, 2).await;
+        cluster.is_busy.fill(is_busy);
+        for ingestor in [0, 1, 0, 1] {
+            cluster.take(Step::StopIngestor(ingestor)).await;
+            cluster.wait(6).await;
+            cluster.take(Step::StartIngestor(ingestor)).await;
+            cluster.wait(1).await;
+            assert!(cluster.is_exact(NO_REPLAY));
+        }
+
+        cluster.is_busy.fill(false);
+        cluster.wait(15).await;
+        assert!((0..KEPT.len()).all(|engine| cluster.is_right(engine)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_silence_costs_an_engine_without_a_replay_nothing() {
+    let mut cluster = Cluster::settled(6, Rules::NEWEST, 1).await;
+    let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(NO_REPLAY));
+    cluster.take(silence).await;
+    cluster.fill(NO_REPLAY, 10).await;
+    cluster.wait(15).await;
+    assert!(!cluster.is_exact(NO_REPLAY));
+
+    cluster.take(Step::MendAll).await;
+    cluster.wait(4).await;
+    assert!(cluster.is_right(NO_REPLAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_that_is_lost_with_its_ingestor_is_forgotten_by_the_next() {
+    let mut cluster = Cluster::settled(7, Rules::NEWEST, 1).await;
+    cluster.take(Step::KillIngestor(0)).await;
+    cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
+    cluster.take(Step::StartIngestor(1)).await;
+
+    cluster.wait(FORGET_AFTER.as_secs() + 15).await;
+    assert_eq!(cluster.scorer.known(&publisher(WHOLE_REPLAY)).cursor, None);
+    assert_eq!(cluster.scorer.leases(), 1);
+}

@@ -1,0 +1,116 @@
+//! A replica's copy of the ingestors' leases.
+//!
+//! A dead ingestor says nothing, so a lease lapses by this process's clock at the moment of a
+//! question.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use proto_model::{Hearing, IngestorId, Lease, LeaseTerm, LeasedPublisher, Publisher, Timestamp};
+use tokio::time::Instant;
+
+/// When the deltas that are being applied were current.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DeltaTime {
+    /// The store applied them `delay` before they arrived.
+    Live { arrived: Instant, delay: Duration },
+    /// They are of a snapshot that began to arrive at this time, and may have any age.
+    Snapshot(Instant),
+}
+
+/// The leases that name one publisher, each with its `unheard_since`.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NamingLeases(Vec<(IngestorId, Option<Timestamp>)>);
+
+#[derive(Debug, Default)]
+pub(super) struct ReplicatedLeases {
+    by_ingestor: BTreeMap<IngestorId, RenewedLease>,
+}
+
+#[derive(Debug)]
+struct RenewedLease {
+    lease: Lease,
+    /// The renewal was `age` old at `known_at`.
+    known_at: Instant,
+    age: Duration,
+}
+
+impl ReplicatedLeases {
+    /// Returns the list that `publishers` replaces.
+    pub(super) fn renew(
+        &mut self,
+        term: LeaseTerm,
+        publishers: Option<&Arc<[LeasedPublisher]>>,
+        time: DeltaTime,
+    ) -> Arc<[LeasedPublisher]> {
+        let before = self.end(term.ingestor);
+        let publishers = Arc::clone(publishers.unwrap_or(&before));
+
+        let (known_at, age) = match time {
+            DeltaTime::Live { arrived, delay } => (arrived, delay),
+            // Only the wall clock can tell this age. If the store's is ahead, a lease lasts at most
+            // once more. If it is behind, the next renewal corrects the age.
+            DeltaTime::Snapshot(began) => {
+                let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+                let age = now.saturating_sub(Duration::from_micros(term.renewed_at.0));
+                (Instant::now(), age.max(began.elapsed()))
+            }
+        };
+
+        let renewed = RenewedLease {
+            lease: Lease { term, publishers },
+            known_at,
+            age,
+        };
+        self.by_ingestor.insert(term.ingestor, renewed);
+        before
+    }
+
+    /// Returns the lease's list.
+    pub(super) fn end(&mut self, ingestor: IngestorId) -> Arc<[LeasedPublisher]> {
+        let ended = self.by_ingestor.remove(&ingestor);
+        ended.map_or_else(Arc::default, |ended| ended.lease.publishers)
+    }
+
+    pub(super) fn naming(&self, publisher: &Publisher) -> NamingLeases {
+        let entries = self.by_ingestor.iter().filter_map(|(ingestor, renewed)| {
+            let entry = renewed.lease.entry_of(publisher)?;
+            Some((*ingestor, entry.unheard_since))
+        });
+        NamingLeases(entries.collect())
+    }
+
+    /// As [`Hearing::unheard_for`].
+    pub(super) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
+        let mut hearing = Hearing::default();
+        for (ingestor, unheard_since) in &naming.0 {
+            if let Some(renewed) = self.by_ingestor.get(ingestor) {
+                let elapsed = now.saturating_duration_since(renewed.known_at);
+                let elapsed = elapsed.saturating_add(renewed.age);
+                hearing.add(&renewed.lease.term, *unheard_since, elapsed);
+            }
+        }
+        hearing.unheard_for()
+    }
+}
+
+/// The publishers whose entries differ between two sorted lists. Some occur twice.
+pub(super) fn differing<'a>(
+    before: &'a [LeasedPublisher],
+    after: &'a [LeasedPublisher],
+) -> Vec<&'a Publisher> {
+    let mut before = before.iter().peekable();
+    let mut differing = Vec::new();
+    for entry in after {
+        while let Some(gone) = before.next_if(|old| old.publisher < entry.publisher) {
+            differing.push(&gone.publisher);
+        }
+        if before.next_if_eq(&entry).is_none() {
+            differing.push(&entry.publisher);
+        }
+    }
+
+    differing.extend(before.map(|gone| &gone.publisher));
+    differing
+}

@@ -1,0 +1,105 @@
+//! Trust follows the ingestors' leases.
+
+use std::time::Duration;
+
+use indexer_store::{IndexWriter, clock};
+use proto_api::v1::Trust;
+use proto_model::{
+    Batch, Command, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Revision,
+    RouteRecorded, Timestamp,
+};
+use scorer_server::{ModelsSettings, ScorerSettings, index_listing};
+
+use crate::common::{World, publisher, space, stored, tokens};
+
+const ENGINES: [&str; 3] = ["c/a:1", "c/b:1", "c/c:1"];
+
+async fn fill(world: &World) {
+    let space = space("m", None, 4);
+    for engine in ENGINES {
+        let changes = vec![stored(&space, &tokens(1, 8), Medium::Gpu)];
+        world.publish(&publisher(engine, 0), &space, changes).await;
+    }
+}
+
+/// `listed` has positions in [`ENGINES`], each with whether it is heard.
+fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> LeaseRenewal {
+    let entry = |&(engine, is_heard): &(usize, bool)| LeasedPublisher {
+        publisher: publisher(ENGINES[engine], 0),
+        unheard_since: (!is_heard).then(|| Timestamp(clock().0 - 60_000_000)),
+    };
+    LeaseRenewal {
+        term: LeaseTerm {
+            ingestor: IngestorId(ingestor),
+            number,
+            version: number,
+            renewed_at: RouteRecorded::BY_STORE,
+            heard_at: Timestamp(u64::MAX),
+            is_leaving: false,
+        },
+        publishers: Some(listed.iter().map(entry).collect()),
+        ended: Vec::new(),
+    }
+}
+
+/// Which engines are `exact`. An answer and the listing must agree on it.
+async fn exact(world: &World) -> Vec<bool> {
+    let answer = world.score_tokens("m", tokens(1, 9)).await;
+    let rows = answer.endpoints.iter();
+    let scored: Vec<_> = rows.map(|row| (row.trust(), row.unheard_ms > 0)).collect();
+
+    let (rows, _) = index_listing(world.scorer.scoring()).expect("listed");
+    let listed = rows.iter().map(|row| (row.trust(), row.unheard_ms > 0));
+    assert!(listed.eq(scored.iter().copied()));
+
+    let is_exact = |(trust, is_unheard)| {
+        assert_eq!(trust == Trust::Suspect, is_unheard);
+        trust == Trust::Exact
+    };
+    scored.into_iter().map(is_exact).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_publisher_that_a_lease_names_is_exact_only_while_some_lease_hears_it() {
+    let world = World::new().await;
+    let renew = |renewal| world.append(Command::RenewLease(renewal));
+
+    // The lease comes before the publishers' first messages.
+    renew(renewal(1, 1, &[(0, true), (1, false)])).await;
+    fill(&world).await;
+    assert_eq!(exact(&world).await, [true, false, true]);
+
+    renew(renewal(2, 1, &[(1, true)])).await;
+    assert_eq!(exact(&world).await, [true, true, true]);
+
+    tokio::time::advance(Lease::DURATION + Duration::from_secs(1)).await;
+    assert_eq!(exact(&world).await, [false, false, true]);
+
+    let taking_over = LeaseRenewal {
+        ended: vec![(IngestorId(1), 1)],
+        ..renewal(2, 2, &[(0, true), (1, false)])
+    };
+    renew(taking_over).await;
+    assert_eq!(exact(&world).await, [true, false, true]);
+
+    let answer = world.score_tokens("m", tokens(1, 9)).await;
+    assert!(answer.endpoints[1].unheard_ms >= 60_000);
+}
+
+#[tokio::test]
+async fn a_lease_that_lapsed_before_the_scorer_started_counts_as_lapsed() {
+    let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
+    let mut lapsed = renewal(1, 1, &[(0, true)]);
+    lapsed.term.renewed_at = Timestamp(clock().0 - 3_600_000_000);
+    for renewal in [lapsed, renewal(2, 1, &[(1, true)])] {
+        let commands = vec![Command::RenewLease(renewal)];
+        let appended = world.store.append(&Batch { commands }).await;
+        appended.expect("appended");
+    }
+
+    world.follow();
+    let replica = world.scorer.scoring().replicas().first();
+    replica.reached(Revision(0)).await;
+    fill(&world).await;
+    assert_eq!(exact(&world).await, [false, true, true]);
+}
