@@ -191,7 +191,7 @@ spec:
   - {name: http, port: 7501, targetPort: http}
 ---
 # Source: kvatlas/templates/ingestor.yaml
-# Ingestors find each other by this name, and divide the engines among themselves.
+# This name stands for the address of every ingestor, ready or not.
 apiVersion: v1
 kind: Service
 metadata:
@@ -314,8 +314,6 @@ spec:
         - --set=epp.pool.name="vllm-qwen3-32b"
         - --set=epp.pool.namespace="$(NAMESPACE)"
         - --set=epp.kubernetes=true
-        - --set=ingest.peers=["http://vllm-qwen3-32b-ingestors:7501"]
-        - --set=ingest.peer_name=vllm-qwen3-32b-ingestor
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE

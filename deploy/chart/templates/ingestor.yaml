@@ -28,7 +28,7 @@ spec:
 {{- if not $small }}
   - {name: http, port: 7501, targetPort: http}
 ---
-# Ingestors find each other by this name, and divide the engines among themselves.
+# This name stands for the address of every ingestor, ready or not.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,10 +42,6 @@ spec:
   - {name: http, port: 7501, targetPort: http}
 ---
 {{- $args := prepend (include "kvatlas.poolArgs" . | fromJsonArray) "ingestor" }}
-{{- if not (hasKey (.Values.config.ingest | default dict) "peers") }}
-{{- $args = append $args (printf `--set=ingest.peers=["%s://%s-ingestors:7501"]` (include "kvatlas.scheme" .) $name) }}
-{{- $args = append $args (printf "--set=ingest.peer_name=%s-ingestor" $name) }}
-{{- end }}
 {{- $role := dict "root" $ "name" "ingestor" "role" "ingestor" "settings" .Values.ingestor "grace" 40
   "args" $args "ports" (dict "events" 5557 "http" 7501) "account" (ne (include "kvatlas.discovery" .) "dns") }}
 {{ include "kvatlas.deployment" $role }}

@@ -175,7 +175,7 @@ impl Driver {
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
             MonitorRequest::Leave(answer) => {
                 self.publishers.leave();
-                self.leaving = Some(answer).filter(|_| !self.publishers.is_handed_over());
+                self.leaving = Some(answer);
             }
         }
     }
@@ -317,7 +317,7 @@ impl Driver {
         if *self.division.borrow() != division {
             self.division.send_replace(division);
         }
-        if self.leaving.is_some() && self.publishers.is_handed_over() {
+        if self.publishers.is_handed_over() {
             self.leaving = None;
         }
     }

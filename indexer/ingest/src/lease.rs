@@ -54,7 +54,8 @@ pub(crate) struct Standing<'a> {
 pub(crate) struct LeaseKeeper {
     id: IngestorId,
     number: u64,
-    is_leaving: bool,
+    /// The number of the first renewal that says that the ingestor is stopping.
+    leaving_from: Option<u64>,
     entries: BTreeMap<Publisher, Entry>,
     /// The entries as the newest renewal listed them, and that list's version.
     list: Arc<[LeasedPublisher]>,
@@ -88,7 +89,7 @@ impl LeaseKeeper {
         Self {
             id,
             number: 0,
-            is_leaving: false,
+            leaving_from: None,
             entries: BTreeMap::new(),
             list: Arc::default(),
             version: 1,
@@ -222,15 +223,17 @@ impl LeaseKeeper {
 
     /// Asks the other ingestors to take over.
     pub(crate) fn leave(&mut self) {
-        self.is_leaving = true;
+        self.leaving_from = Some(self.number + 1);
     }
 
-    /// Whether the ingestor can stop without a break in the hearing that another could prevent.
+    /// Whether the ingestor can stop without a break in the hearing that another could prevent. It is
+    /// asked after an answer, because a successor may have started just now.
     pub(crate) fn is_handed_over(&self) -> bool {
         let is_awaited = |(publisher, entry): (&Publisher, &Entry)| {
             entry.is_heard() && entry.is_dialled && !self.others.hear(publisher)
         };
-        !self.others.has_successor() || !self.entries.iter().any(is_awaited)
+        let has_told = self.leaving_from.is_some_and(|first| first <= self.number);
+        has_told && (!self.others.has_successor() || !self.entries.iter().any(is_awaited))
     }
 
     fn term(&self, version: u64, heard_at: Timestamp) -> LeaseTerm {
@@ -240,7 +243,7 @@ impl LeaseKeeper {
             version,
             renewed_at: RouteRecorded::BY_STORE,
             heard_at,
-            is_leaving: self.is_leaving,
+            is_leaving: self.leaving_from.is_some(),
         }
     }
 

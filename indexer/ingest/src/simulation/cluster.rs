@@ -30,7 +30,7 @@ use self::scorer::Scorer;
 use self::store::{Store, StoreLink};
 use super::Random;
 use super::network::{Machine, Network, address_of, events_port};
-use crate::{Expiry, IngestSettings, Ingestor, PoolEngine, RankSockets};
+use crate::{ConnectSettings, Expiry, IngestSettings, Ingestor, PoolEngine, RankSockets};
 
 const INGESTORS: usize = 3;
 
@@ -198,6 +198,8 @@ impl Cluster {
         });
         let settings = IngestSettings {
             bind: Vec::new(),
+            // Settings must name a source of events. No engine is at this one.
+            connect: vec![ConnectSettings::new("tcp://10.9.9.9:1")],
             replay_pause: Duration::from_secs(1),
             ..IngestSettings::default()
         };

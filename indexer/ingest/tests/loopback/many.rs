@@ -102,7 +102,8 @@ async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
     rig.expect(&flood, Trust::Exact).await;
 }
 
-/// Holds back the batches of the engine `flood` until the semaphore has a permit.
+/// Holds back the batches of the engine `flood` until the semaphore has a permit. One that renews
+/// the lease passes, because every new engine would wait for it.
 struct SlowForFlood(Arc<EmbeddedStore>, Arc<Semaphore>);
 
 #[async_trait::async_trait]
@@ -110,7 +111,7 @@ impl IndexWriter for SlowForFlood {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let flood = publisher(&Engine::new("flood", 1));
         let of_flood = |it: &Command| matches!(it, Command::Events(it) if it.publisher == flood);
-        if batch.commands.iter().any(of_flood) {
+        if batch.commands.iter().any(of_flood) && batch.renewal().is_none() {
             drop(self.1.acquire().await);
         }
         self.0.append(batch).await

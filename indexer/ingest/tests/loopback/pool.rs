@@ -242,7 +242,8 @@ async fn a_restart_ends_the_blocks_of_an_engine_that_connects_but_not_its_new_on
     connect(&mut peers, &engine, &rig).await;
     listed.run = 1;
     follow(&rig, &[&listed]);
-    rig.expect(&engine, Trust::Exact).await;
+    // Only its first message tells whose the new connection is.
+    rig.expect(&engine, Trust::Suspect).await;
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
     // The news of a restart comes after the new process has published.

@@ -198,17 +198,24 @@ fn publisher(
     found
 }
 
-/// An ingestor that has lost the connection reports that itself.
+/// An ingestor that has lost the connection reports that itself. An engine that has restarted is
+/// heard with its first event.
 fn unheard(
     endpoint: &EndpointInfo,
     subject: &str,
     context: &PublisherContext<'_>,
 ) -> Option<Diagnosis> {
-    if context.disconnected.contains(subject) && !context.may_be_idle(subject) {
+    let is_connected = context.connected.contains(subject) || context.may_be_idle(subject);
+    let is_explained = if is_connected {
+        endpoint.next_sequence == 0
+    } else {
+        context.disconnected.contains(subject)
+    };
+    if is_explained {
         return None;
     }
 
-    let advice = if context.connected.contains(subject) || context.may_be_idle(subject) {
+    let advice = if is_connected {
         "an ingestor is connected, and cannot confirm that the store is up to date: check the \
          network to the engine and to the store. An engine without a replay_endpoint is confirmed \
          by its next event"
