@@ -132,7 +132,7 @@ impl LeaseKeeper {
 
         let Some(clock) = self.clock else {
             return LeaseRenewal {
-                term: self.term(0, Timestamp::default()),
+                term: self.term(0, RouteRecorded::BY_STORE),
                 publishers: None,
                 ended: Vec::new(),
             };
@@ -176,7 +176,7 @@ impl LeaseKeeper {
             self.list_sent_at = None;
         }
 
-        self.others.replace(table, now);
+        self.others.replace(table, asked_at, now);
         self.adopt_lapsed(now);
         self.release_taken_over()
     }
@@ -193,7 +193,7 @@ impl LeaseKeeper {
     /// What the other ingestors say of a publisher, for the time after `since`.
     pub(crate) fn witness(&self, publisher: &Publisher, since: Instant) -> Witness {
         match self.clock {
-            Some(clock) => self.others.witness(publisher, clock.at_most(since)),
+            Some(clock) => self.others.witness(publisher, since, clock),
             None => Witness::Nobody,
         }
     }

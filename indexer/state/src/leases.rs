@@ -7,7 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use proto_model::{Delta, IngestorId, Lease, LeaseRenewal, LeaseTerm};
+use proto_model::{Delta, IngestorId, Lease, LeaseRenewal, LeaseTerm, Timestamp};
+
+/// How far an ingestor's reckoning of the store's clock may be ahead, in microseconds. The clocks of
+/// two leaders differ a little.
+const CLOCK_AHEAD_MAX: u64 = 200_000;
 
 #[derive(Debug, Clone, Default)]
 pub struct StoredLeases {
@@ -19,7 +23,7 @@ impl StoredLeases {
     /// always know a lease for the publishers that it takes over.
     pub fn apply(&mut self, renewal: &LeaseRenewal, deltas: &mut Vec<Delta>) {
         let term = LeaseTerm {
-            heard_at: renewal.term.heard_at.min(renewal.term.renewed_at),
+            heard_at: credible_heard_at(&renewal.term),
             ..renewal.term
         };
 
@@ -69,4 +73,16 @@ impl StoredLeases {
         self.by_ingestor.remove(&ingestor);
         deltas.push(Delta::LeaseEnded { ingestor });
     }
+}
+
+/// A time in the future was reckoned by a clock that the store no longer has, so it may be of any
+/// age. The lease then counts as lapsed until its next renewal.
+fn credible_heard_at(term: &LeaseTerm) -> Timestamp {
+    let now = term.renewed_at;
+    if term.heard_at.0 <= now.0.saturating_add(CLOCK_AHEAD_MAX) {
+        return term.heard_at.min(now);
+    }
+
+    let lapsed = Lease::DURATION.as_micros() as u64 + 1;
+    Timestamp(now.0.saturating_sub(lapsed))
 }

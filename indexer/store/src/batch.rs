@@ -153,6 +153,9 @@ fn stamp(command: Command, now: Timestamp) -> Command {
         }
         Command::RenewLease(mut renewal) if renewal.term.renewed_at == RouteRecorded::BY_STORE => {
             renewal.term.renewed_at = now;
+            if renewal.term.heard_at == RouteRecorded::BY_STORE {
+                renewal.term.heard_at = now;
+            }
             Command::RenewLease(renewal)
         }
         other => other,

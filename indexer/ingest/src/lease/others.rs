@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank, Timestamp};
+use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank};
 use tokio::time::Instant;
 
 use super::RENEWAL_INTERVAL;
+use super::clock::StoreClock;
 use crate::order::Witness;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
@@ -21,7 +22,8 @@ pub(super) struct OtherLeases {
     own: IngestorId,
     is_alone: bool,
     by_ingestor: BTreeMap<IngestorId, OtherLease>,
-    read_at: Option<Instant>,
+    /// When the leases were last asked for, and when that answer came.
+    last_read: Option<(Instant, Instant)>,
 }
 
 #[derive(Debug)]
@@ -29,6 +31,8 @@ struct OtherLease {
     lease: Lease,
     /// How long it has gone without a renewal while this ingestor could renew its own.
     silent_for: Duration,
+    /// Its last renewal came after this time. `None` until one is seen to happen.
+    renewed_after: Option<Instant>,
 }
 
 /// The leases of the running ingestors that keep their engines.
@@ -44,27 +48,36 @@ impl OtherLeases {
             own,
             is_alone,
             by_ingestor: BTreeMap::new(),
-            read_at: None,
+            last_read: None,
         }
     }
 
-    pub(super) fn replace(&mut self, table: LeaseTable, now: Instant) {
+    pub(super) fn replace(&mut self, table: LeaseTable, asked_at: Instant, now: Instant) {
+        let last_read = self.last_read.replace((asked_at, now));
+        let last_asked_at = last_read.map(|(asked_at, _)| asked_at);
+
         // While the store was away, the others could not renew either.
-        let read_before = self.read_at.replace(now).unwrap_or(now);
-        let elapsed = (now - read_before).min(RENEWAL_INTERVAL * 3 / 2);
+        let elapsed = last_read.map_or(Duration::ZERO, |(_, answered_at)| now - answered_at);
+        let elapsed = elapsed.min(RENEWAL_INTERVAL * 3 / 2);
 
         let before = std::mem::take(&mut self.by_ingestor);
         for lease in table.leases {
             let term = lease.term;
             let age = Duration::from_micros(table.now.0.saturating_sub(term.renewed_at.0));
-            let silent_for = match before.get(&term.ingestor) {
-                Some(known) if known.lease.term.number == term.number => known.silent_for + elapsed,
-                Some(_) => age.min(elapsed),
-                None => age,
+            let (silent_for, renewed_after) = match before.get(&term.ingestor) {
+                Some(known) if known.lease.term.number == term.number => {
+                    (known.silent_for + elapsed, known.renewed_after)
+                }
+                Some(_) => (age.min(elapsed), last_asked_at),
+                None => (age, None),
             };
 
             if term.ingestor != self.own {
-                let other = OtherLease { lease, silent_for };
+                let other = OtherLease {
+                    lease,
+                    silent_for,
+                    renewed_after,
+                };
                 self.by_ingestor.insert(term.ingestor, other);
             }
         }
@@ -86,9 +99,18 @@ impl OtherLeases {
         self.running().any(|lease| lease.hears(publisher))
     }
 
-    pub(super) fn witness(&self, publisher: &Publisher, since: Timestamp) -> Witness {
-        let confirms =
-            |other: &OtherLease| other.lease.term.heard_at > since && other.lease.hears(publisher);
+    /// A time in a lease alone proves nothing, because the store's clock may have gone back since.
+    pub(super) fn witness(
+        &self,
+        publisher: &Publisher,
+        since: Instant,
+        clock: StoreClock,
+    ) -> Witness {
+        let confirms = |other: &OtherLease| {
+            other.renewed_after >= Some(since)
+                && other.lease.term.heard_at > clock.at_most(since)
+                && other.lease.hears(publisher)
+        };
 
         if self.witnesses().any(confirms) {
             Witness::Confirms

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use proto_model::{
     Batch, Command, IngestorId, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher, Publisher,
-    RouteRecorded, Timestamp,
+    RouteRecorded,
 };
 use tokio::time::Instant;
 
@@ -114,7 +114,7 @@ impl Written {
                 number,
                 version: self.stored_version.unwrap_or(number),
                 renewed_at: RouteRecorded::BY_STORE,
-                heard_at: Timestamp(u64::MAX),
+                heard_at: RouteRecorded::BY_STORE,
                 is_leaving: false,
             },
             publishers: sends_list.then(|| self.publishers.iter().map(heard).collect()),

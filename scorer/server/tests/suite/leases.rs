@@ -34,7 +34,7 @@ fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> LeaseRenewal
             number,
             version: number,
             renewed_at: RouteRecorded::BY_STORE,
-            heard_at: Timestamp(u64::MAX),
+            heard_at: RouteRecorded::BY_STORE,
             is_leaving: false,
         },
         publishers: Some(listed.iter().map(entry).collect()),
@@ -91,6 +91,7 @@ async fn a_lease_that_lapsed_before_the_scorer_started_counts_as_lapsed() {
     let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let mut lapsed = renewal(1, 1, &[(0, true)]);
     lapsed.term.renewed_at = Timestamp(clock().0 - 3_600_000_000);
+    lapsed.term.heard_at = lapsed.term.renewed_at;
     for renewal in [lapsed, renewal(2, 1, &[(1, true)])] {
         let commands = vec![Command::RenewLease(renewal)];
         let appended = world.store.append(&Batch { commands }).await;

@@ -11,8 +11,8 @@ use super::scorer::{Known, Scorer};
 use super::{Violation, publisher};
 use crate::simulation::network::{Machine, Network};
 
-/// An ingestor has taken an engine over this long after it has connected.
-const SETTLING_TIME: Duration = Duration::from_secs(6);
+/// An engine that is heard this long after a connection was made has been heard since then.
+const SETTLING_TIME: Duration = Duration::from_secs(13);
 
 /// I14: whatever is answered as `exact` and `live` was true a lease ago.
 ///
@@ -104,8 +104,9 @@ impl UnbrokenHearing {
                 return Err(Violation::Overruled(engine.number));
             }
             // An idle engine without a replay may have sent what nobody received.
-            connection.right =
-                right.filter(|_| connection.right.is_some() || !known.content.is_empty());
+            if store.is_live_and_exact(&publisher(engine.number)) && !known.content.is_empty() {
+                connection.right = right;
+            }
         }
         Ok(())
     }

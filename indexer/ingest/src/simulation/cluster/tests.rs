@@ -225,7 +225,7 @@ async fn an_ingestor_that_returns_leaves_a_right_index_alone() {
     cluster.take(Step::StopEngine(SHORT_REPLAY)).await;
     cluster.wait(3).await;
     cluster.take(Step::StartEngine(SHORT_REPLAY)).await;
-    cluster.wait(12).await;
+    cluster.wait(16).await;
     cluster.fill(SHORT_REPLAY, 20).await;
     cluster.wait(1).await;
     assert!(cluster.is_right(SHORT_REPLAY));
