@@ -149,6 +149,9 @@ impl Fleet {
         let mut sent = 0;
         while more(sent) {
             sent += self.send_next(|_, _| {}).await?;
+
+            // Sending never waits once the subscriber has gone, and the task could not be aborted.
+            tokio::task::coop::consume_budget().await;
         }
         Ok(sent)
     }
