@@ -111,10 +111,12 @@ ingestor:
   resources:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 2Gi}
+# The requests of scorers and nodes fit 1,000 engines. Their limits leave room for a second index,
+# which a process holds while it loads a snapshot in the place of its own.
 scorer:
   replicas: 2
   resources:
-    requests: {cpu: "1", memory: 8Gi}
+    requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
 store:
   # Added nodes join by themselves. Fewer need `shrinkTo` (docs/install.md#store-nodes).
@@ -123,7 +125,7 @@ store:
   # Set it to 0 when the store grows again, because a value from before confirms no shrinking.
   shrinkTo: null
   resources:
-    requests: {cpu: "1", memory: 8Gi}
+    requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
   persistence: {size: 20Gi, storageClass: null}
   # `store.redis` of docs/configuration.md, such as {urls: ["redis://redis:6379"]}: no nodes

@@ -509,7 +509,7 @@ spec:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
           timeoutSeconds: 2
-        resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"8Gi"}}
+        resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"3Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -598,7 +598,7 @@ spec:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
           timeoutSeconds: 2
-        resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"8Gi"}}
+        resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"3Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
