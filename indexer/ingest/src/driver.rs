@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use indexer_store::{AppendError, Appended, IndexWriter};
-use proto_model::{Batch, Command, LeaseTable, Publisher};
+use proto_model::{Batch, Command, LeaseTable, Publisher, Rules};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -69,6 +69,8 @@ pub(crate) struct Driver {
 struct FinishedAppend {
     works: Vec<PublisherWork>,
     has_renewal: bool,
+    /// Whether a store of an older format refuses the batch.
+    needs_leases: bool,
     answer: Result<Appended, AppendError>,
     started_at: Instant,
 }
@@ -239,6 +241,7 @@ impl Driver {
 
     fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>) {
         let has_renewal = batch.renewal().is_some();
+        let needs_leases = batch.rules_needed() >= Rules::THIRD;
         if !works.is_empty() {
             self.appends_with_work += 1;
             let messages = message_count(&works) as f64;
@@ -265,6 +268,7 @@ impl Driver {
             FinishedAppend {
                 works,
                 has_renewal,
+                needs_leases,
                 answer,
                 started_at,
             }
@@ -294,9 +298,9 @@ impl Driver {
                     self.finish_renewal(appended.leases);
                 }
             }
-            // The renewal may be what the store refuses, so the work is tried again without one.
+            // The work is tried again as at a store without leases.
             Err(AppendError::Refused { .. } | AppendError::TooLarge { .. })
-                if finished.has_renewal =>
+                if finished.needs_leases =>
             {
                 self.finish_renewal(None);
                 for work in finished.works {

@@ -53,8 +53,9 @@
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
 //!
 //! A `Reset` or an empty `Gap` names the incarnation that was known when it was decided, however long
-//! it then waits. Every `Gap`, and a `Reset` for an engine that was replaced, first waits for what the
-//! other ingestors have heard (`doubt`).
+//! it then waits. Every `Gap` and `Reset` first waits for what the other ingestors have heard
+//! (`doubt`). Beside other ingestors, a `Reset` that does not blame the engine's clock is sent as
+//! `Restart`, which keeps their late messages out of the next incarnation.
 
 mod doubt;
 mod engine;
@@ -173,6 +174,8 @@ pub(crate) struct Sequencer {
     verification: Option<Verification>,
     confirmation: Confirmation,
     doubt: Doubt,
+    /// Whether the store knows `Restart`, and has other writers.
+    may_restart: bool,
     /// The number of the newest pause or replay.
     runs: u64,
     /// The replay and the pause that the driver has yet to start.
@@ -201,11 +204,17 @@ impl Sequencer {
             verification: None,
             confirmation: Confirmation::default(),
             doubt: Doubt::default(),
+            may_restart: false,
             runs: 0,
             replay: None,
             pause: None,
             notes: Vec::new(),
         }
+    }
+
+    /// `Restart` came with the same format as leases.
+    pub(crate) fn set_store_has_leases(&mut self, has_leases: bool) {
+        self.may_restart = has_leases && !self.settings.is_alone;
     }
 
     /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an
@@ -332,7 +341,7 @@ impl Sequencer {
                 // counts.
                 self.failed_replay.take_if(|(expected, _)| *expected < next);
             }
-            Work::Reset { .. } => self.after_reset(),
+            Work::Reset { .. } | Work::Restart { .. } => self.after_reset(),
             Work::Messages(messages) => self.messages_done(messages, outcome, before),
         }
         self.note_outcome(outcome);

@@ -408,6 +408,8 @@ impl Publishers {
         let ready_before = known.sequencer.ready_bytes();
         let held_before = known.sequencer.held_bytes();
         let was_recovering = known.sequencer.recovering();
+        let has_leases = self.lease.is_established();
+        known.sequencer.set_store_has_leases(has_leases);
         let result = change(known, &self.context);
 
         let has_lease = self.lease.is_in_use();

@@ -20,8 +20,8 @@
 //!
 //! Without stream ids the rules have two limits:
 //!
-//! - A reset leaves no floor, so a late message 0 of the ended incarnation passes as the first of the
-//!   new one.
+//! - `Reset` leaves no floor, so a late message of the ended incarnation passes if it has the expected
+//!   sequence. Writers use `Restart` instead, unless the engine's clock went back.
 //! - A new incarnation whose first visible message has the expected sequence looks like the old one.
 //!   So a writer with a new connection and no replay appends an empty `Gap`.
 
@@ -151,14 +151,20 @@ impl PublisherPosition {
         }
     }
 
+    /// The position of the next incarnation, of which nothing is known yet.
+    pub(crate) fn after_end(&self) -> Self {
+        Self {
+            floor: self.floor.max(self.last).filter(|floor| is_known(*floor)),
+            ..Self::default()
+        }
+    }
+
     /// The position of the new incarnation that `message` reveals.
     pub(crate) fn after_restart(&self, message: &Message) -> Self {
         Self {
             stream: message.stream,
-            next: 0,
-            floor: self.floor.max(self.last).filter(|floor| is_known(*floor)),
-            last: None,
             shown: Some(message.timestamp),
+            ..self.after_end()
         }
     }
 }

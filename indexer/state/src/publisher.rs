@@ -156,6 +156,11 @@ impl PublisherState {
         self.begin_incarnation(PublisherPosition::after_reset(), context);
     }
 
+    /// Ends the incarnation because a writer knows that its engine has ended.
+    pub(crate) fn end(&mut self, context: &mut ApplyContext<'_>) {
+        self.begin_incarnation(self.position.after_end(), context);
+    }
+
     fn begin_incarnation(&mut self, position: PublisherPosition, context: &mut ApplyContext<'_>) {
         // The engine may have been started with other groups.
         self.spaces.retain(|known| !known.is_group);

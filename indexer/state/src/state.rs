@@ -68,7 +68,11 @@ impl State {
             Command::Reset {
                 publisher,
                 incarnation,
-            } => self.apply_reset(publisher, *incarnation, deltas),
+            } => self.apply_reset(publisher, *incarnation, PublisherState::reset, deltas),
+            Command::Restart {
+                publisher,
+                incarnation,
+            } => self.apply_reset(publisher, *incarnation, PublisherState::end, deltas),
             Command::EndpointRemoved { endpoint, rank } => {
                 self.remove_endpoint(endpoint, *rank, deltas);
                 Outcome::default()
@@ -267,6 +271,7 @@ impl State {
         &mut self,
         publisher: &Publisher,
         incarnation: Incarnation,
+        begin_next: fn(&mut PublisherState, &mut ApplyContext<'_>),
         deltas: &mut Vec<Delta>,
     ) -> Outcome {
         let Some(state) = self.publishers.get(publisher) else {
@@ -277,7 +282,7 @@ impl State {
         }
 
         self.change(publisher, deltas, |state, context| {
-            state.reset(context);
+            begin_next(state, context);
             Outcome {
                 restarted: true,
                 ..Outcome::default()

@@ -18,8 +18,8 @@ use openraft::{
 use proto_api::v1::RaftHeader;
 use proto_model::{
     Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, Endpoint,
-    HistoryId, Holder, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium,
-    Publisher, Rank, Revision, Rules, Timestamp,
+    HistoryId, Holder, Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher,
+    Medium, Publisher, Rank, Revision, Rules, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -225,6 +225,18 @@ fn drains_in_a_batch_and_in_an_image() {
     assert_bytes(&command, &[&[7, 1, 4], records].concat());
     assert_bytes(&ImagePiece::Drains(vec![record]), &[&[9], records].concat());
     assert_bytes(&ImagePiece::EndedDrains(vec![DrainId(4)]), &[10, 1, 4]);
+}
+
+#[test]
+fn a_restart_in_a_batch() {
+    let command = Command::Restart {
+        publisher: Publisher {
+            endpoint: Endpoint::new("c", "a").expect("a valid address"),
+            rank: Rank(6),
+        },
+        incarnation: Incarnation(2),
+    };
+    assert_bytes(&command, b"\x09\x01c\x01a\x06\x02");
 }
 
 /// Leases came with format 5 too.

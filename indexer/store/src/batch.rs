@@ -22,7 +22,9 @@ fn command(command: &Command) -> usize {
     match command {
         Command::Events(events) => events_weight(events),
         Command::Gap { publisher, .. } => publisher_weight(publisher) + 4 * FIELD,
-        Command::Reset { publisher, .. } => publisher_weight(publisher) + 2 * FIELD,
+        Command::Reset { publisher, .. } | Command::Restart { publisher, .. } => {
+            publisher_weight(publisher) + 2 * FIELD
+        }
         Command::EndpointRemoved { endpoint, .. } => endpoint_weight(endpoint) + 3 * FIELD,
         Command::RouteRecorded(route) => {
             publisher_weight(&route.publisher) + (7 + route.keys.len()) * FIELD

@@ -54,9 +54,7 @@ impl Sequencer {
         }
 
         self.confirmation.withdraw();
-        if self.begin_reset(ResetCause::Replaced(self.incarnation())) {
-            self.raise_doubt(Note::ResetNeeded);
-        }
+        self.reset_because(ResetCause::Ended(self.incarnation()));
     }
 
     /// Makes a publisher whose replay is empty known to the state, as `exact` and without blocks.

@@ -167,25 +167,23 @@ impl Sequencer {
 
     /// Ends the incarnation that the state knows, because the engine's messages show a restart.
     pub(super) fn reset(&mut self) {
-        if self.begin_reset(ResetCause::Restarted(self.incarnation())) {
-            self.notes.push(Note::ResetNeeded);
-        }
+        self.reset_because(ResetCause::Contradicted(self.incarnation()));
     }
 
-    /// New messages are held back until the reset is appended. False if one is under way already.
-    pub(super) fn begin_reset(&mut self, cause: ResetCause) -> bool {
+    /// New messages are held back until the reset is appended.
+    pub(super) fn reset_because(&mut self, cause: ResetCause) {
         // The messages held so far belong to the incarnation that ends.
         self.held.take();
         self.confirmation.dropped = None;
         if matches!(self.phase, SequencerPhase::Resetting) {
-            return false;
+            return;
         }
 
         self.ready.clear();
         self.ready.push_back(AppendStep::Reset(cause));
         self.replay = None;
         self.phase = SequencerPhase::Resetting;
-        true
+        self.raise_doubt(Note::ResetNeeded);
     }
 
     /// Fetches the new incarnation from its beginning.
@@ -266,8 +264,11 @@ impl Sequencer {
         let is_empty = end == ReplayEnd::Complete && last.is_none() && newest < Some(from);
         if is_empty && known.is_some_and(|cursor| cursor.next > 0) {
             // The engine has not reached a sequence that the state has seen, so it has restarted.
-            self.stale.reset_for(0);
-            return self.reset();
+            // After a `Restart`, a clock that went back still needs its one `Reset`.
+            if !self.may_restart {
+                self.stale.reset_for(0);
+            }
+            return self.reset_because(ResetCause::Ended(self.incarnation()));
         }
 
         self.failed_replay = newest.map(|newest| (expected, newest));

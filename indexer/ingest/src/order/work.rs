@@ -24,6 +24,10 @@ pub(crate) enum Work {
     Reset {
         incarnation: Incarnation,
     },
+    /// The same, where the engine's clock is not in doubt.
+    Restart {
+        incarnation: Incarnation,
+    },
 }
 
 impl Work {
@@ -71,6 +75,9 @@ impl Sequencer {
                     self.after_reset();
                     return self.next_work(messages, bytes);
                 };
+                if self.may_restart && !matches!(cause, ResetCause::Contradicted(_)) {
+                    return Some(Work::Restart { incarnation });
+                }
                 Some(Work::Reset { incarnation })
             }
             Some(&AppendStep::MarkSuspect(incarnation)) => {
@@ -95,7 +102,11 @@ impl Sequencer {
             Work::Messages(messages) => self.put_messages_back(messages),
             Work::Gap { next, .. } => self.ready.push_front(AppendStep::Gap { next }),
             Work::Reset { incarnation } => {
-                let cause = ResetCause::Restarted(Some(incarnation));
+                let cause = ResetCause::Contradicted(Some(incarnation));
+                self.ready.push_front(AppendStep::Reset(cause));
+            }
+            Work::Restart { incarnation } => {
+                let cause = ResetCause::Ended(Some(incarnation));
                 self.ready.push_front(AppendStep::Reset(cause));
             }
             Work::AskCursor => {}
@@ -136,6 +147,10 @@ impl Sequencer {
                 publisher,
                 incarnation: *incarnation,
                 next: *next,
+            },
+            Work::Restart { incarnation } => Command::Restart {
+                publisher,
+                incarnation: *incarnation,
             },
             Work::Reset { incarnation } => Command::Reset {
                 publisher,
@@ -194,10 +209,10 @@ pub(super) type KnownIncarnation = Option<Incarnation>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResetCause {
-    /// The engine's messages show it.
-    Restarted(KnownIncarnation),
-    /// The pool says that another process has the engine's address.
-    Replaced(KnownIncarnation),
+    /// The engine's messages do not fit the stored ones, perhaps because its clock went back.
+    Contradicted(KnownIncarnation),
+    /// Another process has the engine's address, and has sent nothing yet.
+    Ended(KnownIncarnation),
     /// The incarnation has only the placeholder that made the publisher known.
     Placeholder,
 }
@@ -206,7 +221,7 @@ impl ResetCause {
     /// The incarnation to end, where the state has this cursor.
     fn ends(self, cursor: Cursor) -> Option<Incarnation> {
         match self {
-            Self::Restarted(known) | Self::Replaced(known) => known.or(Some(cursor.incarnation)),
+            Self::Contradicted(known) | Self::Ended(known) => known.or(Some(cursor.incarnation)),
             Self::Placeholder => {
                 let has_only_placeholder = cursor.next == 1 && cursor.timestamp.0 == 0;
                 has_only_placeholder.then_some(cursor.incarnation)
@@ -216,11 +231,11 @@ impl ResetCause {
 }
 
 impl AppendStep {
-    /// Whether the step rests on what this ingestor has *not* received.
+    /// Whether the step lowers the trust or drops blocks on this ingestor's word alone.
     pub(super) fn is_doubt(&self) -> bool {
-        matches!(
+        !matches!(
             self,
-            Self::Gap { .. } | Self::MarkSuspect(_) | Self::Reset(ResetCause::Replaced(_))
+            Self::Message(_) | Self::Reset(ResetCause::Placeholder)
         )
     }
 

@@ -90,9 +90,10 @@ impl Naive {
                 self.routes.expire(until.0);
                 Outcome::default()
             }
-            Command::Configure { .. } | Command::ChangeDrains(_) | Command::RenewLease(_) => {
-                Outcome::default()
-            }
+            Command::Configure { .. }
+            | Command::ChangeDrains(_)
+            | Command::RenewLease(_)
+            | Command::Restart { .. } => Outcome::default(),
         }
     }
 

@@ -40,9 +40,9 @@ pub(crate) struct Judged {
 pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
     batch.commands.iter().filter_map(|command| match command {
         Command::Events(events) => Some(&events.publisher.endpoint),
-        Command::Gap { publisher, .. } | Command::Reset { publisher, .. } => {
-            Some(&publisher.endpoint)
-        }
+        Command::Gap { publisher, .. }
+        | Command::Reset { publisher, .. }
+        | Command::Restart { publisher, .. } => Some(&publisher.endpoint),
         Command::EndpointRemoved { endpoint, .. } => Some(endpoint),
         Command::RouteRecorded(_)
         | Command::Expire { .. }
@@ -113,7 +113,9 @@ impl<'a> Judge<'a> {
     fn command(&mut self, command: &Command) -> Result<(Outcome, Option<Vec<Command>>), LinkError> {
         match command {
             Command::Events(events) => self.events(events),
-            Command::Gap { publisher, .. } | Command::Reset { publisher, .. } => {
+            Command::Gap { publisher, .. }
+            | Command::Reset { publisher, .. }
+            | Command::Restart { publisher, .. } => {
                 let outcome = self.apply(publisher, command)?;
                 let replacement = outcome.refused.is_some().then(Vec::new);
                 Ok((outcome, replacement))

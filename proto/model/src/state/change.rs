@@ -83,6 +83,12 @@ pub enum Command {
     /// Says which publishers an ingestor hears, the commands before it included. If it is the last
     /// command of its batch, the store answers with all leases.
     RenewLease(LeaseRenewal),
+    /// As `Reset`, where the engine's clock is not in doubt. Messages of the incarnation that ends stay
+    /// stale, however late another writer appends them.
+    Restart {
+        publisher: Publisher,
+        incarnation: Incarnation,
+    },
 }
 
 impl Command {
@@ -97,7 +103,7 @@ impl Command {
             | Self::RouteRecorded(_)
             | Self::Expire { .. } => Rules::FIRST,
             Self::Configure { configuration, .. } => configuration.rules,
-            Self::ChangeDrains(_) | Self::RenewLease(_) => Rules::THIRD,
+            Self::ChangeDrains(_) | Self::RenewLease(_) | Self::Restart { .. } => Rules::THIRD,
         }
     }
 }

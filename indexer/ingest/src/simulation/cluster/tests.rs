@@ -236,6 +236,28 @@ async fn an_ingestor_that_returns_leaves_a_right_index_alone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
+    let mut cluster = Cluster::settled(8, Rules::NEWEST, 2).await;
+    let owner = Machine::Ingestor(cluster.ingestors_of(WHOLE_REPLAY)[0]);
+    cluster.take(Step::Separate(owner, Machine::Store)).await;
+    cluster.fill(WHOLE_REPLAY, 80).await;
+
+    // The engine's next run reaches a sequence that waits at the first ingestor.
+    cluster
+        .take(Step::Separate(owner, Machine::Engine(WHOLE_REPLAY)))
+        .await;
+    cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
+    cluster.wait(3).await;
+    cluster.take(Step::StartEngine(WHOLE_REPLAY)).await;
+    cluster.wait(16).await;
+    cluster.fill(WHOLE_REPLAY, 50).await;
+
+    cluster.take(Step::Mend(owner, Machine::Store)).await;
+    cluster.wait(20).await;
+    assert!(cluster.is_right(WHOLE_REPLAY));
+}
+
+#[tokio::test(start_paused = true)]
 async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() {
     for is_busy in [false, true] {
         let mut cluster = Cluster::settled(5, Rules::NEWEST, 2).await;

@@ -111,9 +111,18 @@ fn gap(wire: v1::Gap) -> Result<Command, InvalidBatch> {
 }
 
 fn reset(wire: v1::Reset) -> Result<Command, InvalidBatch> {
+    let publisher = publisher(wire.publisher)?;
+    let incarnation = Incarnation(wire.incarnation);
+    if wire.trusts_clock {
+        return Ok(Command::Restart {
+            publisher,
+            incarnation,
+        });
+    }
+
     Ok(Command::Reset {
-        publisher: publisher(wire.publisher)?,
-        incarnation: Incarnation(wire.incarnation),
+        publisher,
+        incarnation,
     })
 }
 

@@ -22,9 +22,14 @@ impl From<&Command> for v1::Command {
             Command::Reset {
                 publisher,
                 incarnation,
+            }
+            | Command::Restart {
+                publisher,
+                incarnation,
             } => WireCommand::Reset(v1::Reset {
                 publisher: Some(publisher.into()),
                 incarnation: incarnation.0,
+                trusts_clock: matches!(command, Command::Restart { .. }),
             }),
             Command::EndpointRemoved { endpoint, rank } => {
                 WireCommand::EndpointRemoved(v1::EndpointRemoved {
