@@ -62,6 +62,8 @@ pub(crate) struct Driver {
     appends: FuturesUnordered<BoxFuture<'static, FinishedAppend>>,
     /// Those of `appends` that have more than a renewal.
     appends_with_work: usize,
+    /// Whether the last renewal was in a batch that the store found too large.
+    renews_alone: bool,
     division: watch::Sender<Division>,
     leaving: Option<oneshot::Sender<()>>,
 }
@@ -95,6 +97,7 @@ impl Driver {
             publishers,
             appends: FuturesUnordered::new(),
             appends_with_work: 0,
+            renews_alone: false,
             division,
             leaving: None,
         }
@@ -226,8 +229,10 @@ impl Driver {
         }
     }
 
+    /// A renewal has company only when publishers wait for it, so that no large batch delays it.
     fn append_with_renewal(&mut self) {
-        let (mut batch, works) = if self.publishers.is_lease_established() {
+        let is_alone = std::mem::take(&mut self.renews_alone);
+        let (mut batch, works) = if !is_alone && self.publishers.can_share_renewal() {
             self.publishers.release_waiting();
             self.publishers.take_batch(self.limits, true)
         } else {
@@ -296,6 +301,16 @@ impl Driver {
                 }
                 if finished.has_renewal {
                     self.finish_renewal(appended.leases);
+                }
+            }
+            // Work and renewal are tried again apart, which shows which of them is too large.
+            Err(AppendError::TooLarge { .. })
+                if finished.has_renewal && !finished.works.is_empty() =>
+            {
+                self.renews_alone = true;
+                self.publishers.repeat_renewal();
+                for work in finished.works {
+                    self.publishers.put_back(work);
                 }
             }
             // The work is tried again as at a store without leases.

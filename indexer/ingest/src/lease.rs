@@ -40,6 +40,9 @@ pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(5);
 /// a changing fleet add to the store's log.
 const PAUSE_PER_PUBLISHER: Duration = Duration::from_micros(50);
 
+/// Senders choose their publishers' names, so evicted ones stay in the lease only up to here.
+const ENTRIES_MAX: usize = 20_000;
+
 /// How one publisher stands when the lease is renewed.
 pub(crate) struct Standing<'a> {
     pub(crate) publisher: &'a Publisher,
@@ -107,8 +110,7 @@ impl LeaseKeeper {
         !self.is_refused
     }
 
-    /// Until the store has told its time, a renewal only asks for it and has no effect. The store
-    /// may refuse such a renewal, so it has a batch of its own.
+    /// Whether the store has answered a [greeting](Self::greeting).
     pub(crate) fn is_established(&self) -> bool {
         self.clock.is_some()
     }
@@ -120,26 +122,26 @@ impl LeaseKeeper {
         (!self.is_in_flight).then_some(earliest)
     }
 
-    /// The next renewal. `standings` has every publisher that the ingestor knows.
-    pub(crate) fn renewal<'a>(
-        &mut self,
-        standings: impl Iterator<Item = Standing<'a>>,
-        now: Instant,
-    ) -> LeaseRenewal {
-        self.number += 1;
-        self.renewed_at = Some(now);
-        self.is_in_flight = true;
+    /// A renewal without effect, because no store has a list of version 0. Its answer tells the
+    /// store's time, and whether the store has leases at all.
+    pub(crate) fn greeting(&mut self, now: Instant) -> LeaseRenewal {
+        self.begin_renewal(now);
+        LeaseRenewal {
+            term: self.term(0, RouteRecorded::BY_STORE),
+            publishers: None,
+            ended: Vec::new(),
+        }
+    }
 
+    /// The next renewal. `standings` has every publisher that the ingestor knows.
+    pub(crate) fn renewal(&mut self, standings: &[Standing<'_>], now: Instant) -> LeaseRenewal {
         let Some(clock) = self.clock else {
-            return LeaseRenewal {
-                term: self.term(0, RouteRecorded::BY_STORE),
-                publishers: None,
-                ended: Vec::new(),
-            };
+            return self.greeting(now);
         };
 
+        self.begin_renewal(now);
         for standing in standings {
-            self.update_entry(&standing, clock, now);
+            self.update_entry(standing, clock, now);
         }
         self.update_list();
 
@@ -181,12 +183,16 @@ impl LeaseKeeper {
         self.release_taken_over()
     }
 
-    /// The store has not taken the renewal, or knows no leases.
-    pub(crate) fn refused(&mut self) {
+    pub(crate) fn not_appended(&mut self) {
         self.is_in_flight = false;
+        self.list_sent_at = None;
+    }
+
+    /// The store takes no leases.
+    pub(crate) fn refused(&mut self) {
+        self.not_appended();
         self.is_refused = true;
         self.clock = None;
-        self.list_sent_at = None;
         self.others.clear();
     }
 
@@ -217,6 +223,17 @@ impl LeaseKeeper {
         self.entries.remove(publisher);
     }
 
+    /// The ingestor had no room for the publisher, which is still in the store. It expires like an
+    /// adopted one.
+    pub(crate) fn evicted(&mut self, publisher: &Publisher, now: Instant) {
+        if self.entries.len() > ENTRIES_MAX {
+            return self.forget(publisher);
+        }
+        if let Some(entry) = self.entries.get_mut(publisher) {
+            *entry = Entry::unheard(entry.heard_at, now);
+        }
+    }
+
     pub(crate) fn division(&self) -> Division {
         self.others.division()
     }
@@ -234,6 +251,12 @@ impl LeaseKeeper {
         };
         let has_told = self.leaving_from.is_some_and(|first| first <= self.number);
         has_told && (!self.others.has_successor() || !self.entries.iter().any(is_awaited))
+    }
+
+    fn begin_renewal(&mut self, now: Instant) {
+        self.number += 1;
+        self.renewed_at = Some(now);
+        self.is_in_flight = true;
     }
 
     fn term(&self, version: u64, heard_at: Timestamp) -> LeaseTerm {

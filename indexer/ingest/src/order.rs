@@ -53,8 +53,8 @@
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
 //!
 //! A `Reset` or an empty `Gap` names the incarnation that was known when it was decided, however long
-//! it then waits. Every `Gap` and `Reset` first waits for what the other ingestors have heard
-//! (`doubt`). Beside other ingestors, a `Reset` that does not blame the engine's clock is sent as
+//! it then waits. Beside other ingestors, every `Gap` and `Reset` first waits for what they have
+//! heard (`doubt`). There a `Reset` that does not blame the engine's clock is sent as
 //! `Restart`, which keeps their late messages out of the next incarnation.
 
 mod doubt;
@@ -226,7 +226,7 @@ impl Sequencer {
 
         self.awaits_first_message = !self.is_replayable();
         if self.awaits_first_message {
-            // A publisher that is still without messages in the store is heard at once.
+            // If the store still has none of its messages, there is nothing to continue.
             if self.expected() == 0 {
                 self.verify(true);
             }

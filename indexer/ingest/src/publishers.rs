@@ -36,6 +36,10 @@ const HELD_BYTES: usize = 64 << 20;
 /// Estimated bytes of one publisher in a batch. Others wait while the store applies them.
 const COMMAND_BYTES: usize = 256 << 10;
 
+/// Short replays wait for their end only while fewer bytes are pending. The driver must go on reading
+/// the replays, so this is well below its limit.
+const HELD_REPLAY_BYTES: usize = 8 << 20;
+
 /// Publishers without a connection that are examined when one must be evicted.
 const EVICTION_CANDIDATES: usize = 16;
 
@@ -334,7 +338,7 @@ impl Publishers {
                 .find(|name| self.is_idle(name))
                 .map(Arc::clone)?;
             self.remove(&evicted);
-            self.lease.forget(&evicted);
+            self.lease.evicted(&evicted, Instant::now());
         }
 
         let publisher = Arc::new(stream.publisher.clone());
@@ -442,7 +446,8 @@ impl Publishers {
         }
         start_replay_tasks(known, publisher, &self.replayer);
 
-        let is_held_back = has_lease && known.awaits_end_of_replay();
+        let is_held_back =
+            has_lease && self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();
         if known.sequencer.has_work() && !known.queued && !is_held_back {
             known.queued = true;
             if self.ready.is_empty() {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank};
 use tokio::time::Instant;
 
-use super::RENEWAL_INTERVAL;
 use super::clock::StoreClock;
+use super::{HEARD_WITHIN, RENEWAL_INTERVAL};
 use crate::order::Witness;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
@@ -24,6 +24,8 @@ pub(super) struct OtherLeases {
     by_ingestor: BTreeMap<IngestorId, OtherLease>,
     /// When the leases were last asked for, and when that answer came.
     last_read: Option<(Instant, Instant)>,
+    /// When the store last came back. The others may then be behind without having lost a message.
+    store_back_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -49,12 +51,19 @@ impl OtherLeases {
             is_alone,
             by_ingestor: BTreeMap::new(),
             last_read: None,
+            store_back_at: None,
         }
     }
 
     pub(super) fn replace(&mut self, table: LeaseTable, asked_at: Instant, now: Instant) {
         let last_read = self.last_read.replace((asked_at, now));
         let last_asked_at = last_read.map(|(asked_at, _)| asked_at);
+
+        if now - asked_at >= TAKE_OVER_AFTER {
+            self.store_back_at = Some(now);
+        }
+        self.store_back_at
+            .take_if(|back_at| now - *back_at > HEARD_WITHIN);
 
         // While the store was away, the others could not renew either.
         let elapsed = last_read.map_or(Duration::ZERO, |(_, answered_at)| now - answered_at);
@@ -112,9 +121,12 @@ impl OtherLeases {
                 && other.lease.hears(publisher)
         };
 
+        let may_catch_up =
+            |lease: &Lease| self.store_back_at.is_some() && lease.entry_of(publisher).is_some();
+
         if self.witnesses().any(confirms) {
             Witness::Confirms
-        } else if self.hear(publisher) {
+        } else if self.hear(publisher) || self.running().any(may_catch_up) {
             Witness::Undecided
         } else {
             Witness::Nobody

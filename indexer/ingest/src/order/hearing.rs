@@ -59,20 +59,22 @@ impl Sequencer {
         self.confirmation.withdraw();
     }
 
-    /// The newest confirmed time. If the lease is renewed in the batch of the command in flight,
-    /// `with_command` counts that command, so that readers get messages and trust at once.
-    pub(crate) fn heard_at(&mut self, with_command: bool) -> Option<Instant> {
-        if self.awaits_witness() {
-            return None;
-        }
+    /// Confirms the newest sign of life if the store is up to date, and returns the newest confirmed
+    /// time. A publisher that waits for a witness has none.
+    pub(crate) fn confirm(&mut self) -> Option<Instant> {
         if self.is_up_to_date() {
             self.confirmation.confirmed = self.confirmation.received;
         }
+        self.confirmation
+            .confirmed
+            .filter(|_| !self.awaits_witness())
+    }
 
-        let taken = self.confirmation.taken;
-        let counted = taken.filter(|taken| with_command && taken.is_in_order);
-        let by_command = counted.and_then(|taken| taken.confirms);
-        self.confirmation.confirmed.max(by_command)
+    /// The time that the command in flight confirms, if the state is certain to take it as it is. A
+    /// renewal in the same batch may claim it, so that readers get messages and trust at once.
+    pub(crate) fn confirmed_by_command(&self) -> Option<Instant> {
+        let taken = self.confirmation.taken?;
+        taken.confirms.filter(|_| taken.is_in_order)
     }
 
     /// Whether the store has all that was received.

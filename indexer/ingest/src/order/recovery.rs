@@ -274,6 +274,15 @@ impl Sequencer {
         self.failed_replay = newest.map(|newest| (expected, newest));
         self.confirmation.lacks_replay = end != ReplayEnd::Complete && newest.is_none();
         self.release_held(last);
+
+        // If the engine is idle now, no later message reveals that the newest ones were dropped.
+        if let Some((replayed, _)) = last.filter(|_| end == ReplayEnd::Complete)
+            && let Some(dropped) = self.confirmation.dropped
+            && dropped > replayed
+        {
+            self.confirmation.dropped = None;
+            self.pause();
+        }
     }
 
     pub(super) fn is_replayable(&self) -> bool {
@@ -282,7 +291,7 @@ impl Sequencer {
 
     /// Whether the replay socket must be probed until it answers.
     pub(crate) fn replay_unanswered(&self) -> bool {
-        self.unanswered
+        self.unanswered || self.confirmation.lacks_replay
     }
 
     /// Continues with live messages, as after a new connection to an engine without a replay

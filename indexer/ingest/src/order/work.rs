@@ -100,7 +100,9 @@ impl Sequencer {
         self.in_flight = false;
         match work {
             Work::Messages(messages) => self.put_messages_back(messages),
-            Work::Gap { next, .. } => self.ready.push_front(AppendStep::Gap { next }),
+            Work::Gap { incarnation, next } if incarnation == self.incarnation() => {
+                self.ready.push_front(AppendStep::Gap { next });
+            }
             Work::Reset { incarnation } => {
                 let cause = ResetCause::Contradicted(Some(incarnation));
                 self.ready.push_front(AppendStep::Reset(cause));
@@ -109,7 +111,8 @@ impl Sequencer {
                 let cause = ResetCause::Ended(Some(incarnation));
                 self.ready.push_front(AppendStep::Reset(cause));
             }
-            Work::AskCursor => {}
+            // That gap is about an incarnation that has ended.
+            Work::Gap { .. } | Work::AskCursor => {}
         }
     }
 

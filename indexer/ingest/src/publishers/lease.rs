@@ -5,6 +5,7 @@
 //! connection up to date go with a renewal too, so that readers get them and their trust at once.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use proto_model::{LeaseRenewal, LeaseTable, Publisher};
@@ -28,33 +29,47 @@ impl Publishers {
         self.lease.earliest_renewal(Instant::now())
     }
 
-    /// Whether a renewal may share its batch with other commands.
-    pub(crate) fn is_lease_established(&self) -> bool {
-        self.lease.is_established()
+    /// Whether publishers wait to go in the batch of the next renewal, and may.
+    pub(crate) fn can_share_renewal(&self) -> bool {
+        self.has_waiting() && self.lease.is_established()
     }
 
     /// The renewal that is to follow `works` in their batch.
     pub(crate) fn renewal(&mut self, works: &[PublisherWork]) -> LeaseRenewal {
         self.wants_renewal = false;
         let now = Instant::now();
+        if !self.lease.is_established() {
+            return self.lease.greeting(now);
+        }
+
         let in_batch: HashSet<_> = works.iter().map(|(publisher, _)| publisher).collect();
         let dials_all = !self.settings.connect.is_empty();
+        let mut standings = Vec::with_capacity(self.known.len());
+        for (publisher, known) in &mut self.known {
+            let sequencer = &mut known.sequencer;
+            let confirmed = sequencer.confirm();
+            let with_batch = sequencer
+                .confirmed_by_command()
+                .filter(|_| in_batch.contains(publisher));
+            if with_batch.is_some() || sequencer.is_up_to_date() {
+                known.is_joining = false;
+            }
+            sequencer.ask_witnesses(now);
 
-        let standings = self.known.iter_mut().map(|(publisher, known)| {
-            let is_in_batch = in_batch.contains(publisher);
-            let before = known.sequencer.heard_at(false);
-            let heard_at = known.sequencer.heard_at(is_in_batch);
-            known.is_joining &= heard_at == before && !known.sequencer.is_up_to_date();
-            known.sequencer.ask_witnesses(now);
-
-            Standing {
+            standings.push(Standing {
                 publisher,
-                heard_at,
+                heard_at: confirmed.max(with_batch),
                 is_connected: !known.connections.is_empty(),
                 is_dialled: known.is_pooled || dials_all,
-            }
-        });
-        self.lease.renewal(standings, now)
+            });
+        }
+        self.lease.renewal(&standings, now)
+    }
+
+    /// The last renewal was not appended, for no fault of its own.
+    pub(crate) fn repeat_renewal(&mut self) {
+        self.lease.not_appended();
+        self.want_renewal();
     }
 
     /// The store has answered a renewal; with `None` it has not taken it.
@@ -103,12 +118,21 @@ impl Publishers {
     }
 
     /// The publishers that this ingestor answers for, which have no connection here and which no other
-    /// ingestor hears.
+    /// ingestor hears. An idle engine that connects here is named only by its next message, so an
+    /// adopted publisher may be behind any silent connection from its host.
     pub(crate) fn absent(&self) -> Vec<Publisher> {
+        let silent_hosts: HashSet<_> = self.silent_hosts().into_iter().collect();
+        let may_be_idle = |publisher: &Publisher| {
+            let address = publisher.endpoint.address();
+            let with_port = address.parse().map(|socket: SocketAddr| socket.ip());
+            let host = with_port.or_else(|_| address.trim_matches(['[', ']']).parse());
+            host.is_ok_and(|host| silent_hosts.contains(&host))
+        };
+
         let adopted = self
             .lease
             .disconnected()
-            .filter(|publisher| !self.known.contains_key(*publisher));
+            .filter(|publisher| !self.known.contains_key(*publisher) && !may_be_idle(publisher));
         let known = self.disconnected.iter().map(AsRef::as_ref);
 
         known

@@ -97,7 +97,8 @@ async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
         quiet.store(&mut peers, true).await;
         rig.expect(&quiet, Trust::Exact).await;
     }
-    assert!(heard().await < 2 * 1024);
+    let stored = rig.cursor(&flood).map_or(0, |cursor| cursor.next);
+    assert!(heard().await < stored + 2 * 1024);
     gate.add_permits(1);
     rig.expect(&flood, Trust::Exact).await;
 }

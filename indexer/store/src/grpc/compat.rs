@@ -137,6 +137,7 @@ impl Written {
             self.renewed_at = None;
         }
 
+        // Every stored publisher is in `publishers` now, so a list that is no shorter has them all.
         let has_all = stored.filter(|stored| stored.publishers.len() >= self.publishers.len());
         self.stored_version = has_all.map(|stored| stored.term.version);
     }
