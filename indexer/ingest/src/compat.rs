@@ -8,7 +8,7 @@ use crate::IngestSettings;
 
 /// Those ingestors ask their `ingest.peers` which engines to leave alone. An empty answer makes them
 /// hear all.
-pub(crate) fn claims_route() -> Router {
+pub fn claims_route() -> Router {
     let no_claims = || async { Json(Map::<String, Value>::new()) };
     Router::new().route("/v1/ingest/claims", get(no_claims))
 }

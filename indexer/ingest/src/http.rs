@@ -13,7 +13,7 @@ use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 
-use crate::{IngestReport, Monitor, compat, cursors};
+use crate::{IngestReport, Monitor, cursors};
 
 /// The number of ranks to look up in the store if the request names none.
 const RANKS_LOOKED_UP: u32 = 256;
@@ -28,7 +28,6 @@ pub fn http_routes(monitor: Monitor, store: Arc<dyn IndexWriter>) -> Router {
         .route("/v1/ingest", get(report))
         .route("/v1/endpoints", delete(remove))
         .with_state(RouteState { monitor, store })
-        .merge(compat::claims_route())
 }
 
 #[derive(Clone)]

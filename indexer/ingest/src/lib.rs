@@ -48,6 +48,7 @@ mod zmtp;
 use simulation::network;
 
 pub use address::{AddressError, TcpAddress};
+pub use compat::claims_route;
 pub use expiry::{Expiry, StoredPublishers, cursors};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use http::http_routes;

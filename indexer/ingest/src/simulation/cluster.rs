@@ -306,7 +306,8 @@ impl Cluster {
             let cursor = known
                 .cursor
                 .map(|cursor| (cursor.incarnation.0, cursor.next, cursor.trust));
-            format!("{cursor:?} at {:?}", self.ingestors_of(engine))
+            let leases = self.observer.hearing(&publisher(engine));
+            format!("{cursor:?} at {:?}, in {leases}", self.ingestors_of(engine))
         });
         let engines = engines.collect::<Vec<_>>().join("; ");
         self.trace

@@ -55,7 +55,8 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     cluster::join(config, process, Role::Ingestor, http.address()?.port());
 
     let page = dashboard::routes(config, process);
-    process.serve_http(http, ingestor.routes().merge(page));
+    let routes = ingestor.routes().merge(indexer_ingest::claims_route());
+    process.serve_http(http, routes.merge(page));
     if config.epp.is_used() {
         let following = pool_engines::follow_pool(config.clone(), ingestor.monitor());
         process.spawn_until_stop("engines' event sources", following);

@@ -83,6 +83,12 @@ impl Scorer {
             && hearing.unheard_for().is_none()
     }
 
+    /// The number of leases that list the publisher as heard.
+    pub(super) fn hearing(&self, publisher: &Publisher) -> usize {
+        let leases = self.leases.values();
+        leases.filter(|(lease, _)| lease.hears(publisher)).count()
+    }
+
     pub(super) fn leases(&self) -> usize {
         self.leases.len()
     }
