@@ -63,6 +63,8 @@ pub(crate) struct Publishers {
     wants_renewal: bool,
     /// Publishers whose next command waits for a renewal of the lease.
     waiting: Vec<Arc<Publisher>>,
+    /// Whether one has begun to wait since the last renewal was made. It may be `ready` again by now.
+    is_renewal_awaited: bool,
     pending_bytes: usize,
     held_bytes: usize,
 }
@@ -88,6 +90,7 @@ impl Publishers {
             lease: LeaseKeeper::new(id, settings.is_alone),
             wants_renewal: true,
             waiting: Vec::new(),
+            is_renewal_awaited: false,
             settings,
             context,
             replayer,
@@ -211,6 +214,7 @@ impl Publishers {
             };
             if !will_renew && self.needs_renewal(&publisher) {
                 self.waiting.push(publisher);
+                self.is_renewal_awaited = true;
                 self.want_renewal();
                 continue;
             }

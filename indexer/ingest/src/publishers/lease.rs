@@ -31,12 +31,13 @@ impl Publishers {
 
     /// Whether publishers wait to go in the batch of the next renewal, and may.
     pub(crate) fn can_share_renewal(&self) -> bool {
-        self.has_waiting() && self.lease.is_established()
+        self.is_renewal_awaited && self.lease.is_established()
     }
 
     /// The renewal that is to follow `works` in their batch.
     pub(crate) fn renewal(&mut self, works: &[PublisherWork]) -> LeaseRenewal {
         self.wants_renewal = false;
+        self.is_renewal_awaited = false;
         let now = Instant::now();
         if !self.lease.is_established() {
             return self.lease.greeting(now);

@@ -94,6 +94,11 @@ impl Cluster {
         }
         self.run_for(3 * FORGET_AFTER).await?;
 
+        let before = self.store.history.revision();
+        self.run_for(seconds(3)).await?;
+        let appends = self.store.history.revision().0 - before.0;
+        assert!(appends <= 4 * INGESTORS as u64, "one renewal a second");
+
         for engine in &self.engines {
             has_healed(&self.scorer, engine)?;
         }
