@@ -6,6 +6,7 @@
 //! are pending in all, the driver stops reading the queue.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -24,7 +25,7 @@ use crate::lease::{Division, RENEWAL_INTERVAL};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
 use crate::publishers::{PublisherWork, Publishers};
-use crate::receive::queue::{Inbound, yield_if_slice_used};
+use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
 use crate::settings::IngestSettings;
 
@@ -33,6 +34,9 @@ const PENDING_BYTES: usize = 32 << 20;
 
 /// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
 const APPENDS: usize = 4;
+
+/// The most messages that the driver takes from the queue before it looks at its other inputs.
+const INBOUND_BURST: usize = 32;
 
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
@@ -106,6 +110,8 @@ impl Driver {
     /// Runs until the queue is closed and everything in it has been appended.
     pub(crate) async fn run(mut self, mut inputs: DriverInputs) {
         let mut is_queue_open = true;
+        let time_slice = TimeSlice::new(&self.settings);
+        let mut batch_timer = pin!(tokio::time::sleep_until(Instant::now()));
         let mut known_losses = self.writer.losses();
         let mut upkeep = tokio::time::interval(RENEWAL_INTERVAL);
         upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -115,11 +121,16 @@ impl Driver {
                 return;
             }
             self.append_if_due();
-            yield_if_slice_used();
+            time_slice.yield_if_used();
 
             let has_capacity =
                 !self.is_store_closed() && self.publishers.pending_bytes() < PENDING_BYTES;
             let due = self.next_due();
+
+            // Setting a timer takes the runtime's lock, so it is set once for each batch.
+            if let Some(due) = due.filter(|due| *due != batch_timer.deadline()) {
+                batch_timer.as_mut().reset(due);
+            }
 
             tokio::select! {
                 Some(finished) = self.appends.next() => self.finish_append(finished),
@@ -133,9 +144,9 @@ impl Driver {
                         self.publishers.verify();
                     }
                 }
-                () = sleep_until(due), if due.is_some() => {}
+                () = &mut batch_timer, if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
-                    Some(inbound) => self.handle_inbound(inbound),
+                    Some(inbound) => self.handle_burst(inbound, &mut inputs.inbound),
                     None => is_queue_open = false,
                 },
                 Some(replayed) = inputs.replayed.recv(), if has_capacity => {
@@ -149,6 +160,21 @@ impl Driver {
                     is_queue_open = false;
                 }
             }
+        }
+    }
+
+    /// Handles `first` and the messages that wait behind it, until they fill a batch.
+    fn handle_burst(&mut self, first: Inbound, queue: &mut mpsc::Receiver<Inbound>) {
+        self.handle_inbound(first);
+
+        for _ in 1..INBOUND_BURST {
+            if self.publishers.pending_bytes() >= self.limits.bytes {
+                return;
+            }
+            let Ok(inbound) = queue.try_recv() else {
+                return;
+            };
+            self.handle_inbound(inbound);
         }
     }
 
@@ -369,11 +395,4 @@ impl Driver {
 
 fn message_count(works: &[PublisherWork]) -> usize {
     works.iter().map(|(_, work)| work.messages().len()).sum()
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
-    }
 }

@@ -25,7 +25,7 @@ use crate::translate::{PayloadReader, PayloadSettings};
 use crate::zmtp::{
     Budget, Heartbeat, Incoming, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError,
 };
-use queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
+use queue::{ConnectionId, Inbound, LiveMessage, QueueSender};
 use resolver::{PublisherResolver, StreamCache};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
@@ -215,7 +215,7 @@ impl Receiver<'_> {
             if !is_queued {
                 return ZmtpError::Closed;
             }
-            yield_if_slice_used();
+            self.context.queue.time_slice.yield_if_used();
         }
     }
 

@@ -80,6 +80,10 @@ pub struct IngestSettings {
     /// heard by nobody.
     #[serde(skip)]
     pub is_alone: bool,
+    /// Whether the process answers `Score` on other threads, to which the ingestor's threads must
+    /// offer their cores during a flood of events.
+    #[serde(skip)]
+    pub yields_to_queries: bool,
     /// Most messages in one batch.
     #[serde(skip)]
     pub batch_messages: usize,
@@ -124,6 +128,7 @@ impl Default for IngestSettings {
             cluster: "default".to_owned(),
             models: Vec::new(),
             is_alone: false,
+            yields_to_queries: false,
             batch_messages: 1024,
             backoff: Backoff::default(),
             parallel_replays: 16,

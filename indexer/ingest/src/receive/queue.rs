@@ -87,6 +87,7 @@ pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
     bytes: Budget,
     share_bytes: usize,
+    pub(crate) time_slice: TimeSlice,
     metrics: IngestMetrics,
 }
 
@@ -100,6 +101,7 @@ impl QueueSender {
             queue,
             bytes: Budget::new(settings.queue_budget()),
             share_bytes: SHARE_BYTES.min(settings.queue_budget() / 4),
+            time_slice: TimeSlice::new(settings),
             metrics: metrics.clone(),
         };
         (sender, receiver)
@@ -154,23 +156,36 @@ impl QueueSender {
 /// How long a thread at either end of the queue works before it offers its core to others.
 const TIME_SLICE: Duration = Duration::from_micros(200);
 
-/// Offers this thread's core to others if it has worked for a whole [`TIME_SLICE`].
+/// Lets the threads that answer `Score` in this process run during a flood of events.
 ///
 /// A thread that never blocks keeps its core until the next scheduler tick, which takes
-/// milliseconds. If the process also serves `Score`, calls wait that long although they have their
-/// own runtime. At the highest event rate, on two cores shared with other work, the p99 of `Score`
-/// is 5 to 10 ms, and 16 to 19 ms without yielding (`loadtest-bench score`).
-pub(crate) fn yield_if_slice_used() {
-    thread_local! {
-        static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
+/// milliseconds. Calls wait that long although they have their own runtime. At the highest event
+/// rate, on two cores shared with other work, the p99 of `Score` is 5 to 10 ms, and 16 to 19 ms
+/// without yielding (`loadtest-bench score`). Other processes do not yield, because that takes a
+/// system call, and on a busy machine loses the processor's caches to another program.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimeSlice {
+    is_limited: bool,
+}
+
+impl TimeSlice {
+    pub(crate) fn new(settings: &IngestSettings) -> Self {
+        Self {
+            is_limited: settings.yields_to_queries,
+        }
     }
 
-    if SINCE
-        .get()
-        .is_none_or(|since| since.elapsed() >= TIME_SLICE)
-    {
-        std::thread::yield_now();
-        SINCE.set(Some(Instant::now()));
+    /// Offers this thread's core to others if it last did so [`TIME_SLICE`] ago or more.
+    pub(crate) fn yield_if_used(self) {
+        thread_local! {
+            static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
+        }
+
+        let is_used = |since: Instant| since.elapsed() >= TIME_SLICE;
+        if self.is_limited && SINCE.get().is_none_or(is_used) {
+            std::thread::yield_now();
+            SINCE.set(Some(Instant::now()));
+        }
     }
 }
 

@@ -108,7 +108,9 @@ pub(crate) async fn start_all(
         pool = Some(Pool::open(configured).await?);
     }
     let config = &with_policy_model(configured, pool.as_ref()).await?;
-    let ingest_settings = wiring::ingest(config)?;
+    let mut ingest_settings = wiring::ingest(config)?;
+    // A gateway's requests run on the ingestor's own threads, so yielding would only delay them.
+    ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
 
     let ingestor_gate = process.readiness.gate("ingestor");
     let http = bind_http(config, &config.scorer.http).await?;
