@@ -35,7 +35,6 @@ use proto_model::{
 
 use crate::deltas::{DeltaWriter, HolderNumbers, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
-use crate::table::PREFETCHED_BLOCKS;
 pub(crate) use table::RouteTable;
 use table::{RouteTables, RoutedOnly};
 
@@ -254,11 +253,10 @@ impl RecordedRoutes {
         };
 
         // Looking first spares the copy of a table that a snapshot shares.
-        let dropped: Vec<u64> = deltas[from..]
-            .iter()
-            .flat_map(|delta| removed_keys(delta).chunks(PREFETCHED_BLOCKS))
-            .flat_map(|keys| known.keys.among(keys))
-            .collect();
+        let mut dropped = Vec::new();
+        for delta in &deltas[from..] {
+            known.keys.select_known(removed_keys(delta), &mut dropped);
+        }
         if dropped.is_empty() {
             return;
         }

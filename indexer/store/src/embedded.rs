@@ -18,8 +18,9 @@ use crate::history::{History, HistoryStats};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
 use crate::{EmbeddedSettings, JournalSettings};
 
-/// A batch up to this weight is applied in a fraction of a millisecond, on the caller's thread.
-const INLINE_BYTES_MAX: usize = 64 << 10;
+/// A batch up to this weight, about 17,000 block events, is applied on the caller's thread in about a
+/// millisecond. Another thread would need a copy of the batch, and two wake-ups.
+const INLINE_BYTES_MAX: usize = 256 << 10;
 
 /// An index store in this process, in memory or on a disk.
 ///

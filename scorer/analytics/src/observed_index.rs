@@ -23,6 +23,9 @@ pub trait IndexView {
     /// The holders of a block, each with the media on which it has the block.
     fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)>;
 
+    /// Announces calls of [`holders`](Self::holders) for these blocks.
+    fn prefetch(&self, _keys: &[BlockKey]) {}
+
     /// The number of the holder's blocks on each medium, in the order of [`Medium::ALL`].
     fn held_by(&self, holder: Holder) -> [u64; Medium::ALL.len()];
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
-use crate::shared::{Core, SharedIndex, TornRead};
+use crate::shared::{Core, PREFETCH_BATCH, SharedIndex, TornRead};
 use crate::sharing::{MAX_SETS, sharing};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
@@ -66,6 +66,15 @@ impl PrefixIndex {
     /// The holders of one block, with their media.
     pub fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
         self.read(|core| core.holders(key.0)).unwrap_or_default()
+    }
+
+    /// Begins to load what [`holders`](Self::holders) reads of these blocks, so that the waits for
+    /// memory overlap. A few hundred blocks stay in the processor's cache.
+    pub fn prefetch(&self, keys: &[BlockKey]) {
+        let core = self.shared.core.load();
+        for keys in keys.chunks(PREFETCH_BATCH) {
+            core.prefetch_keys(keys);
+        }
     }
 
     /// The keys of one shard that `is_wanted` accepts, including keys whose holders have ended. A key

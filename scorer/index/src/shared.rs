@@ -278,10 +278,16 @@ impl Core {
 
     /// The live holders of a block, with their media.
     pub(crate) fn holders(&self, key: u64) -> Result<Vec<(Holder, MediumSet)>, TornRead> {
-        let mut lanes = Vec::new();
-        if let Some(found) = self.find(key)? {
-            self.read_set(found.set, &mut lanes)?;
+        let Some(found) = self.find(key)? else {
+            return Ok(Vec::new());
+        };
+        if let SetView::One { slot, media } = found.set.view() {
+            let holder = self.holder(slot);
+            return Ok(Vec::from_iter(holder.map(|holder| (holder, media))));
         }
+
+        let mut lanes = Vec::new();
+        self.read_set(found.set, &mut lanes)?;
 
         let mut media = BTreeMap::new();
         for lane in lanes {

@@ -20,6 +20,12 @@ const WINDOW: usize = 64;
 /// The bytes of the longest token id, after its marker.
 const TOKEN_BYTES: usize = size_of::<TokenId>();
 
+/// The ids of the greatest width that a window holds.
+const WIDE_TOKENS: usize = WINDOW / (1 + TOKEN_BYTES);
+
+/// A bit for the marker of each of these ids.
+const WIDE_MARKERS: u64 = 0x0084_2108_4210_8421;
+
 pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Marker) -> FieldError {
     FieldError::WrongType {
         field,
@@ -295,7 +301,7 @@ pub(super) fn read_tokens(
 /// The fast path for most of a payload: reads the leading unsigned numbers of at most 32 bits in a
 /// window, which `bytes` has after [`TOKEN_BYTES`] others. Returns the bytes consumed.
 ///
-/// The widths of a text's token ids cannot be predicted, so no branch depends on them.
+/// The widths of a text's token ids cannot be predicted, so no branch depends on a single one.
 #[inline]
 fn plain_tokens(
     bytes: &[u8; TOKEN_BYTES + WINDOW],
@@ -318,6 +324,13 @@ fn plain_tokens(
         two |= placed(equal_bytes(part, U16));
         four |= placed(equal_bytes(part, U32));
         high |= placed(high_bits(part));
+    }
+
+    // Large vocabularies give most scripts but Latin only ids of four bytes, whose places are known.
+    if four & WIDE_MARKERS == WIDE_MARKERS && most >= WIDE_TOKENS {
+        let (wide, _) = bytes[TOKEN_BYTES..].as_chunks::<{ 1 + TOKEN_BYTES }>();
+        tokens.extend(wide.iter().map(|[_, id @ ..]| u32::from_be_bytes(*id)));
+        return size_of_val(wide);
     }
 
     // A number starts at each byte that no marker at another start covers. A number's own bytes
@@ -369,6 +382,27 @@ mod tests {
             }
             (id, out)
         })
+    }
+
+    #[test]
+    fn wide_ids_are_read_around_a_narrow_one_and_not_beyond_their_count() {
+        for narrow in 0..40 {
+            let mut ids: Vec<TokenId> = (0..60).map(|id| 0xcece_ce00 + id).collect();
+            ids[narrow] = 0xcece;
+            let mut bytes = vec![0; TOKEN_BYTES];
+            for id in &ids {
+                rmp::encode::write_uint(&mut bytes, (*id).into()).unwrap();
+            }
+
+            let mut spare = Spare::default();
+            let mut reader = Reader::new(&bytes, &Limits::DEFAULT, &mut spare);
+            reader.take(TOKEN_BYTES).unwrap();
+            let mut tokens = Vec::new();
+            read_tokens(&mut reader, "token_ids", 40, &mut tokens).unwrap();
+
+            assert_eq!(tokens, ids[..40]);
+            assert_eq!(reader.remaining(), 20 * (1 + TOKEN_BYTES));
+        }
     }
 
     proptest! {

@@ -15,7 +15,8 @@ use std::collections::btree_map::Entry;
 use proto_model::BlockKey;
 use smallvec::SmallVec;
 
-use crate::slot_index::SparseIndex;
+use crate::slot_index::{Probe, SparseIndex};
+use crate::table::PREFETCHED_BLOCKS;
 
 /// The null slot number.
 const NONE: u32 = u32::MAX;
@@ -84,14 +85,21 @@ impl RouteKeys {
             + self.len() * size_of::<u32>()
     }
 
-    /// Those of a few keys that are here.
-    pub(crate) fn among(&self, keys: &[BlockKey]) -> impl Iterator<Item = u64> {
-        for key in keys {
-            self.by_key.prefetch(key.0);
+    /// Appends to `known` those of the keys that are here.
+    pub(crate) fn select_known(&self, keys: &[BlockKey], known: &mut Vec<u64>) {
+        let mut probes = [Probe::default(); PREFETCHED_BLOCKS];
+        for keys in keys.chunks(PREFETCHED_BLOCKS) {
+            for (probe, key) in probes.iter_mut().zip(keys) {
+                *probe = self.by_key.prefetch(key.0);
+            }
+
+            for (probe, key) in probes.iter().zip(keys) {
+                let matches = |number| self.slots[number as usize].key == key.0;
+                if self.by_key.locate(*probe, matches).is_some() {
+                    known.push(key.0);
+                }
+            }
         }
-        keys.iter()
-            .map(|key| key.0)
-            .filter(|key| self.find(*key).is_some())
     }
 
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = u64> {

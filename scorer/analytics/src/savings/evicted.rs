@@ -4,7 +4,7 @@
 //! blocks and the last k − 1 capacities of evicted ones. A block's position among those is its reuse
 //! distance. A sample by key keeps the distances in proportion.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 use std::time::Instant;
 
@@ -98,8 +98,8 @@ pub(super) struct EvictedBlocks {
     /// How often the sample was halved.
     halved: u32,
     evictions: u64,
-    /// Keys by the number of their eviction. The first band has the latest.
-    bands: [BTreeMap<u64, BlockKey>; BANDS.len()],
+    /// Keys with the number of their eviction, oldest first. The first band has the latest.
+    bands: [VecDeque<(u64, BlockKey)>; BANDS.len()],
     /// The number and the time of each eviction that left no copy anywhere.
     lost: HashMap<BlockKey, (u64, Instant)>,
 }
@@ -123,7 +123,7 @@ impl EvictedBlocks {
             let weight = self.weight();
             let is_sampled = |key: &BlockKey| key.0.is_multiple_of(weight);
             for band in &mut self.bands {
-                band.retain(|_, key| is_sampled(key));
+                band.retain(|(_, key)| is_sampled(key));
             }
             self.lost.retain(|key, _| is_sampled(key));
         }
@@ -133,7 +133,7 @@ impl EvictedBlocks {
     /// larger cache too.
     pub(super) fn evict(&mut self, key: BlockKey, is_last_copy: bool, now: Instant) {
         self.evictions += 1;
-        self.bands[0].insert(self.evictions, key);
+        self.bands[0].push_back((self.evictions, key));
         if is_last_copy {
             self.lost.insert(key, (self.evictions, now));
         }
@@ -142,10 +142,10 @@ impl EvictedBlocks {
         for (band, capacities) in BANDS.into_iter().enumerate() {
             let keys_max = (capacities * self.capacity).div_ceil(self.weight());
             while self.bands[band].len() as u64 > keys_max
-                && let Some((number, key)) = self.bands[band].pop_first()
+                && let Some((number, key)) = self.bands[band].pop_front()
             {
                 if let Some(next) = self.bands.get_mut(band + 1) {
-                    next.insert(number, key);
+                    next.push_back((number, key));
                 } else if self.lost.get(&key).is_some_and(|(last, _)| *last == number) {
                     self.lost.remove(&key);
                 }
@@ -156,9 +156,13 @@ impl EvictedBlocks {
     /// An engine has stored a sampled block. Returns its band and the time of its eviction.
     pub(super) fn store(&mut self, key: BlockKey) -> Option<(usize, Instant)> {
         let (number, evicted_at) = self.lost.remove(&key)?;
-        let mut bands = self.bands.iter_mut();
-        let band = bands.position(|band| band.remove(&number).is_some())?;
-        Some((band, evicted_at))
+        for (band, keys) in self.bands.iter_mut().enumerate() {
+            if let Ok(position) = keys.binary_search_by_key(&number, |(number, _)| *number) {
+                keys.remove(position);
+                return Some((band, evicted_at));
+            }
+        }
+        None
     }
 }
 

@@ -201,8 +201,13 @@ impl State {
         };
         let evicted = &mut self.evicted[model.slot];
 
+        let is_sampled = |key: &BlockKey| evicted.samples(*key);
+        let sampled: Vec<_> = keys.iter().copied().filter(is_sampled).collect();
+        view.prefetch(&sampled);
+
         let mut is_measured = false;
-        for key in keys {
+        for key in &sampled {
+            // A new capacity may have thinned the sample.
             if !evicted.samples(*key) {
                 continue;
             }
@@ -336,6 +341,9 @@ impl NewBlocks<'_> {
         let origin = |key: BlockKey| Copies::of(view, self.holder, key).origin();
         let mut blocks = [0; 3];
         let mut previous = None;
+
+        let ends = self.keys.iter().skip(STRETCH - 1).step_by(STRETCH);
+        view.prefetch(&Vec::from_iter(ends.copied()));
 
         for stretch in self.keys.chunks(STRETCH) {
             let last = origin(stretch[stretch.len() - 1]);

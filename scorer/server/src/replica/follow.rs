@@ -2,9 +2,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures::StreamExt;
-use indexer_store::{Backoff, IndexWatch, Position, WatchError, WatchItem, report_divergence};
+use futures::{FutureExt, StreamExt};
+use indexer_store::{
+    Backoff, IndexWatch, Position, WatchError, WatchItem, WatchStream, report_divergence,
+};
 use proto_model::Revision;
+use tokio::time::error::Elapsed;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -30,8 +33,12 @@ impl Default for FollowSettings {
     }
 }
 
-/// Steps of clearing the blocks of ended holders, per watch item.
+/// Steps of clearing the blocks of ended holders and of compacting the index, per watch item.
 const SWEEP_STEPS: usize = 8192;
+
+/// The pause after a sweep that has left no work. Compaction after every item would move blocks out of
+/// pages that the next items empty or fill anyway.
+const SWEEP_PAUSE: Duration = Duration::from_millis(900);
 
 /// After this many consecutive watches with an older revision, the store has gone back. Fewer may
 /// come from one lagging node.
@@ -139,8 +146,9 @@ async fn follow_watch(
     let mut items = watch.watch_from(*resume);
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
+    let mut sweep_at = Instant::now();
     loop {
-        let item = match time::timeout_at(deadline, items.next()).await {
+        let item = match next_item(&mut items, deadline).await {
             Err(_) => return WatchEnd::Silent(timeout),
             Ok(None) => return WatchEnd::Finished,
             Ok(Some(Err(WatchError::WentBack { offered, at }))) => {
@@ -181,9 +189,24 @@ async fn follow_watch(
             Err(end) => return end,
         }
 
-        // Applying never awaits, so a flood of changes would starve this thread's queries.
-        tokio::task::yield_now().await;
+        let now = Instant::now();
+        if staged.is_none() && now >= sweep_at && !replica.content().index().sweep(SWEEP_STEPS) {
+            sweep_at = now + SWEEP_PAUSE;
+        }
     }
+}
+
+/// Applying never awaits, so a flood of changes would starve this thread's queries. The task therefore
+/// yields before an item that it does not have to wait for.
+async fn next_item(
+    items: &mut WatchStream,
+    deadline: Instant,
+) -> Result<Option<Result<WatchItem, WatchError>>, Elapsed> {
+    let Some(waiting) = items.next().now_or_never() else {
+        return time::timeout_at(deadline, items.next()).await;
+    };
+    tokio::task::yield_now().await;
+    Ok(waiting)
 }
 
 struct StagedSnapshot {
@@ -307,7 +330,6 @@ fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) 
         content.reached(revision);
         replica.freshness.reached(revision);
     }
-    content.index().sweep(SWEEP_STEPS);
 
     if revision < current {
         ItemEffect::Behind(revision)

@@ -39,6 +39,10 @@ impl IndexView for ContentView<'_> {
         self.index.holders(key)
     }
 
+    fn prefetch(&self, keys: &[BlockKey]) {
+        self.index.prefetch(keys);
+    }
+
     fn held_by(&self, holder: Holder) -> [u64; Medium::ALL.len()] {
         self.index.held_by(holder)
     }
