@@ -317,8 +317,7 @@ impl Timestamps {
     }
 
     fn since(&self, moment: Instant) -> u32 {
-        // Loads are sampled several times a second, so few timestamps are newer.
-        let newer = self.0.iter().rev().take_while(|time| **time > moment);
-        newer.count() as u32
+        let older = self.0.partition_point(|time| *time <= moment);
+        (self.0.len() - older) as u32
     }
 }

@@ -4,12 +4,15 @@ pub(crate) mod harmony;
 mod sglang;
 mod vllm;
 
+use std::sync::Arc;
+
 use minijinja::Value;
+use minijinja::value::{Enumerator, Object, ObjectExt};
 
 use crate::engine::Engine;
 use crate::model::ServingSettings;
 use crate::read::{ChatParts, Content, Message};
-use crate::render::{ContentFormat, from_json};
+use crate::render::{ContentFormat, from_json, text_value};
 
 /// What a template is given, and how its output becomes the prompt.
 pub(crate) struct Conversation {
@@ -79,7 +82,7 @@ impl Media {
 }
 
 fn text_part(text: String) -> Value {
-    Value::from_pairs([("type", "text".to_owned()), ("text", text)])
+    Value::from_pairs([("type", Value::from("text")), ("text", text_value(text))])
 }
 
 fn tool_reference_part(name: String) -> Value {
@@ -123,11 +126,49 @@ impl Conversation {
 impl Turn {
     fn into_value(self) -> Value {
         let content = match self.content {
-            TurnContent::Text(text) => Value::from(text),
+            TurnContent::Text(text) => text_value(text),
             TurnContent::Parts(parts) => Value::from(parts),
         };
-        let fields = [("role", Value::from(self.role)), ("content", content)];
-        Value::from_pairs(fields.into_iter().chain(self.fields))
+        Value::from_object(TemplateMessage {
+            usual: [("role", Value::from(self.role)), ("content", content)],
+            further: self.fields,
+        })
+    }
+}
+
+/// A message as templates see it: a map in the order of its fields. Every request has all turns of its
+/// conversation, so a message takes one allocation and no hash table.
+#[derive(Debug)]
+struct TemplateMessage {
+    usual: [(&'static str, Value); 2],
+    further: Vec<(&'static str, Value)>,
+}
+
+impl TemplateMessage {
+    fn fields(&self) -> impl DoubleEndedIterator<Item = &(&'static str, Value)> {
+        self.usual.iter().chain(&self.further)
+    }
+}
+
+impl Object for TemplateMessage {
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.get_value_by_str(key.as_str()?)
+    }
+
+    fn get_value_by_str(self: &Arc<Self>, key: &str) -> Option<Value> {
+        let (_, value) = self.fields().find(|(name, _)| *name == key)?;
+        Some(value.clone())
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        self.mapped_rev_key_value_enumerator(|message| {
+            let pair = |(name, value): &(&str, Value)| (Value::from(*name), value.clone());
+            Box::new(message.fields().map(pair))
+        })
+    }
+
+    fn enumerator_len(self: &Arc<Self>) -> Option<usize> {
+        Some(self.usual.len() + self.further.len())
     }
 }
 

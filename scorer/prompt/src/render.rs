@@ -5,6 +5,7 @@ mod content_format;
 mod environment;
 mod error;
 mod filters;
+mod long_texts;
 mod methods;
 mod operators;
 mod python;
@@ -15,6 +16,7 @@ mod tojson;
 pub use content_format::ContentFormat;
 pub use environment::Clock;
 pub use error::{RenderError, TemplateError};
+pub(crate) use long_texts::text_value;
 
 use std::io;
 use std::sync::OnceLock;
@@ -383,7 +385,7 @@ impl io::Write for BoundedOutput {
             self.overflowed = true;
             return Err(io::Error::other("output limit reached"));
         }
-        self.bytes.extend_from_slice(bytes);
+        long_texts::append(&mut self.bytes, bytes);
         Ok(bytes.len())
     }
 
@@ -402,7 +404,7 @@ pub(crate) fn from_json(json: Json) -> Value {
             (None, Some(value)) => Value::from(value),
             (None, None) => Value::from(number.as_f64().unwrap_or(f64::NAN)),
         },
-        Json::String(text) => Value::from(text),
+        Json::String(text) => text_value(text),
         Json::Array(values) => values.into_iter().map(from_json).collect(),
         Json::Object(map) => Value::from_pairs(
             map.into_iter()

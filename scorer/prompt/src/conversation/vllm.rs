@@ -98,23 +98,7 @@ fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<
 
 fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     let engine = rules.options.engine;
-    let mut parts = match message.content {
-        Content::Absent => Vec::new(),
-        Content::Text(text) => vec![Part::Text(text)],
-        Content::Parts(parts) => parts,
-    };
-    if message.role == "system" && engine.since(0, 32, 0) {
-        parts = parts.into_iter().filter_map(strip_billing_line).collect();
-    }
-
-    // A refusal stands in for empty content.
-    let is_empty = parts.is_empty() || matches!(&parts[..], [Part::Text(text)] if text.is_empty());
-    if let Some(refusal) = message.refusal.filter(|refusal| !refusal.is_empty())
-        && is_empty
-        && engine.since(0, 35, 0)
-    {
-        parts = vec![Part::Text(refusal)];
-    }
+    let content = message_content(message.content, message.refusal, &message.role, rules);
 
     let arguments_are_objects = engine.since(0, 29, 0);
     let calls = message.tool_calls.map(|calls| {
@@ -135,10 +119,42 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     ];
 
     Turn {
-        content: content(parts, &message.role, rules),
         role: message.role,
+        content,
         fields: fields.into_iter().flatten().collect(),
     }
+}
+
+fn message_content(
+    given: Content,
+    refusal: Option<String>,
+    role: &str,
+    rules: ChatRules<'_>,
+) -> TurnContent {
+    let engine = rules.options.engine;
+
+    // Most messages are one text that no rule below changes.
+    let keeps_text = rules.format == ContentFormat::String && role != "system" && refusal.is_none();
+    let mut parts = match given {
+        Content::Text(text) if keeps_text => return TurnContent::Text(text),
+        Content::Text(text) => vec![Part::Text(text)],
+        Content::Parts(parts) => parts,
+        Content::Absent => Vec::new(),
+    };
+    if role == "system" && engine.since(0, 32, 0) {
+        parts = parts.into_iter().filter_map(strip_billing_line).collect();
+    }
+
+    // A refusal stands in for empty content.
+    let is_empty = parts.is_empty() || matches!(&parts[..], [Part::Text(text)] if text.is_empty());
+    if let Some(refusal) = refusal.filter(|refusal| !refusal.is_empty())
+        && is_empty
+        && engine.since(0, 35, 0)
+    {
+        parts = vec![Part::Text(refusal)];
+    }
+
+    content(parts, role, rules)
 }
 
 /// A part without Claude Code's billing line; `None` if that was all its text.
