@@ -251,13 +251,32 @@ impl Opening<'_> {
         Ok((scan.index, Slots::new(&scan.present)))
     }
 
+    /// Removes the files that a crash has left beside the active snapshot. If that one is missing,
+    /// they may be the last copies of the index, and stay for the operator.
+    fn remove_other_snapshots(
+        &self,
+        database: &dyn Database,
+        head: &Head,
+    ) -> Result<(), OpenError> {
+        let active_file = head.snapshot.as_ref().and_then(StoredSnapshot::file);
+        if active_file.is_some_and(|generation| database.open_file(generation).is_err()) {
+            return Ok(());
+        }
+
+        // A process that was killed may have left the head in the page cache only.
+        let folder = self.directory.join(SNAPSHOTS);
+        let synced = active_file.map_or(Ok(()), |_| database.sync(head.write));
+        synced
+            .map_err(io::Error::other)
+            .and_then(|()| database.remove_files_except(active_file))
+            .map_err(io_error("clean up", &folder))
+    }
+
     fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<Storage, OpenError> {
         let head = self.head(&*database, acknowledged)?;
         let (index, slots) = self.log(&*database, &head)?;
 
-        let active_file = head.snapshot.as_ref().and_then(StoredSnapshot::file);
-        let removed = database.remove_files_except(active_file);
-        removed.map_err(io_error("clean up", &self.directory.join(SNAPSHOTS)))?;
+        self.remove_other_snapshots(&*database, &head)?;
 
         let memory = Arc::new(Mutex::new(Memory {
             head: head.clone(),

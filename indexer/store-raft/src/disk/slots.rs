@@ -76,7 +76,7 @@ pub(super) struct Slots {
     emptied: VecDeque<GroupNumber>,
     emptied_bytes: usize,
     /// The needed groups before the last purge. Purged groups are kept up to this total.
-    peak: usize,
+    groups_to_keep: usize,
 }
 
 impl Slots {
@@ -91,7 +91,7 @@ impl Slots {
         let purged = slots.groups.iter().filter(|(_, group)| group.needed == 0);
         slots.purged = purged.map(|(number, _)| *number).collect();
         slots.last_prepared = slots.groups.keys().next_back().copied().unwrap_or(0);
-        slots.peak = slots.filled();
+        slots.groups_to_keep = slots.filled();
         slots
     }
 
@@ -120,7 +120,7 @@ impl Slots {
 
     /// Records how long the log has become. Call it before a purge.
     pub(super) fn note_peak(&mut self) {
-        self.peak = self.filled() - self.purged.len();
+        self.groups_to_keep = self.filled() - self.purged.len();
     }
 
     /// Gives some space back if the log has become shorter.
@@ -145,7 +145,7 @@ impl Slots {
             self.open = slots_of(number, 0..GROUP_PIECES);
         }
 
-        // One makes up for the new group, and the other shrinks the database.
+        // Emptying one group would only make up for the new one. With two the database shrinks.
         self.empty_surplus(database, 2)
     }
 
@@ -167,9 +167,9 @@ impl Slots {
         Ok(())
     }
 
-    /// Empties at most `most` of the purged groups that exceed the peak.
+    /// Empties at most `most` of the purged groups that exceed `groups_to_keep`.
     fn empty_surplus(&mut self, database: &dyn Database, most: usize) -> sled::Result<()> {
-        let surplus = self.filled().saturating_sub(self.peak);
+        let surplus = self.filled().saturating_sub(self.groups_to_keep);
         for _ in 0..surplus.min(most) {
             let Some(number) = self.purged.pop_front() else {
                 break;

@@ -116,6 +116,10 @@ impl Disk {
         let image = snapshot.snapshot;
         let _lock = self.storage.snapshot_lock.lock();
 
+        // After a failure, the head on the disk may name the file that would be written next.
+        if let Some(reason) = self.storage.failed.borrow().clone() {
+            return Err(DiskError::Failed { reason });
+        }
         if let (Some(mine), Some(other)) = (self.cluster(), image.cluster)
             && mine != other
         {

@@ -13,7 +13,7 @@ async fn failure(cluster: &Cluster, id: u64) -> String {
     failed.await.expect("the node finds out")
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");

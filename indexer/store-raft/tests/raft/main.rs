@@ -9,6 +9,7 @@ mod forged;
 mod handover;
 mod membership;
 mod net;
+mod older_formats;
 mod partition;
 mod recovery;
 mod snapshot;
