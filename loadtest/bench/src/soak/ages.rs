@@ -83,7 +83,7 @@ impl Disturbances {
             }
         }
 
-        let usual = Quantiles::of(undisturbed.clone()).at(0.5);
+        let usual = (!undisturbed.is_empty()).then(|| Quantiles::of(undisturbed.clone()).at(0.5));
         let situations = [
             ("no snapshot", undisturbed),
             ("a store's snapshot", in_snapshot),
@@ -102,13 +102,11 @@ impl Disturbances {
         for (name, ages) in situations.into_iter().filter(|(_, ages)| !ages.is_empty()) {
             let count = ages.len().to_string();
             let ages = Quantiles::of(ages);
-            let figures = [
-                ages.at(0.5),
-                ages.at(0.99),
-                ages.at(1.0),
-                ages.at(1.0) - usual,
-            ];
-            let figures = figures.map(|seconds| format!("{seconds:.3}"));
+            let above_usual = usual.map(|usual| ages.at(1.0) - usual);
+            let figures = [0.5, 0.99, 1.0].map(|share| Some(ages.at(share)));
+            let figures = figures.into_iter().chain([above_usual]);
+            let figures = figures
+                .map(|seconds| seconds.map_or_else(String::new, |seconds| format!("{seconds:.3}")));
             report.row([name.to_owned(), count].into_iter().chain(figures));
         }
         report
