@@ -83,6 +83,8 @@ struct Entry {
     heard_at: Timestamp,
     /// Since when it has had no connection.
     disconnected_at: Option<Instant>,
+    /// Whether the log has said that it is not heard any more.
+    was_lost: bool,
     is_dialled: bool,
 }
 
@@ -247,7 +249,7 @@ impl LeaseKeeper {
     /// asked after an answer, because a successor may have started just now.
     pub(crate) fn is_handed_over(&self) -> bool {
         let is_awaited = |(publisher, entry): (&Publisher, &Entry)| {
-            entry.is_heard() && entry.is_dialled && !self.others.hear(publisher)
+            entry.is_heard() && entry.is_dialled && !self.others.successor_hears(publisher)
         };
         let has_told = self.leaving_from.is_some_and(|first| first <= self.number);
         has_told && (!self.others.has_successor() || !self.entries.iter().any(is_awaited))
@@ -289,10 +291,14 @@ impl LeaseKeeper {
 
         let is_recent = |heard_at: &Instant| now - *heard_at <= HEARD_WITHIN;
         if let Some(heard_at) = standing.heard_at.filter(is_recent) {
+            if std::mem::take(&mut entry.was_lost) {
+                tracing::info!(%publisher, "this ingestor hears the engine again");
+            }
             entry.heard_at = clock.at_least(heard_at);
             entry.unheard_since = None;
         } else if entry.is_heard() {
             entry.unheard_since = Some(entry.heard_at);
+            entry.was_lost = true;
             tracing::info!(%publisher, "this ingestor does not hear the engine any more");
         }
     }
@@ -358,6 +364,7 @@ impl Entry {
             unheard_since: Some(since),
             heard_at: since,
             disconnected_at: Some(now),
+            was_lost: false,
             is_dialled: false,
         }
     }

@@ -201,7 +201,7 @@ struct Receiver<'a> {
 
 impl Receiver<'_> {
     async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
-        let mut heartbeat = Heartbeat::new();
+        let mut heartbeat = Heartbeat::new(self.resolver.is_dialled_with_replay());
         loop {
             let is_queued = match connection.receive_or_sign(&mut heartbeat).await {
                 Ok(Incoming::Message(message)) => self.forward(message).await,

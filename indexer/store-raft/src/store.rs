@@ -162,6 +162,10 @@ impl Drop for RaftStore {
 
 #[async_trait]
 impl IndexWriter for RaftStore {
+    fn publishers(&self) -> Vec<Publisher> {
+        self.node.machine.history.publishers()
+    }
+
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         if self.node.machine.history.has_rules_for(batch) {
             return self.node.proposals.append(batch).await;

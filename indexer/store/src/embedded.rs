@@ -120,6 +120,10 @@ impl EmbeddedStore {
 
 #[async_trait]
 impl IndexWriter for EmbeddedStore {
+    fn publishers(&self) -> Vec<Publisher> {
+        self.history.publishers()
+    }
+
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let bytes = batch_weight(batch);
         let limit = self.batch_bytes_max;

@@ -150,6 +150,12 @@ impl History {
         (self.revision(), state.clone())
     }
 
+    /// The publishers that are known by their events, in order.
+    #[must_use]
+    pub fn publishers(&self) -> Vec<Publisher> {
+        self.shared.state.lock().publishers().cloned().collect()
+    }
+
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         self.shared.core.lock().configuration

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Revision};
+use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Publisher, Revision};
 
 /// Appends batches to the history.
 ///
@@ -35,6 +35,11 @@ pub trait IndexWriter: Send + Sync + 'static {
     /// restored, put back or failed over. The writer then checks its publishers' cursors.
     fn losses(&self) -> u64 {
         0
+    }
+
+    /// The publishers that are known by their events, where this process has the state.
+    fn publishers(&self) -> Vec<Publisher> {
+        Vec::new()
     }
 }
 

@@ -19,7 +19,7 @@ use common_server::admin::NotReady;
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use indexer_store::STORE_FULL;
-use proto_api::v1::{EndpointInfo, StatsResponse};
+use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 
 pub(crate) use self::pool::{of_pool_troubles, refuses_all_requests};
@@ -103,7 +103,8 @@ fn examine_publishers(
         .of_processes
         .iter()
         .any(|finding| finding.subject.starts_with(STORE_FULL));
-    let context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
+    let mut context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
+    context.is_scorer_stale = stats.state() == ReplicaState::Stale;
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)
 }

@@ -137,6 +137,11 @@ impl OtherLeases {
         self.staying().next().is_some()
     }
 
+    /// An ingestor that is stopping too may have ended by now.
+    pub(super) fn successor_hears(&self, publisher: &Publisher) -> bool {
+        self.staying().any(|lease| lease.hears(publisher))
+    }
+
     pub(super) fn division(&self) -> Division {
         Division {
             own: Some(self.own),

@@ -154,6 +154,14 @@ impl PublisherResolver {
         self.is_pooled
     }
 
+    /// Whether the ingestor makes the connection, and the engine has a replay socket.
+    pub(crate) fn is_dialled_with_replay(&self) -> bool {
+        matches!(
+            self.replay,
+            ReplaySocket::Address(_) | ReplaySocket::RemotePort(_)
+        )
+    }
+
     /// The stream that the configuration names, known before the first message.
     pub(crate) fn configured(&self, remote: IpAddr) -> Option<Stream> {
         if !self.identity_overrides {

@@ -93,6 +93,10 @@ impl Network {
     }
 
     /// The engine accepts connections until the receiver is dropped.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the engine accepts each connection at once"
+    )]
     pub(super) fn listen(&self, engine: usize) -> mpsc::UnboundedReceiver<Accepted> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.listeners.lock().insert(engine, sender);

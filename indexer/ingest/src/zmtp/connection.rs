@@ -155,6 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                     self.act_on(beat).await?;
                     continue;
                 }
+                heartbeat.received();
             }
 
             match self.next_item().await? {

@@ -16,9 +16,12 @@ pub(super) const PONG: &[u8] = b"\x04PONG";
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A connection whose heartbeat goes unanswered for this long is closed. Until then it may resume
-/// without a loss, which matters where no replay exists.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// A connection is closed when nothing has come for this many heartbeats' time. Until then it may
+/// resume without a loss, though only when TCP next repeats its bytes, which can take as long again.
+const SILENT_BEATS_MAX: u32 = 120;
+
+/// The same where a new connection and its replay lose nothing, and are sooner.
+const SILENT_BEATS_WITH_REPLAY: u32 = 6;
 
 #[derive(Debug)]
 pub(crate) enum Incoming {
@@ -39,16 +42,25 @@ pub(crate) struct Heartbeat {
     ticks: Interval,
     /// When the heartbeat that has no answer yet was sent.
     sent_at: Option<Instant>,
+    /// The ticks since then, or since bytes last came. An answer may be far back in a backlog.
+    silent_beats: u32,
+    silent_beats_max: u32,
     sign: Option<Instant>,
 }
 
 impl Heartbeat {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(can_reconnect_and_replay: bool) -> Self {
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             ticks,
             sent_at: None,
+            silent_beats: 0,
+            silent_beats_max: if can_reconnect_and_replay {
+                SILENT_BEATS_WITH_REPLAY
+            } else {
+                SILENT_BEATS_MAX
+            },
             sign: None,
         }
     }
@@ -62,14 +74,20 @@ impl Heartbeat {
             return Beat::Nothing;
         }
 
-        match self.sent_at {
-            None => {
-                self.sent_at = Some(now);
-                Beat::Ping
-            }
-            Some(sent_at) if now - sent_at >= SILENCE_MAX => Beat::GiveUp(SILENCE_MAX),
-            Some(_) => Beat::Nothing,
+        if self.sent_at.is_none() {
+            self.sent_at = Some(now);
+            return Beat::Ping;
         }
+
+        self.silent_beats += 1;
+        if self.silent_beats >= self.silent_beats_max {
+            return Beat::GiveUp(INTERVAL * self.silent_beats);
+        }
+        Beat::Nothing
+    }
+
+    pub(super) fn received(&mut self) {
+        self.silent_beats = 0;
     }
 
     pub(super) fn answered(&mut self) {

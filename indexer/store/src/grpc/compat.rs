@@ -3,6 +3,9 @@
 //! A publisher that a newer ingestor has named once needs a lease from then on. Without this one it
 //! would be `suspect` for good when only an older ingestor hears it. An older ingestor appends at
 //! least every few seconds, if only an empty batch, and that renews the lease.
+//!
+//! Nothing tells which idle engines it hears. So the lease begins with all publishers of the store,
+//! and gains those that an older ingestor writes to later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +13,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto_model::{
-    Batch, Command, IngestorId, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher, Publisher,
-    RouteRecorded,
+    Batch, Command, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
+    Publisher, RouteRecorded,
 };
 use tokio::time::Instant;
 
@@ -52,7 +55,18 @@ impl OlderIngestors {
             if let Ok(appended) = writer.append(&Batch { commands }).await
                 && let Some(table) = appended.leases
             {
-                older.state.lock().read(&table);
+                let has_lease = stored_lease(&table).is_some();
+                let earlier = if has_lease {
+                    Vec::new()
+                } else {
+                    writer.publishers()
+                };
+
+                let mut written = older.state.lock();
+                for publisher in &earlier {
+                    written.add(publisher);
+                }
+                written.read(&table);
             }
         });
     }
@@ -123,9 +137,7 @@ impl Written {
     }
 
     fn read(&mut self, table: &LeaseTable) {
-        let mut leases = table.leases.iter();
-        let stored = leases.find(|lease| lease.term.ingestor == IngestorId::OLDER);
-
+        let stored = stored_lease(table);
         if let Some(stored) = stored
             && self.stored_version != Some(stored.term.version)
         {
@@ -141,6 +153,11 @@ impl Written {
         let has_all = stored.filter(|stored| stored.publishers.len() >= self.publishers.len());
         self.stored_version = has_all.map(|stored| stored.term.version);
     }
+}
+
+fn stored_lease(table: &LeaseTable) -> Option<&Lease> {
+    let mut leases = table.leases.iter();
+    leases.find(|lease| lease.term.ingestor == IngestorId::OLDER)
 }
 
 fn heard(publisher: &Publisher) -> LeasedPublisher {

@@ -8,6 +8,7 @@ use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -47,15 +48,21 @@ async fn gate(limits: StoreServiceSettings) -> Gate {
     }
 }
 
+/// Of a writer that renews its own lease, so that the node appends nothing for it.
+fn request(sequence: u64) -> Request<AppendRequest> {
+    let mut request = Request::new(AppendRequest::of(&stored(1, sequence, 1)));
+    let value = MetadataValue::from_static("1");
+    request.metadata_mut().insert("kvatlas-leases", value);
+    request
+}
+
 fn append(
     client: &StoreClient<Channel>,
     sequence: u64,
 ) -> tokio::task::JoinHandle<Result<u64, Status>> {
     let mut client = client.clone();
     tokio::spawn(async move {
-        let answer = client
-            .append(AppendRequest::of(&stored(1, sequence, 1)))
-            .await?;
+        let answer = client.append(request(sequence)).await?;
         Ok(answer.into_inner().revision)
     })
 }
@@ -117,7 +124,7 @@ async fn a_deadline_ends_the_answer_and_not_the_append() {
         ..StoreServiceSettings::default()
     };
     let mut gate = gate(limits).await;
-    let mut request = Request::new(AppendRequest::of(&stored(1, 0, 1)));
+    let mut request = request(0);
     request.set_timeout(Duration::from_millis(100));
     let status = gate.client.append(request).await.expect_err("in time");
     assert!(

@@ -8,6 +8,7 @@ use proto_api::AppendRequest;
 use proto_model::{Batch, Command, Endpoint, EventsCommand, IngestorId, Lease, Publisher, Rank};
 use tonic::Code;
 
+use crate::batch::stored;
 use crate::drains::{raw, remote, serve_store};
 
 fn publisher(address: &str) -> Publisher {
@@ -42,11 +43,11 @@ async fn a_list_beyond_the_limit_is_refused() {
 }
 
 #[tokio::test]
-async fn a_node_holds_a_lease_for_what_older_ingestors_write() {
+async fn a_node_holds_a_lease_for_what_older_ingestors_write_or_may_have_written() {
     let address = serve_store(false);
     let newer = remote(&address);
     let mut older = raw(&address).await;
-    newer.append(&events_of("new:1")).await.expect("appended");
+    newer.append(&stored(1, 0, 1)).await.expect("appended");
     let written = older.append(AppendRequest::of(&events_of("old:1"))).await;
     written.expect("appended");
 
@@ -59,7 +60,7 @@ async fn a_node_holds_a_lease_for_what_older_ingestors_write() {
         let is_older = |lease: &&Lease| lease.term.ingestor == IngestorId::OLDER;
         if let Some(lease) = table.leases.iter().find(is_older) {
             assert!(lease.hears(&publisher("old:1")));
-            assert_eq!(lease.publishers.len(), 1);
+            assert_eq!(lease.publishers.len(), 2);
             assert_eq!(lease.term.heard_at, lease.term.renewed_at);
             return;
         }

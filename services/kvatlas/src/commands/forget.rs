@@ -38,6 +38,8 @@ pub(crate) async fn run(args: ForgetArgs) -> Result<ExitCode> {
 
     if args.ask.json {
         println!("{}", json!({ "forgotten": endpoint.to_string() }));
+    } else if let Some(rank) = args.rank {
+        println!("rank {rank} of {endpoint} is forgotten");
     } else {
         println!("{endpoint} is forgotten");
     }

@@ -18,6 +18,8 @@ pub(super) struct PublisherContext<'a> {
     pub(super) disconnected: BTreeSet<&'a str>,
     /// The index is full, which makes every publisher suspect.
     pub(super) is_index_full: bool,
+    /// The scorer has lost its store, so it sees no lease renewed.
+    pub(super) is_scorer_stale: bool,
     /// The engines of the pool, and whether their kind can publish events.
     pub(super) engines: BTreeMap<SocketAddr, bool>,
     /// The hosts from which a connection has published nothing yet.
@@ -211,13 +213,13 @@ fn unheard(
     } else {
         context.disconnected.contains(subject)
     };
-    if is_explained {
+    if is_explained || context.is_scorer_stale {
         return None;
     }
 
     let advice = if is_connected {
-        "an ingestor is connected, and cannot confirm that the store is up to date: check the \
-         network to the engine and to the store. An engine without a replay_endpoint is confirmed \
+        "an ingestor is connected, but cannot confirm that the store is up to date. The engine may be \
+         frozen or cut off, or the store too slow. An idle engine without a replay is confirmed only \
          by its next event"
     } else {
         "start an ingestor that reaches the engine and the store. If the engine is gone: kvatlas \

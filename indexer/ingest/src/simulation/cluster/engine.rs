@@ -205,6 +205,10 @@ async fn accept(
 }
 
 /// Ends with its connection.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the simulated socket has no high-water mark"
+)]
 async fn serve(accepted: Accepted, sockets: Arc<Mutex<Sockets>>, run: u64) -> Option<()> {
     let mut stream = accepted.stream;
     let kind = if accepted.is_replay { "ROUTER" } else { "PUB" };

@@ -264,14 +264,19 @@ async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
 
 #[tokio::test(start_paused = true)]
 async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() {
-    for is_busy in [false, true] {
+    for (is_busy, stop_seconds) in [(false, 6), (true, 6), (false, 0), (true, 0)] {
         let mut cluster = Cluster::settled(5, Rules::NEWEST, 2).await;
         cluster.is_busy.fill(is_busy);
         for ingestor in [0, 1, 0, 1] {
             cluster.take(Step::StopIngestor(ingestor)).await;
-            cluster.wait(6).await;
+            cluster.wait(stop_seconds).await;
+            while cluster.ingestors_of(NO_REPLAY).contains(&ingestor) {
+                cluster.run_for(super::TICK).await.expect("no violation");
+            }
+
+            // The next one is stopped as soon as this one is ready, and before it knows its pool.
             cluster.take(Step::StartIngestor(ingestor)).await;
-            cluster.wait(1).await;
+            tokio::time::sleep(super::TICK).await;
             assert!(cluster.is_exact(NO_REPLAY));
         }
 
@@ -279,6 +284,20 @@ async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() 
         cluster.wait(15).await;
         assert!((0..KEPT.len()).all(|engine| cluster.is_right(engine)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_engine_with_a_replay_is_connected_anew() {
+    let mut cluster = Cluster::settled(9, Rules::NEWEST, 1).await;
+    let before = cluster.engines[WHOLE_REPLAY].subscriptions();
+    let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(WHOLE_REPLAY));
+    cluster.take(silence).await;
+    cluster.wait(10).await;
+
+    cluster.take(Step::MendAll).await;
+    cluster.wait(5).await;
+    assert!(cluster.is_right(WHOLE_REPLAY));
+    assert_ne!(cluster.engines[WHOLE_REPLAY].subscriptions(), before);
 }
 
 #[tokio::test(start_paused = true)]
