@@ -185,7 +185,15 @@ impl Driver {
                 stream,
                 time,
             } => self.publishers.opened(connection, stream.as_deref(), time),
-            Inbound::Alive { connection, time } => self.publishers.alive(connection, time),
+            Inbound::Alive {
+                connection,
+                time,
+                does_replay_work,
+            } => {
+                self.publishers.alive(connection, time);
+                let answer = self.publishers.does_replay_work(connection);
+                does_replay_work.store(answer, Ordering::Relaxed);
+            }
             Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
             Inbound::Live(live) => self.publishers.live(*live),
             Inbound::Closed { connection } => self.publishers.closed(connection),
@@ -255,7 +263,8 @@ impl Driver {
         }
     }
 
-    /// A renewal has company only when publishers wait for it, so that no large batch delays it.
+    /// A renewal shares its batch only with publishers that wait for it, so that no large batch
+    /// delays it.
     fn append_with_renewal(&mut self) {
         let is_alone = std::mem::take(&mut self.renews_alone);
         let (mut batch, works) = if !is_alone && self.publishers.can_share_renewal() {
@@ -340,8 +349,8 @@ impl Driver {
                 }
             }
             // The work is tried again as at a store without leases.
-            Err(AppendError::Refused { .. } | AppendError::TooLarge { .. })
-                if finished.needs_leases =>
+            Err(error)
+                if is_refused_for_leases(&error, finished.has_renewal, finished.needs_leases) =>
             {
                 self.finish_renewal(None);
                 for work in finished.works {
@@ -390,6 +399,15 @@ impl Driver {
         for work in works {
             self.publishers.put_back(work);
         }
+    }
+}
+
+/// A renewal that is too large alone cannot be split. A batch without one is split as usual.
+fn is_refused_for_leases(error: &AppendError, has_renewal: bool, needs_leases: bool) -> bool {
+    match error {
+        AppendError::Refused { .. } => needs_leases,
+        AppendError::TooLarge { .. } => has_renewal,
+        _ => false,
     }
 }
 

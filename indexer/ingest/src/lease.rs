@@ -84,7 +84,7 @@ struct Entry {
     /// Since when it has had no connection.
     disconnected_at: Option<Instant>,
     /// Whether the log has said that it is not heard any more.
-    was_lost: bool,
+    is_loss_logged: bool,
     is_dialled: bool,
 }
 
@@ -251,8 +251,9 @@ impl LeaseKeeper {
         let is_awaited = |(publisher, entry): (&Publisher, &Entry)| {
             entry.is_heard() && entry.is_dialled && !self.others.successor_hears(publisher)
         };
-        let has_told = self.leaving_from.is_some_and(|first| first <= self.number);
-        has_told && (!self.others.has_successor() || !self.entries.iter().any(is_awaited))
+        let has_announced_leaving = self.leaving_from.is_some_and(|first| first <= self.number);
+        has_announced_leaving
+            && (!self.others.has_successor() || !self.entries.iter().any(is_awaited))
     }
 
     fn begin_renewal(&mut self, now: Instant) {
@@ -291,14 +292,14 @@ impl LeaseKeeper {
 
         let is_recent = |heard_at: &Instant| now - *heard_at <= HEARD_WITHIN;
         if let Some(heard_at) = standing.heard_at.filter(is_recent) {
-            if std::mem::take(&mut entry.was_lost) {
+            if std::mem::take(&mut entry.is_loss_logged) {
                 tracing::info!(%publisher, "this ingestor hears the engine again");
             }
             entry.heard_at = clock.at_least(heard_at);
             entry.unheard_since = None;
         } else if entry.is_heard() {
             entry.unheard_since = Some(entry.heard_at);
-            entry.was_lost = true;
+            entry.is_loss_logged = true;
             tracing::info!(%publisher, "this ingestor does not hear the engine any more");
         }
     }
@@ -364,7 +365,7 @@ impl Entry {
             unheard_since: Some(since),
             heard_at: since,
             disconnected_at: Some(now),
-            was_lost: false,
+            is_loss_logged: false,
             is_dialled: false,
         }
     }

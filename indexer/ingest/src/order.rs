@@ -163,6 +163,8 @@ pub(crate) struct Sequencer {
     stale: StaleSequenceDetector,
     /// Whether the replay socket did not answer the last request.
     unanswered: bool,
+    /// Whether the latest replay came to its end mark.
+    was_replay_complete: bool,
     /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
     awaits_first_message: bool,
     /// Whether the newest live message arrived on the publisher's only open connection.
@@ -197,6 +199,7 @@ impl Sequencer {
             failed_replay: None,
             stale: StaleSequenceDetector::default(),
             unanswered: false,
+            was_replay_complete: false,
             awaits_first_message: false,
             alone: true,
             live_incarnation: None,

@@ -63,7 +63,7 @@ pub(crate) struct Publishers {
     wants_renewal: bool,
     /// Publishers whose next command waits for a renewal of the lease.
     waiting: Vec<Arc<Publisher>>,
-    /// Whether one has begun to wait since the last renewal was made. It may be `ready` again by now.
+    /// Whether a publisher has joined `waiting` since the last renewal. It may be back in `ready`.
     is_renewal_awaited: bool,
     pending_bytes: usize,
     held_bytes: usize,

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -201,13 +201,20 @@ struct Receiver<'a> {
 
 impl Receiver<'_> {
     async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
-        let mut heartbeat = Heartbeat::new(self.resolver.is_dialled_with_replay());
+        let mut heartbeat = Heartbeat::new();
+        let does_replay_work = Arc::new(AtomicBool::new(false));
         loop {
+            heartbeat.can_reconnect_and_replay =
+                self.resolver.is_dialled_with_replay() && does_replay_work.load(Ordering::Relaxed);
+
             let is_queued = match connection.receive_or_sign(&mut heartbeat).await {
                 Ok(Incoming::Message(message)) => self.forward(message).await,
                 Ok(Incoming::Alive(time)) => {
-                    let connection = self.id;
-                    let alive = Inbound::Alive { connection, time };
+                    let alive = Inbound::Alive {
+                        connection: self.id,
+                        time,
+                        does_replay_work: Arc::clone(&does_replay_work),
+                    };
                     self.context.queue.send(alive).await
                 }
                 Err(error) => return error,

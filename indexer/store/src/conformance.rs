@@ -50,7 +50,10 @@ pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
     overlapping_ingestors_are_one, revisions_of_concurrent_writers_are_unique,
 };
-pub use leases::{an_outdated_renewal_changes_nothing, leases_are_seen_by_writers_and_watchers};
+pub use leases::{
+    an_outdated_renewal_changes_nothing, late_messages_stay_out_after_a_restart,
+    leases_are_seen_by_writers_and_watchers,
+};
 pub use make::{drains, lease};
 pub use readers::{snapshots_under_load_are_of_one_moment, watches_resumed_from_everywhere_meet};
 pub use routes::{
@@ -115,6 +118,7 @@ macro_rules! conformance_suite {
                 a_drain_appended_again_changes_nothing,
                 leases_are_seen_by_writers_and_watchers,
                 an_outdated_renewal_changes_nothing,
+                late_messages_stay_out_after_a_restart,
             ],
             ShortHistory: [
                 too_old_a_revision_gets_a_snapshot,

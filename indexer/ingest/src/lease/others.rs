@@ -137,7 +137,7 @@ impl OtherLeases {
         self.staying().next().is_some()
     }
 
-    /// An ingestor that is stopping too may have ended by now.
+    /// Ignores ingestors that are stopping, because they may have exited already.
     pub(super) fn successor_hears(&self, publisher: &Publisher) -> bool {
         self.staying().any(|lease| lease.hears(publisher))
     }

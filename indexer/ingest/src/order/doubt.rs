@@ -1,9 +1,10 @@
 //! One ingestor's doubt never overrules what another has heard without a gap.
 //!
-//! A step that would lower the trust or end an incarnation on this ingestor's word alone waits for a
-//! *witness*: another ingestor that has heard the publisher since the doubt arose. The step is dropped
-//! if there is one, and appended once no other ingestor hears the publisher. Meanwhile this ingestor
-//! does not count as hearing it, so two that have the same doubt do not wait for each other.
+//! A step that would lower the trust or end an incarnation, on evidence that only this ingestor has,
+//! waits for a *witness*: another ingestor that has heard the publisher since the doubt arose. The
+//! step is dropped if there is one, and appended once no other ingestor hears the publisher.
+//! Meanwhile this ingestor does not count as hearing it, so two that have the same doubt do not wait
+//! for each other.
 
 use tokio::time::Instant;
 

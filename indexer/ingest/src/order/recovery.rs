@@ -238,6 +238,7 @@ impl Sequencer {
             return;
         }
 
+        self.was_replay_complete = end == ReplayEnd::Complete;
         if end == ReplayEnd::Unanswered && current.last.is_none() {
             return self.continue_without_replay();
         }
@@ -264,7 +265,8 @@ impl Sequencer {
         let is_empty = end == ReplayEnd::Complete && last.is_none() && newest < Some(from);
         if is_empty && known.is_some_and(|cursor| cursor.next > 0) {
             // The engine has not reached a sequence that the state has seen, so it has restarted.
-            // After a `Restart`, a clock that went back still needs its one `Reset`.
+            // A `Restart` keeps the floor, so stale messages may still need a `Reset`. It does not
+            // count as that reset.
             if !self.may_restart {
                 self.stale.reset_for(0);
             }
@@ -287,6 +289,10 @@ impl Sequencer {
 
     pub(super) fn is_replayable(&self) -> bool {
         self.settings.replayable && !self.unanswered
+    }
+
+    pub(crate) fn was_replay_complete(&self) -> bool {
+        self.was_replay_complete
     }
 
     /// Whether the replay socket must be probed until it answers.

@@ -234,7 +234,7 @@ impl ResetCause {
 }
 
 impl AppendStep {
-    /// Whether the step lowers the trust or drops blocks on this ingestor's word alone.
+    /// Whether the step lowers the trust or drops blocks on evidence that only this ingestor has.
     pub(super) fn is_doubt(&self) -> bool {
         !matches!(
             self,

@@ -50,6 +50,18 @@ impl Publishers {
         }
     }
 
+    /// Whether the latest replay of each of the connection's publishers was complete.
+    pub(crate) fn does_replay_work(&self, connection: ConnectionId) -> bool {
+        let Some(open) = self.connections.get(&connection) else {
+            return false;
+        };
+
+        open.publishers
+            .iter()
+            .filter_map(|publisher| self.known.get(publisher))
+            .all(|known| known.sequencer.was_replay_complete())
+    }
+
     /// The remote address of each connection that has not named a publisher yet.
     pub(crate) fn silent_hosts(&self) -> Vec<IpAddr> {
         self.connections

@@ -9,6 +9,7 @@
 use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -45,6 +46,8 @@ pub(crate) enum Inbound {
     Alive {
         connection: ConnectionId,
         time: tokio::time::Instant,
+        /// The driver's answer: whether the engine's latest replay was complete.
+        does_replay_work: Arc<AtomicBool>,
     },
     /// The engine's process has restarted, or its events may have been another engine's.
     Replaced(Endpoint),

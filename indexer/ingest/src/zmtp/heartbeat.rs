@@ -16,11 +16,12 @@ pub(super) const PONG: &[u8] = b"\x04PONG";
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A connection is closed when nothing has come for this many heartbeats' time. Until then it may
-/// resume without a loss, though only when TCP next repeats its bytes, which can take as long again.
+/// Heartbeat intervals without any bytes, after which a connection is closed. The limit is long,
+/// because only the same connection can resume without a loss.
 const SILENT_BEATS_MAX: u32 = 120;
 
-/// The same where a new connection and its replay lose nothing, and are sooner.
+/// The limit where a new connection and its replay lose nothing. Reconnecting is faster than waiting
+/// for TCP to repeat its bytes.
 const SILENT_BEATS_WITH_REPLAY: u32 = 6;
 
 #[derive(Debug)]
@@ -44,23 +45,20 @@ pub(crate) struct Heartbeat {
     sent_at: Option<Instant>,
     /// The ticks since then, or since bytes last came. An answer may be far back in a backlog.
     silent_beats: u32,
-    silent_beats_max: u32,
+    /// Whether the ingestor can connect again, and get what it has missed from a replay.
+    pub(crate) can_reconnect_and_replay: bool,
     sign: Option<Instant>,
 }
 
 impl Heartbeat {
-    pub(crate) fn new(can_reconnect_and_replay: bool) -> Self {
+    pub(crate) fn new() -> Self {
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             ticks,
             sent_at: None,
             silent_beats: 0,
-            silent_beats_max: if can_reconnect_and_replay {
-                SILENT_BEATS_WITH_REPLAY
-            } else {
-                SILENT_BEATS_MAX
-            },
+            can_reconnect_and_replay: false,
             sign: None,
         }
     }
@@ -79,8 +77,13 @@ impl Heartbeat {
             return Beat::Ping;
         }
 
+        let limit = if self.can_reconnect_and_replay {
+            SILENT_BEATS_WITH_REPLAY
+        } else {
+            SILENT_BEATS_MAX
+        };
         self.silent_beats += 1;
-        if self.silent_beats >= self.silent_beats_max {
+        if self.silent_beats >= limit {
             return Beat::GiveUp(INTERVAL * self.silent_beats);
         }
         Beat::Nothing

@@ -251,8 +251,8 @@ impl Opening<'_> {
         Ok((scan.index, Slots::new(&scan.present)))
     }
 
-    /// Removes the files that a crash has left beside the active snapshot. If that one is missing,
-    /// they may be the last copies of the index, and stay for the operator.
+    /// Removes the files that a crash has left beside the active snapshot. If the active file is
+    /// missing, the others may be the last copies of the index, so they are kept.
     fn remove_other_snapshots(
         &self,
         database: &dyn Database,

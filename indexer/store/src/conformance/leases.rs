@@ -1,10 +1,10 @@
 //! Cases about ingestors' leases.
 
-use proto_model::{LeaseTable, RouteRecorded};
+use proto_model::{Command, Incarnation, LeaseTable, RouteRecorded};
 
 use super::append;
 use super::drains::await_newest_rules;
-use super::make::{lease, one};
+use super::make::{batch, lease, one, publisher};
 use super::reader::Reader;
 use crate::seam::{IndexWatch, IndexWriter};
 
@@ -45,6 +45,31 @@ pub async fn leases_are_seen_by_writers_and_watchers(store: impl IndexWriter + I
         reader.follow(&store, last.revision).await;
         assert!(reader.replica.leases().eq(&table.leases));
     }
+}
+
+/// A restart ends only the incarnation that it names. Messages of that incarnation stay stale,
+/// however late another writer appends them.
+pub async fn late_messages_stay_out_after_a_restart(store: impl IndexWriter + IndexWatch) {
+    await_newest_rules(&store).await;
+    let of_old_engine = one(1, 0, 5_000, 1);
+    let restart = batch(vec![Command::Restart {
+        publisher: publisher(1),
+        incarnation: Incarnation(1),
+    }]);
+    append(&store, &of_old_engine).await;
+    append(&store, &restart).await;
+
+    let late = append(&store, &of_old_engine).await;
+    let new = append(&store, &one(1, 0, 6_000, 2)).await;
+    assert_eq!(late.outcomes[0].applied, 0);
+    assert_eq!(new.outcomes[0].applied, 1);
+
+    let repeated = append(&store, &restart).await;
+    let mut reader = Reader::new(&store);
+    reader.follow(&store, repeated.revision).await;
+    let status = reader.replica.status(&publisher(1)).expect("it is known");
+    assert_eq!(status.cursor.incarnation, Incarnation(2));
+    assert_eq!(reader.replica.held(&publisher(1)), 1);
 }
 
 /// Neither a late renewal, nor one whose list the store lacks, nor the end of a lease that was renewed

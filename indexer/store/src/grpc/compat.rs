@@ -4,8 +4,8 @@
 //! would be `suspect` for good when only an older ingestor hears it. An older ingestor appends at
 //! least every few seconds, if only an empty batch, and that renews the lease.
 //!
-//! Nothing tells which idle engines it hears. So the lease begins with all publishers of the store,
-//! and gains those that an older ingestor writes to later.
+//! The store cannot know which idle engines an older ingestor hears. So the lease begins with all
+//! publishers of the store, and gains those that an older ingestor writes to later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -48,6 +48,7 @@ struct Sockets {
     buffer: VecDeque<(u64, Vec<u8>)>,
     subscribers: Vec<Subscriber>,
     connections: u64,
+    is_replay_blocked: bool,
 }
 
 struct Subscriber {
@@ -97,6 +98,13 @@ impl Engine {
         self.process = None;
         self.held.clear();
         self.history.push((Instant::now(), Content::new()));
+    }
+
+    /// Until the engine restarts, its replay socket is out of reach, as behind a network policy.
+    pub(super) fn block_replay(&self) {
+        if let Some(process) = &self.process {
+            process.sockets.lock().is_replay_blocked = true;
+        }
     }
 
     /// Closes the connections of one ingestor.
@@ -200,7 +208,10 @@ async fn accept(
 ) {
     let mut connections = JoinSet::new();
     while let Some(accepted) = listener.recv().await {
-        connections.spawn(serve(accepted, Arc::clone(&sockets), run));
+        let is_blocked = accepted.is_replay && sockets.lock().is_replay_blocked;
+        if !is_blocked {
+            connections.spawn(serve(accepted, Arc::clone(&sockets), run));
+        }
     }
 }
 

@@ -301,6 +301,26 @@ async fn a_silent_engine_with_a_replay_is_connected_anew() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_short_silence_costs_an_engine_whose_replay_is_blocked_nothing() {
+    let mut cluster = Cluster::new(10, Rules::NEWEST).await;
+    cluster.engines[WHOLE_REPLAY].block_replay();
+    cluster.take(Step::StartIngestor(0)).await;
+    cluster.wait(30).await;
+    cluster.fill(WHOLE_REPLAY, 5).await;
+    cluster.wait(30).await;
+    assert!(cluster.is_right(WHOLE_REPLAY));
+
+    let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(WHOLE_REPLAY));
+    cluster.take(silence).await;
+    cluster.fill(WHOLE_REPLAY, 10).await;
+    cluster.wait(15).await;
+
+    cluster.take(Step::MendAll).await;
+    cluster.wait(4).await;
+    assert!(cluster.is_right(WHOLE_REPLAY));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_short_silence_costs_an_engine_without_a_replay_nothing() {
     let mut cluster = Cluster::settled(6, Rules::NEWEST, 1).await;
     let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(NO_REPLAY));
