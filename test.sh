@@ -190,6 +190,8 @@ section "Tests"
 KVATLAS_BINARY="${KVATLAS_BINARY:-$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/debug/kvatlas}"
 export KVATLAS_BINARY
 if cargo nextest --version >/dev/null 2>&1; then
+  # Tests of whole clusters mostly wait, so one more test than cores keeps the cores busy.
+  export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 1))}"
   cargo nextest run --workspace --locked --no-fail-fast
 else
   cargo test --workspace --lib --bins --tests --locked --no-fail-fast

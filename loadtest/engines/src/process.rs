@@ -1,10 +1,12 @@
 //! Processes under test: started, signalled, measured, and killed when dropped.
 
+use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,6 +19,9 @@ use tokio::time::Instant;
 
 /// Below the ephemeral range, so that no outgoing connection takes a port while its owner is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
+
+/// More ports than one cluster has. Each claim is an open file, and a long run makes many clusters.
+const CLAIMS_MAX: usize = 128;
 
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
@@ -245,15 +250,25 @@ pub async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Resu
 }
 
 /// A free port of 127.0.0.1. Successive calls return different ports.
+///
+/// The UDP port of the same number stays bound for as long as the port is one of the latest
+/// [`CLAIMS_MAX`]. That keeps other tests away from the port while its process is down.
 pub async fn free_port() -> Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
+    static CLAIMS: Mutex<VecDeque<UdpSocket>> = Mutex::new(VecDeque::new());
+
     let width = PORTS.end - PORTS.start;
     // Concurrent test processes start at different ports.
     let first = u16::try_from(std::process::id().wrapping_mul(797) % u32::from(width))?;
     for _ in 0..width {
         let offset = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = PORTS.start + (first.wrapping_add(offset)) % width;
-        if TcpListener::bind(loopback(port)).await.is_ok() {
+        if let Ok(claim) = UdpSocket::bind(loopback(port))
+            && TcpListener::bind(loopback(port)).await.is_ok()
+        {
+            let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+            claims.push_front(claim);
+            claims.truncate(CLAIMS_MAX);
             return Ok(port);
         }
     }

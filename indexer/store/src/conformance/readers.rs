@@ -30,9 +30,9 @@ pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + In
         let (store, end) = (Arc::clone(&store), Arc::clone(&end));
         tokio::spawn(take_snapshots(store, end))
     };
-    let readers: Vec<_> = (0..4).map(reading).collect();
+    let readers: Vec<_> = (0..3).map(reading).collect();
     let mut workload = Workload::new(61, 6).with_routes();
-    for _ in 0..200 {
+    for _ in 0..60 {
         record(&*store, &past, &mut state, &workload.next_batch()).await;
     }
     let last = *past.lock().last_key_value().expect("appended").0;

@@ -14,7 +14,7 @@ use anyhow::Result;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_engines::loopback;
+use loadtest_engines::{free_port, loopback};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::net::TcpListener;
@@ -272,7 +272,7 @@ impl Engine {
     async fn start(number: usize, computations: &SharedComputations) -> Result<Self> {
         let mut engine = Self {
             number,
-            address: loopback(0),
+            address: loopback(free_port().await?),
             computations: Arc::clone(computations),
             hangs_since: watch::Sender::new(None),
             serving: JoinSet::new(),
@@ -283,7 +283,6 @@ impl Engine {
 
     async fn start_again(&mut self) -> Result<()> {
         let listener = TcpListener::bind(self.address).await?;
-        self.address = listener.local_addr()?;
         let process = Process {
             number: self.number,
             computations: Arc::clone(&self.computations),

@@ -1,9 +1,8 @@
 //! One process with one role.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
@@ -143,14 +142,20 @@ fn up_line(mut log: BufReader<std::process::ChildStderr>, kept: &Arc<Mutex<Strin
 
 /// A port that nobody listens on, below those that the system gives to clients,
 /// so that it is still free after a restart.
+///
+/// The UDP port of the same number stays bound until the test ends. That keeps other tests away
+/// from the port while its process is down.
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = u16::try_from(std::process::id() % 1_200).expect("small") * 10;
-    for _ in 0..1_000 {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 20_000 + (own + step) % 12_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
+    static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+
+    let first = u16::try_from(std::process::id() % 1_200).expect("small") * 10;
+    for step in 0..12_000 {
+        let address = ("127.0.0.1", 20_000 + (first + step) % 12_000);
+        if let Ok(claim) = UdpSocket::bind(address)
+            && TcpListener::bind(address).is_ok()
+        {
+            CLAIMS.lock().expect("no panic").push(claim);
+            return address.1;
         }
     }
     panic!("no free port from 20000 to 32000");
