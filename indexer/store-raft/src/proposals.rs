@@ -110,7 +110,8 @@ impl Proposals {
         let mut batch = stamped(batch, clock);
         self.first_release.apply(&mut batch);
         // Plain data: postcard cannot fail.
-        let encoded = postcard::to_allocvec(batch.as_ref()).expect("a batch encodes");
+        let encoded = postcard::to_extend(batch.as_ref(), Vec::with_capacity(bytes));
+        let encoded = encoded.expect("a batch encodes");
 
         let deadline = self.cluster.settings.tuning.append_timeout;
         let appended = tokio::time::timeout(deadline, self.propose(encoded.into())).await;

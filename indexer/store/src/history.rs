@@ -28,7 +28,7 @@ use std::sync::Arc;
 use indexer_state::{State, StateStats};
 use parking_lot::Mutex;
 use proto_model::{
-    Batch, Configuration, Cursor, HistoryId, LeaseTable, Publisher, Revision, Rules,
+    Batch, Command, Configuration, Cursor, HistoryId, LeaseTable, Publisher, Revision, Rules,
 };
 use tokio::sync::watch;
 
@@ -92,7 +92,7 @@ impl History {
             return Err(AppendError::Closed { reason });
         }
 
-        let mut deltas = Vec::new();
+        let mut deltas = Vec::with_capacity(batch.commands.iter().map(likely_deltas).sum());
         let apply = |command| state.apply(command, &mut deltas);
         let outcomes = batch.commands.iter().map(apply).collect();
 
@@ -246,6 +246,15 @@ impl History {
 
         self.shared.changed.send_replace(());
     }
+}
+
+/// Most changes give one delta, and every command at least a status.
+fn likely_deltas(command: &Command) -> usize {
+    let Command::Events(events) = command else {
+        return 1;
+    };
+    let changes = events.messages.iter().map(|message| message.changes.len());
+    1 + changes.sum::<usize>()
 }
 
 impl IndexWatch for History {
