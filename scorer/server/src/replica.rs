@@ -19,6 +19,7 @@ mod leases;
 mod memory;
 mod observed;
 mod replicas;
+mod unheard_log;
 
 pub(crate) use content::DeltaObserver;
 pub use content::{Content, RevisionWentBack};

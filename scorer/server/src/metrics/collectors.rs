@@ -113,10 +113,8 @@ impl ReplicaSample {
     fn of(replica: &Arc<Replica>) -> Self {
         let content = replica.content();
         let directory = content.directory();
-        let now = tokio::time::Instant::now();
-        let publishers = directory.publishers();
-        let unheard = publishers.filter_map(|known| directory.unheard_for(known.slot, now));
-        let (publishers, unheard) = (directory.len() as u64, unheard.count() as u64);
+        let publishers = directory.len() as u64;
+        let unheard = directory.count_unheard(tokio::time::Instant::now()) as u64;
         drop(directory);
 
         Self {

@@ -116,7 +116,14 @@ impl Directory {
         self.leases.unheard_for(&known.leases, now)
     }
 
-    /// The same as in answers, where 0 means that it is heard.
+    /// The number of publishers that no ingestor hears.
+    pub(crate) fn count_unheard(&self, now: Instant) -> usize {
+        self.publishers()
+            .filter(|known| self.unheard_for(known.slot, now).is_some())
+            .count()
+    }
+
+    /// [`Self::unheard_for`] as in answers, where 0 means that the publisher is heard.
     pub(crate) fn unheard_ms(&self, slot: usize, now: Instant) -> u64 {
         let age = self.unheard_for(slot, now);
         age.map_or(0, |age| (age.as_millis() as u64).max(1))

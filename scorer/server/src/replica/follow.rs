@@ -12,6 +12,7 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::unheard_log::UnheardLog;
 use super::{Content, Replica, RevisionWentBack};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,6 +148,7 @@ async fn follow_watch(
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
     let mut sweep_at = Instant::now();
+    let mut unheard_log = UnheardLog::default();
     loop {
         let item = match next_item(&mut items, deadline).await {
             Err(_) => return WatchEnd::Silent(timeout),
@@ -192,6 +194,9 @@ async fn follow_watch(
         let now = Instant::now();
         if staged.is_none() && now >= sweep_at && !replica.content().index().sweep(SWEEP_STEPS) {
             sweep_at = now + SWEEP_PAUSE;
+        }
+        if staged.is_none() {
+            unheard_log.update(replica, now);
         }
     }
 }

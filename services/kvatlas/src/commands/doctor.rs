@@ -147,8 +147,8 @@ fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
     let lacks_ingestor = args.ingestor.is_empty()
         && !answer.processes.is_empty()
         && !answer.processes.iter().any(|process| process.ingests);
-    let advice = "no ingestor reports to the scorer: give the ingestors --scorer, or name each with \
-                  --ingestor";
+    let advice = "no ingestor reports to the scorer: start one; if some run, give them --scorer, or \
+                  name each with --ingestor";
 
     let note = answer.scope.note();
     note.or_else(|| lacks_ingestor.then(|| advice.to_owned()))

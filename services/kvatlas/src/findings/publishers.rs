@@ -232,6 +232,10 @@ fn unheard(
     Some(warning(subject, &seen, "an ingestor that hears it", advice))
 }
 
+/// An engine that KVAtlas connects to says where its replay is.
+const WITH_REPLAY: &str = "the engine with replay_endpoint tcp://*:5558. If the engine connects to \
+    KVAtlas, add --replay-port 5558 (the chart's modelServers.replayPort)";
+
 fn lack_of_trust(
     endpoint: &EndpointInfo,
     subject: &str,
@@ -253,8 +257,7 @@ fn lack_of_trust(
             subject,
             "trust partial: its first messages were not seen",
             "trust exact, the whole incarnation seen",
-            "start KVAtlas before the engine, or the engine with replay_endpoint tcp://*:5558 and \
-             KVAtlas with --replay-port 5558 (the chart's modelServers.replayPort)",
+            &format!("start KVAtlas before the engine, or {WITH_REPLAY}"),
         )),
         // The lost connection is the finding, unless the engine is back.
         Trust::Suspect if context.disconnected.contains(subject) => None,
@@ -269,9 +272,9 @@ fn lack_of_trust(
                 subject,
                 &seen,
                 "no gap that the replay socket cannot fill",
-                "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with --replay-port \
-                 5558 (the chart's modelServers.replayPort); until the engine restarts, what is \
-                 listed may be gone",
+                &format!(
+                    "start {WITH_REPLAY}; until the engine restarts, what is listed may be gone"
+                ),
             ))
         }
         _ => None,

@@ -1,7 +1,7 @@
 //! From an engine's events to a score, while processes are killed.
 
 use super::cluster::{Cluster, engine, last_prompt, recorded, reusable, settled};
-use super::role::{http, ready};
+use super::role::{free_port, http, ready};
 use crate::running::{parsed, run, text, wait_for};
 
 const ENGINE: &str = "10.1.2.3:8000";
@@ -63,6 +63,20 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
     // The same ingestor goes on.
     publisher.publish(30);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+}
+
+#[test]
+fn the_scorer_logs_that_the_last_ingestor_hears_nothing() {
+    let cluster = Cluster::of(vec![free_port()], &[]);
+    let mut ingestor = cluster.ingestor(&[]);
+    let scorer = cluster.scorer(&[]);
+    let mut publisher = engine(&[&ingestor], ENGINE, &[]);
+    publisher.publish(5);
+    settled(&scorer, &publisher);
+
+    ingestor.kill();
+    let warning = scorer.logged("no ingestor hears some engines");
+    assert_eq!(warning["publishers"], 1, "{warning}");
 }
 
 #[test]
