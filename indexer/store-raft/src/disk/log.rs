@@ -43,12 +43,22 @@ impl RaftLogReader<TypeConfig> for Disk {
         self.entries(from..to, usize::MAX).await.map_err(reading)
     }
 
+    /// Returns nothing if `start` has been purged. A replication task that openraft has replaced may
+    /// still ask for it, and would send any later entries as if they began there.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
     ) -> StorageResult<Vec<Entry<TypeConfig>>> {
-        self.entries(start..end, READ_BYTES).await.map_err(reading)
+        let entries = self.entries(start..end, READ_BYTES).await;
+        let mut entries = entries.map_err(reading)?;
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index != start)
+        {
+            entries.clear();
+        }
+        Ok(entries)
     }
 }
 

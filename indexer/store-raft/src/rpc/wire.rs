@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::types::{ClusterId, NodeId, Proposal, RaftNode, TypeConfig, entry_weight};
+use crate::types::{ClusterId, NodeId, Proposal, RaftNode, TypeConfig, entry_weight, next_index};
 
 /// The version of all postcard payloads. Nodes of different versions refuse each other.
 pub(crate) const VERSION: u32 = 3;
@@ -121,6 +121,15 @@ pub(crate) fn append_entries(
     let head: AppendHead = decode(payload)?;
     let mut batches = batches.into_iter();
     let mut entries = Vec::with_capacity(head.entries.len());
+
+    // openraft relies on this, and a leader of 4c3813dc can break it while it purges its log.
+    let indexes = head.entries.iter().map(|entry| entry.log_id.index);
+    let first = next_index(head.prev_log_id.as_ref());
+    if !indexes.eq((first..=u64::MAX).take(head.entries.len())) {
+        return Err(Status::invalid_argument(
+            "the entries do not follow each other",
+        ));
+    }
 
     for entry in head.entries {
         let payload = match entry.kind {
@@ -235,6 +244,17 @@ mod tests {
         let (entries, cut) = there_and_back(1);
         assert_eq!(cut, Some(log_id(5)));
         assert_eq!(entries.len(), 1);
+    }
+
+    #[test]
+    fn entries_with_a_hole_are_refused() {
+        for missing in [0, 2] {
+            let mut request = request();
+            request.entries.remove(missing);
+
+            let (message, _) = append_request(v1::RaftHeader::default(), request, 1 << 20, None);
+            assert!(append_entries(&message.payload, message.batches).is_err());
+        }
     }
 
     #[test]

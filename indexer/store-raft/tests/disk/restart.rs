@@ -54,6 +54,19 @@ async fn log_vote_and_ends_are_back() {
 }
 
 #[tokio::test]
+async fn a_read_for_replication_begins_at_its_start_or_is_empty() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut disk = open(directory.path());
+    append(&disk, 1, 0..10).await.expect("appended");
+    save(&disk, id(1, 4), state(1)).await.expect("saved");
+    disk.purge(id(1, 4)).await.expect("purged");
+
+    let partly_purged = disk.limited_get_log_entries(3, 7).await.expect("read");
+    let kept = disk.limited_get_log_entries(5, 7).await.expect("read");
+    assert_eq!((partly_purged.len(), kept.len()), (0, 2));
+}
+
+#[tokio::test]
 async fn purged_entries_stay_away() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
