@@ -1,7 +1,7 @@
 //! Appending batches to the store.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::Batch;
@@ -39,8 +39,8 @@ impl BatchLimits {
 pub(crate) struct StoreHealth {
     /// The store refuses everything: nothing more is appended.
     pub(crate) closed: AtomicBool,
-    /// A batch is being retried.
-    pub(crate) retrying: AtomicBool,
+    /// The batches that are being retried.
+    pub(crate) retrying: AtomicUsize,
 }
 
 /// Appends the same batch again until the store accepts or refuses it. A batch whose outcome is
@@ -61,13 +61,15 @@ pub(crate) async fn append_until_known(
                 if failures == 1 {
                     let error = &error as &dyn std::error::Error;
                     tracing::warn!(error, "append failed; trying again");
+                    health.retrying.fetch_add(1, Ordering::Relaxed);
                 }
 
-                health.retrying.store(true, Ordering::Relaxed);
                 tokio::time::sleep(backoff.delay(failures)).await;
             }
             result => {
-                health.retrying.store(false, Ordering::Relaxed);
+                if failures > 0 {
+                    health.retrying.fetch_sub(1, Ordering::Relaxed);
+                }
                 return result;
             }
         }

@@ -230,7 +230,7 @@ impl Ingestor {
         !self.driver.is_finished()
             && !self.stop.is_cancelled()
             && !self.health.closed.load(Ordering::Relaxed)
-            && !self.health.retrying.load(Ordering::Relaxed)
+            && self.health.retrying.load(Ordering::Relaxed) == 0
     }
 
     #[must_use]

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use proto_model::Batch;
 use tracing::{Instrument, info_span};
 
-use crate::{AppendError, Appended, IndexWriter};
+use crate::{AppendError, Appended, IndexWriter, batch_weight};
 
 /// A writer that remembers the result of its last append.
 pub struct MonitoredWriter {
     writer: Arc<dyn IndexWriter>,
+    is_embedded: bool,
     last: Mutex<AppendStatus>,
 }
 
@@ -24,10 +25,16 @@ struct AppendStatus {
     error: Option<String>,
     /// When the pending append began.
     pending_since: Option<Instant>,
+    /// The weight of the largest batch that an embedded store has lately had no room for, and when.
+    /// A full disk may still take small batches, so their success does not end the error.
+    too_heavy: Option<(usize, Instant)>,
 }
 
 /// The store counts as unavailable while an append takes longer than this.
 const SLOW_APPEND: Duration = Duration::from_secs(5);
+
+/// A batch that has failed and is not tried again within this time was given up.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 impl MonitoredWriter {
     /// An embedded store counts as available from the start.
@@ -36,9 +43,11 @@ impl MonitoredWriter {
             answered: is_embedded.then(Instant::now),
             error: None,
             pending_since: None,
+            too_heavy: None,
         };
         Arc::new(Self {
             writer,
+            is_embedded,
             last: Mutex::new(last),
         })
     }
@@ -75,15 +84,29 @@ impl MonitoredWriter {
         }
     }
 
-    fn record<T>(&self, result: &Result<T, AppendError>) {
+    fn record<T>(&self, batch: &Batch, result: &Result<T, AppendError>) {
         let mut last = self.last.lock();
         last.pending_since = None;
+
+        let is_lighter = last.too_heavy.is_some_and(|(weight, failed_at)| {
+            batch_weight(batch) < weight && failed_at.elapsed() < RETRY_PAUSE_MAX
+        });
+        if is_lighter {
+            return;
+        }
+
         match result {
             Ok(_) | Err(AppendError::TooLarge { .. } | AppendError::Refused { .. }) => {
                 last.answered = Some(Instant::now());
                 last.error = None;
+                last.too_heavy = None;
             }
-            Err(error) => last.error = Some(error.to_string()),
+            Err(error) => {
+                last.error = Some(error.to_string());
+                if self.is_embedded {
+                    last.too_heavy = Some((batch_weight(batch), Instant::now()));
+                }
+            }
         }
     }
 }
@@ -98,7 +121,7 @@ impl IndexWriter for MonitoredWriter {
 
         let span = info_span!(target: SPANS, "append", commands = batch.commands.len());
         let result = self.writer.append(batch).instrument(span).await;
-        self.record(&result);
+        self.record(batch, &result);
         result
     }
 
@@ -110,6 +133,8 @@ impl IndexWriter for MonitoredWriter {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+    use proto_model::{Command, Timestamp};
 
     use super::*;
 
@@ -157,5 +182,24 @@ mod tests {
         writer.probe(Duration::MAX).await;
         assert_eq!(writer.unavailable_reason(), None);
         assert_eq!(store.asked.load(Ordering::Relaxed), 3);
+    }
+
+    #[tokio::test]
+    async fn a_small_batch_does_not_hide_a_full_disk() {
+        let store = Arc::new(Switched::default());
+        let writer = MonitoredWriter::new(Arc::clone(&store) as _, true);
+        let until = Timestamp(1);
+        let large = Batch {
+            commands: vec![Command::Expire { until }],
+        };
+
+        store.away.store(true, Ordering::Relaxed);
+        assert!(writer.append(&large).await.is_err());
+        store.away.store(false, Ordering::Relaxed);
+        assert!(writer.append(&Batch::default()).await.is_ok());
+        assert!(writer.unavailable_reason().is_some());
+
+        assert!(writer.append(&large).await.is_ok());
+        assert_eq!(writer.unavailable_reason(), None);
     }
 }
