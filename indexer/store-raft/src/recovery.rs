@@ -19,7 +19,7 @@ use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredM
 use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
-use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
+use crate::disk::{self, BACKUP, Disk, OpenError, RECOVERED_FROM};
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
@@ -88,7 +88,10 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
         state,
     });
     let saved = target.save_snapshot(Snapshot { meta, snapshot }).await;
-    saved.map_err(unreadable)?;
+    saved.map_err(|error| StartError::Target {
+        path: settings.data.clone(),
+        reason: error.to_string(),
+    })?;
 
     Ok(Recovered {
         cluster: cluster.to_string(),
@@ -192,11 +195,32 @@ async fn stopped_node(
         apply_log(&mut old).await?;
         Ok((old.shared.disk.cluster(), old.shared.history.clone()))
     };
-    let read = read.await;
+    let read = read
+        .await
+        .map_err(|error| about_source(error, from, &copy.data));
 
     // If the copy stays, opening the new directory fails and names it.
     let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(copy.data)).await;
     read
+}
+
+/// The errors of a node's start name the temporary copy, and advise to empty it. Here they are about
+/// what may be the last copy of the data.
+fn about_source(error: StartError, from: &Path, copy: &Path) -> StartError {
+    match error {
+        StartError::Open(OpenError::Damaged { what, .. }) => StartError::DamagedSource {
+            what: what.replace(&*copy.to_string_lossy(), &from.to_string_lossy()),
+        },
+        StartError::Open(OpenError::Behind {
+            seen, acknowledged, ..
+        }) => StartError::DamagedSource {
+            what: format!("it ends at write {seen}, but write {acknowledged} was acknowledged"),
+        },
+        StartError::Open(OpenError::Node { seen, expected, .. }) => {
+            StartError::OtherSource { seen, expected }
+        }
+        other => other,
+    }
 }
 
 /// Applies everything that the log has after the snapshot.

@@ -130,7 +130,7 @@ impl MachineShared {
 
     /// Makes a snapshot due at once. A state needs this if the saved snapshot and the log would not
     /// reproduce it after a restart.
-    fn request_snapshot(&self) {
+    pub(crate) fn request_snapshot(&self) {
         self.bytes_since_snapshot
             .store(u64::MAX / 2, Ordering::Relaxed);
         self.grown.notify_one();

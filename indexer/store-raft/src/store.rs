@@ -196,6 +196,12 @@ pub enum StartError {
     Standalone(#[from] indexer_store::OpenError),
     #[error("the node's log or snapshot cannot be read: {reason}")]
     Recover { reason: String },
+    #[error("this node's data is damaged: {what}; recover from another node, or from a backup")]
+    DamagedSource { what: String },
+    #[error("this is the directory of node {seen}, not {expected}; give --node-id {seen}")]
+    OtherSource { seen: NodeId, expected: NodeId },
+    #[error("the new store cannot be written to {path}: {reason}")]
+    Target { path: PathBuf, reason: String },
     #[error("{path} has a node's data already; give an empty directory")]
     NotEmpty { path: PathBuf },
     #[error("{path} holds no {wanted}")]

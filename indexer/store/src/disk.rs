@@ -65,7 +65,9 @@ pub enum OpenError {
     NoSnapshot { path: PathBuf },
     #[error("{path} is a file; put a backup into a directory of its own, and name the directory")]
     NotADirectory { path: PathBuf },
-    #[error("{path} is a backup under another name; rename it to {expected}")]
+    #[error(
+        "{path} is a backup under another name; copy it to {expected}. If it lies in a node's directory, recover from that directory instead, which also has the log"
+    )]
     Renamed { path: PathBuf, expected: PathBuf },
     #[error(
         "{path} belongs to a node of `kvatlas store`; use another directory, empty or with a backup from the node's /v1/store/backup"

@@ -132,6 +132,7 @@ impl Database for SledDatabase {
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();
             if is_snapshot_file(&path) && Some(&path) != kept.as_ref() {
+                tracing::info!(path = %path.display(), "removing an obsolete snapshot file");
                 fs::remove_file(path)?;
             }
         }
@@ -156,5 +157,5 @@ impl Database for SledDatabase {
 fn is_snapshot_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (generation, extension) = name.split_once('.').unwrap_or_default();
-    generation.parse::<u64>().is_ok() && matches!(extension, "kva" | "tmp")
+    generation.parse::<u64>().is_ok() && matches!(extension, "kva" | "tmp") && !path.is_dir()
 }

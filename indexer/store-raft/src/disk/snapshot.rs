@@ -9,6 +9,7 @@
 
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use indexer_state::State;
@@ -28,6 +29,17 @@ impl Disk {
     #[must_use]
     pub fn snapshot(&self) -> Option<StoredSnapshot> {
         self.storage.memory.lock().head.snapshot.clone()
+    }
+
+    /// The path of the active snapshot's file, if somebody has removed that file. Blocks.
+    pub(crate) fn missing_snapshot_file(&self) -> Option<PathBuf> {
+        // While a snapshot is being written, the old file is about to go.
+        let _lock = self.storage.snapshot_lock.try_lock()?;
+        let generation = self.snapshot()?.file()?;
+
+        let error = self.storage.database.open_file(generation).err()?;
+        let path = snapshot_path(&self.storage.directory, generation);
+        (error.kind() == ErrorKind::NotFound).then_some(path)
     }
 
     /// Reads the active snapshot; `None` if there is none yet. Blocks. Holds one piece at a time in

@@ -80,7 +80,7 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
             continue;
         }
 
-        let before = node.machine.saved_index();
+        let applied = node.cluster.health.applied();
         if node.cluster.raft.trigger().snapshot().await.is_err() {
             return;
         }
@@ -88,18 +88,27 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
         // Wait for this snapshot, so that only one is written at a time.
         let mut metrics = node.cluster.raft.data_metrics();
         let written =
-            metrics.wait_for(|metrics| metrics.snapshot.map(|snapshot| snapshot.index) > before);
+            metrics.wait_for(|metrics| metrics.snapshot.map(|snapshot| snapshot.index) >= applied);
         // openraft takes none while another snapshot is being installed.
         let _ = tokio::time::timeout(SNAPSHOT_TIMEOUT, written).await;
     }
 }
 
+/// Measures the directory, and replaces a snapshot file that is gone. The node could not start
+/// without that file, but has the whole state for as long as it runs.
 pub(crate) async fn measure_disk(node: Arc<Node>) {
     loop {
         let disk = node.machine.disk.clone();
-        let counted = host::spawn_blocking(async move { disk.bytes_on_disk() }).await;
-        if let Ok(Ok(bytes)) = counted {
-            node.disk_bytes.store(bytes, Ordering::Relaxed);
+        let measuring = async move { (disk.bytes_on_disk(), disk.missing_snapshot_file()) };
+        if let Ok((bytes, missing)) = host::spawn_blocking(measuring).await {
+            if let Ok(bytes) = bytes {
+                node.disk_bytes.store(bytes, Ordering::Relaxed);
+            }
+            if let Some(path) = missing {
+                let path = path.display();
+                tracing::warn!(%path, "the snapshot's file is gone; writing a new one");
+                node.machine.request_snapshot();
+            }
         }
         tokio::time::sleep(MEASURE_EVERY).await;
     }

@@ -151,6 +151,47 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
+fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
+    let mut cluster = Cluster::of(vec![free_port()], &[]);
+    let [backup, recovered, target] = [8, 5, 9].map(|id| cluster.data(id));
+    fs::create_dir(&backup).expect("a folder");
+    let url = format!("{}/v1/store/backup", cluster.nodes[0].role.at("http"));
+    curl(&url, &["--output-dir", &backup, "-OJ"]);
+    cluster.nodes[0].role.kill();
+
+    // A recovered node begins with a snapshot.
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let recover = |from: &str, data: &str, id: &str| {
+        let own = ["--node-id", id, "--advertise", &address, "--data", data];
+        text(&run(&[&["store", "recover", "--from", from], &own[..]].concat()).stderr)
+    };
+    recover(&backup, &recovered, "5");
+    let mut node = cluster.node(5, port, &[]);
+    ready(&node.role.at("http"));
+
+    let snapshots = Path::new(&recovered).join("snapshots");
+    fs::remove_dir_all(&snapshots).expect("removed");
+    node.role.logged("the snapshot's file is gone");
+    wait_for("a new file", || {
+        snapshots.join("1.kva").exists().then_some(())
+    });
+    node.role.restart();
+    ready(&node.role.at("http"));
+
+    node.role.kill();
+    fs::remove_dir_all(&snapshots).expect("removed");
+    let said = recover(&recovered, &target, "5");
+    assert!(
+        said.contains(&format!("{}/", snapshots.display())),
+        "{said}"
+    );
+    assert!(said.contains("recover from another node"), "{said}");
+    let said = recover(&recovered, &target, "1");
+    assert!(said.contains("give --node-id 5"), "{said}");
+}
+
+#[test]
 fn verify_and_recover_only_read() {
     let mut cluster = Cluster::of(vec![free_port()], &[]);
     let [node, backup, empty] = [1, 8, 9].map(|id| cluster.data(id));
