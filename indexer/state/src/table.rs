@@ -3,8 +3,8 @@
 //! Engines store and evict chains, so the table keeps blocks in *runs*, in chain order.
 //!
 //! ```text
-//!  index (only the live state)      list (copied at the first      blocks (shared with snapshots,
-//!                                   change after a snapshot)       16 bytes each)
+//!  index (only the live state)      list (in pages, which are      blocks (shared with snapshots,
+//!                                   shared with snapshots)         16 bytes each)
 //!  by_hash: every block ─┐
 //!                        ├─▶ run ─▶ masks: live, members, … ─────▶ [hash|key] [hash|key] …
 //!  by_key:  heads only ──┘

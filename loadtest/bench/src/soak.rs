@@ -46,7 +46,7 @@ pub(crate) struct Args {
     rate: f64,
     #[command(flatten)]
     mix: MessageMix,
-    /// Percent by which the peak of the last quarter may exceed that of the third.
+    /// Percent by which the peak of the last quarter may exceed that of the two before.
     #[arg(long, default_value_t = 10.0)]
     growth: f64,
     /// The Redis or Valkey server.
@@ -122,11 +122,13 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let mut peaks = Report::new(title, PEAKS);
     for series in &seen.processes {
         peaks.row(series.row(held, time));
-        for (what, [_, _, third, last]) in [("memory", series.memory), ("disk", series.disk)] {
-            let allowed = third as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
-            peaks.check(third == 0 || last as f64 <= allowed, || {
-                let (name, third, last) = (&series.name, mib(third), mib(last));
-                format!("the {what} of {name} grew from {third} to {last} MiB in the second half")
+        for (what, [_, second, third, last]) in [("memory", series.memory), ("disk", series.disk)] {
+            // Snapshots may be further apart than a quarter is long.
+            let before = second.max(third);
+            let allowed = before as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
+            peaks.check(before == 0 || last as f64 <= allowed, || {
+                let (name, before, last) = (&series.name, mib(before), mib(last));
+                format!("the {what} of {name} grew from {before} to {last} MiB in the last quarter")
             });
         }
     }

@@ -4,8 +4,12 @@
 //! children can follow it. Each run costs about as much as eight blocks, so a table whose runs are
 //! short on average begins no more of them. Its short stretches then share a *mixed run*, of which
 //! each key space has one open. So do blocks whose parent is not known.
+//!
+//! The runs lie in pages, which a clone shares until they change. Every publisher changes within a
+//! second of a snapshot, and copying all their runs then would hold up a large store for seconds.
 
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
 use super::run::{Block, RUN_BLOCKS, Run, positions};
 
@@ -19,6 +23,10 @@ const BLOCKS_PER_RUN_MIN: usize = 24;
 const RUNS_ALWAYS_ALLOWED: usize = 64;
 
 const POSITION_BITS: u32 = 6;
+
+const PAGE_RUNS: usize = 16;
+
+type Page = [Run; PAGE_RUNS];
 
 /// Names a block by its run and its position there. Valid until the block is released, or its run
 /// is packed.
@@ -43,7 +51,9 @@ pub(super) fn position_of(id: SlotId) -> usize {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct RunList {
-    runs: Vec<Run>,
+    pages: Vec<Arc<Page>>,
+    /// The runs that have been begun, the free ones included.
+    length: usize,
     /// The live blocks of all runs.
     pub(super) blocks: usize,
     free: Vec<RunNumber>,
@@ -53,13 +63,15 @@ pub(super) struct RunList {
 
 impl RunList {
     pub(super) fn bytes(&self) -> usize {
-        let in_use = self.runs.iter().filter(|run| run.live != 0);
-        self.runs.capacity() * size_of::<Run>() + in_use.map(Run::bytes).sum::<usize>()
+        let in_use = self.iter().filter(|(_, run)| run.live != 0);
+        let of_blocks: usize = in_use.map(|(_, run)| run.bytes()).sum();
+        self.pages.len() * size_of::<Page>() + of_blocks
     }
 
     /// Every run, the free ones included.
     pub(super) fn iter(&self) -> impl Iterator<Item = (RunNumber, &Run)> {
-        (0..).zip(&self.runs)
+        let runs = self.pages.iter().flat_map(|page| page.iter());
+        (0..self.length as RunNumber).zip(runs)
     }
 
     /// The blocks that `select` picks from each run, in the order in which they lie.
@@ -100,7 +112,7 @@ impl RunList {
     }
 
     pub(super) fn has_too_many_runs(&self) -> bool {
-        let in_use = self.runs.len() - self.free.len();
+        let in_use = self.length - self.free.len();
         in_use > RUNS_ALWAYS_ALLOWED + self.blocks / BLOCKS_PER_RUN_MIN
     }
 
@@ -142,13 +154,12 @@ impl RunList {
     }
 
     fn lengthen(&mut self) -> RunNumber {
-        let length = self.runs.len();
-        if length == self.runs.capacity() {
-            // An eighth at a time, because doubling would waste half of a long list.
-            self.runs.reserve_exact(length / 8 + 1);
+        let number = self.length;
+        if number == self.pages.len() * PAGE_RUNS {
+            self.pages.push(Arc::default());
         }
-        self.runs.push(Run::default());
-        length as RunNumber
+        self.length += 1;
+        number as RunNumber
     }
 }
 
@@ -157,13 +168,15 @@ impl Index<RunNumber> for RunList {
 
     #[inline]
     fn index(&self, number: RunNumber) -> &Run {
-        &self.runs[number as usize]
+        let number = number as usize;
+        &self.pages[number / PAGE_RUNS][number % PAGE_RUNS]
     }
 }
 
 impl IndexMut<RunNumber> for RunList {
     #[inline]
     fn index_mut(&mut self, number: RunNumber) -> &mut Run {
-        &mut self.runs[number as usize]
+        let number = number as usize;
+        &mut Arc::make_mut(&mut self.pages[number / PAGE_RUNS])[number % PAGE_RUNS]
     }
 }
