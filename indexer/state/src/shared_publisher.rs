@@ -9,7 +9,7 @@ use crate::table::TableIndex;
 /// A clone costs one pointer, and has no index.
 ///
 /// The table's index lies outside the shared part, so it stays with the original and is never
-/// copied. The first change after a clone copies the list of runs, which still shares the blocks.
+/// copied. The first change after a clone copies a pointer for each page of runs.
 #[derive(Debug)]
 pub(crate) struct SharedPublisher {
     state: Arc<PublisherState>,

@@ -117,8 +117,8 @@ fn a_snapshot_and_the_change_after_it_copy_little() {
         allocation_counter::measure(apply).bytes_total
     };
 
-    // The first change copies the list of runs, but neither their blocks nor the index.
-    assert!(bytes_of_change(1) < 3 * BLOCKS);
+    // The first change copies two pages of runs, but neither the other pages nor the index.
+    assert!(bytes_of_change(1) < BLOCKS / 4);
     assert!(bytes_of_change(2) < 4096);
     assert_eq!(snapshot.map(|held| held.stats().blocks), Some(BLOCKS));
 }
