@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::diagnosis::with_causes;
 use openraft::StoredMembership;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -249,7 +250,7 @@ impl Fleet {
 
         let store = match RaftStore::start(settings).await {
             Ok(store) => store,
-            Err(error) if error.to_string().contains(DISK_ERROR) => {
+            Err(error) if with_causes(&error).contains(DISK_ERROR) => {
                 mount.crash();
                 return Ok(());
             }

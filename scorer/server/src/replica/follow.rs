@@ -1,5 +1,6 @@
 //! The follower: one watch after another, each from where the last one ended.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{FutureExt, StreamExt};
@@ -312,8 +313,18 @@ fn install_snapshot(
 ) -> Result<(), RevisionWentBack> {
     content.reached(revision);
     let memberships = content.index().stats().memberships;
+    let refusals = replica.freshness.refusals_in_a_row.load(Ordering::Relaxed);
     let old = replica.install(content)?;
     replica.stored_blocks.start_over();
+
+    // Leases advance a store every second, so it may pass this replica before the threshold is met.
+    if (1..WENT_BACK_THRESHOLD).contains(&refusals) {
+        warn!(
+            store = replica.name(),
+            "the store went back, or a node lagged: it offered an older history than was answered \
+             from, and has passed that revision since. Answers follow the store again"
+        );
+    }
 
     // Freeing millions of blocks would block this thread's queries for too long.
     tokio::task::spawn_blocking(move || drop(old));
