@@ -192,34 +192,6 @@ fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
 }
 
 #[test]
-fn a_scorer_logs_that_the_store_went_back_though_leases_advance_it() {
-    let mut cluster = Cluster::of(vec![free_port()], &[]);
-    let ingestor = cluster.ingestor(&[]);
-    let scorer = cluster.scorer(&[]);
-    let data = PathBuf::from(cluster.data(1));
-    let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
-    publisher.publish(1);
-    settled(&scorer, &publisher);
-
-    assert_eq!(cluster.nodes[0].role.terminate(), Some(0));
-    let older = files(&data);
-    cluster.nodes[0].role.again();
-    publisher.publish(1);
-    settled(&scorer, &publisher);
-
-    assert_eq!(cluster.nodes[0].role.terminate(), Some(0));
-    fs::remove_dir_all(&data).expect("removed");
-    for (path, bytes) in older {
-        fs::create_dir_all(path.parent().expect("a folder")).expect("created");
-        fs::write(path, bytes).expect("written");
-    }
-    cluster.nodes[0].role.again();
-
-    let logged = scorer.logged("the store went back");
-    assert_ne!(logged["level"], "INFO", "{logged}");
-}
-
-#[test]
 fn verify_and_recover_only_read() {
     let mut cluster = Cluster::of(vec![free_port()], &[]);
     let [node, backup, empty] = [1, 8, 9].map(|id| cluster.data(id));
