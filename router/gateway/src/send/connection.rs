@@ -63,13 +63,24 @@ impl EngineConnection {
         silence: Duration,
     ) -> Result<Response<Incoming>, EngineError> {
         self.silence.restart();
-        let mut answer = pin!(self.sender.send_request(request));
+        // Without a budget, `Pending` means that there is no answer.
+        let mut answer = pin!(tokio::task::unconstrained(
+            self.sender.send_request(request)
+        ));
 
         let answered = std::future::poll_fn(|cx| {
             self.dispatch(cx);
             match answer.as_mut().poll(cx) {
                 Poll::Ready(answered) => Poll::Ready(Ok(answered)),
-                Poll::Pending => self.silence.poll(silence, cx).map(Err),
+                // The engine closed the connection before hyper took the request. hyper would say so
+                // only when its dispatcher is dropped.
+                Poll::Pending if self.ended => Poll::Ready(Err(EngineError::Connect(
+                    io::ErrorKind::ConnectionAborted.into(),
+                ))),
+                Poll::Pending => self
+                    .silence
+                    .poll(silence, cx)
+                    .map(|()| Err(EngineError::Silent(silence))),
             }
         });
 
@@ -77,7 +88,7 @@ impl EngineConnection {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) if error.is_parse() => Err(EngineError::Malformed(error)),
             Ok(Err(error)) => Err(EngineError::Ended(error)),
-            Err(()) => Err(EngineError::Silent(silence)),
+            Err(error) => Err(error),
         }
     }
 
@@ -166,5 +177,28 @@ impl Silence {
             }
             self.timer.as_mut().reset(end.min(now + TIMER_MAX));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_on_a_connection_that_has_just_ended_fails_without_waiting() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(address).await.unwrap();
+        drop(listener.accept().await.unwrap());
+        stream.readable().await.unwrap();
+
+        let mut connection = EngineConnection::over(EngineStream::Left(stream))
+            .await
+            .unwrap();
+        let request = Request::new(Full::default());
+        let sent = connection.send(request, Duration::from_secs(5)).await;
+        assert!(sent.is_err_and(|error| !matches!(error, EngineError::Silent(_))));
     }
 }
