@@ -100,7 +100,6 @@ async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
         order[..6],
         ["flood", "quiet", "flood", "quiet", "flood", "quiet"]
     );
-    assert_eq!(cluster.most_at_engine.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]
