@@ -182,6 +182,7 @@ impl Silence {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
@@ -189,16 +190,24 @@ mod tests {
     #[tokio::test]
     async fn a_request_on_a_connection_that_has_just_ended_fails_without_waiting() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let stream = TcpStream::connect(address).await.unwrap();
-        drop(listener.accept().await.unwrap());
-        stream.readable().await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let stream = EngineStream::Left(stream.unwrap());
+        let (mut engine, _) = listener.accept().await.unwrap();
+        let mut connection = EngineConnection::over(stream).await.unwrap();
 
-        let mut connection = EngineConnection::over(EngineStream::Left(stream))
-            .await
-            .unwrap();
-        let request = Request::new(Full::default());
-        let sent = connection.send(request, Duration::from_secs(5)).await;
-        assert!(sent.is_err_and(|error| !matches!(error, EngineError::Silent(_))));
+        let silence = Duration::from_secs(5);
+        let answering = async {
+            assert!(engine.read(&mut [0; 1024]).await.unwrap() > 0);
+            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+            engine.write_all(answer).await.unwrap();
+        };
+        let (first, ()) = tokio::join!(connection.send(Request::default(), silence), answering);
+        assert!(first.is_ok() && connection.is_reusable());
+
+        // The pause lets the runtime see the end of the stream.
+        drop(engine);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let second = connection.send(Request::default(), silence).await;
+        assert!(second.is_err_and(|error| !matches!(error, EngineError::Silent(_))));
     }
 }
