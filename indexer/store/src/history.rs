@@ -248,7 +248,7 @@ impl History {
     }
 }
 
-/// Most changes give one delta, and every command at least a status.
+/// An estimate: most changes give one delta, and most commands one more.
 fn likely_deltas(command: &Command) -> usize {
     let Command::Events(events) = command else {
         return 1;

@@ -127,7 +127,9 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             let before = second.max(third);
             let allowed = before as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
             peaks.check(before == 0 || last as f64 <= allowed, || {
-                let (name, before, last) = (&series.name, mib(before), mib(last));
+                let name = &series.name;
+                let before = mib(before);
+                let last = mib(last);
                 format!("the {what} of {name} grew from {before} to {last} MiB in the last quarter")
             });
         }

@@ -63,7 +63,7 @@ impl EngineConnection {
         silence: Duration,
     ) -> Result<Response<Incoming>, EngineError> {
         self.silence.restart();
-        // Without a budget, `Pending` means that there is no answer.
+        // Tokio's cooperative scheduling must not delay an answer, or it would be taken for none.
         let mut answer = pin!(tokio::task::unconstrained(
             self.sender.send_request(request)
         ));

@@ -232,7 +232,7 @@ fn unheard(
     Some(warning(subject, &seen, "an ingestor that hears it", advice))
 }
 
-/// An engine that KVAtlas connects to says where its replay is.
+/// The end of the advice to start an engine with a replay.
 const WITH_REPLAY: &str = "the engine with replay_endpoint tcp://*:5558. If the engine connects to \
     KVAtlas, add --replay-port 5558 (the chart's modelServers.replayPort)";
 
