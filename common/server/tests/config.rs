@@ -146,6 +146,20 @@ fn later_sources_win() {
 }
 
 #[test]
+fn quoted_numbers_and_switches_are_read_as_such() {
+    let file = "scorer: {max_prompts: '7', fast: 'true'}\nsizes: ['16', ' 32']\nnote: '0.9'";
+    let demo = load(file, &[], &[]).unwrap();
+    assert_eq!((demo.scorer.max_prompts, demo.scorer.fast), (7, true));
+    assert_eq!(demo.sizes, [16, 32]);
+    assert_eq!(demo.note.as_deref(), Some("0.9"));
+
+    for wrong in ["'0.9'", "'70000'", "seven"] {
+        let file = format!("scorer: {{max_prompts: {wrong}}}");
+        assert!(load(&file, &[], &[]).is_err(), "{wrong}");
+    }
+}
+
+#[test]
 fn lists_maps_and_texts_from_variables() {
     let variables = [
         "KVATLAS__CONNECT=tcp://*:5557, tcp://b:1",

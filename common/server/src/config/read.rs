@@ -178,8 +178,9 @@ impl Remaining {
     }
 }
 
-/// What a value of the wrong type plainly means: `a,b` is a list, and `JSON` is `json`. Variables
-/// and flags are untyped and have a `raw_text`: if serde wants a string, `1.10` is that string.
+/// What a value of the wrong type plainly means: `a,b` is a list, `JSON` is `json`, and `"0.9"`, as
+/// `helm --set` writes it, is a number. Variables and flags are untyped and have a `raw_text`: if serde
+/// wants a string, `1.10` is that string.
 fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option<Value> {
     let list = |text: &str| {
         text.split(',')
@@ -194,12 +195,23 @@ fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option
         }
         (Value::Number(_), "a sequence") => Some(list(&raw_text?)),
         (Value::String(text), "a sequence") => Some(list(text)),
+        (Value::String(text), "a boolean") => text.trim().parse().ok().map(Value::Bool),
+        (Value::String(text), want) if is_number_type(want) => {
+            text.trim().parse().ok().map(Value::Number)
+        }
         (Value::String(text), want) => names_in(want)
             .into_iter()
             .find(|name| name != text && name.eq_ignore_ascii_case(text.trim()))
             .map(Value::from),
         _ => None,
     }
+}
+
+/// Such as `f64`, `usize` or `a nonzero u32`.
+fn is_number_type(want: &str) -> bool {
+    let name = want.trim_start_matches("a nonzero ");
+    let width = name.strip_prefix(['u', 'i', 'f']);
+    matches!(width, Some("8" | "16" | "32" | "64" | "size"))
 }
 
 /// Expands `~/` in every text. No shell has done that for a value in a file or after a `=`.
