@@ -101,6 +101,7 @@ small:
   # Without a volume a new pod copies the index from the old one, and an upgrade has no gap.
   # A volume also outlasts a lost pod, but each restart leaves a gap of some seconds.
   persistence: {enabled: false, size: 20Gi, storageClass: null}
+# `replicas: null` leaves the number of routers, ingestors or scorers to an autoscaler.
 router:                       # pickers or gateways
   replicas: 2
   resources:

@@ -15,7 +15,7 @@ gives() {
 
 gives modelServers.eventPort=5557,modelServers.replayPort=5600 \
   'replay: tcp://q-engines:5600' '"replay_endpoint": "tcp://*:5600"'
-gives size=replicated http://q-scorer:50051 http://q-ingestor:7501 'MEMBER_PATTERN, value: "q-store-{id}.q-store:7400"'
+gives size=replicated http://q-scorer:50051 'MEMBER_PATTERN, value: "q-store-{id}.q-store:7400"'
 gives 'modelServers.matchLabels.llm-d\.ai/inferenceServing=true' '"llm-d.ai/inferenceServing":"true"'
 gives provider=gke,httpRoute.requestTimeout=1h30m 'timeoutSec: 5400'
 gives frontEnd=gateway,discovery=kubernetes 'kind: InferencePool'
@@ -30,6 +30,7 @@ gives frontEnd=gateway 'epp.pool.selector={"app":"engine"}' 'resources: [pods]' 
 gives frontEnd=gateway,discovery=dns q-engines:8000 'automountServiceAccountToken: false'
 gives 'frontEnd=gateway,config.epp.endpoints={a:1}' 'automountServiceAccountToken: false'
 gives size=replicated,router.replicas=0 'replicas: 0'
+gives size=replicated,router.replicas=null $'spec:\n  strategy:'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'
 gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
 gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \

@@ -172,7 +172,10 @@ metadata:
   labels:
     {{- include "kvatlas.selector" (list .root .role) | nindent 4 }}
 spec:
-  replicas: {{ kindIs "invalid" .settings.replicas | ternary 1 .settings.replicas }}
+  {{- /* Without a number the field is left out, so that an autoscaler can own it. */}}
+  {{- if not (kindIs "invalid" .settings.replicas) }}
+  replicas: {{ .settings.replicas }}
+  {{- end }}
   {{- if eq .role "scorer" }}
   {{- /* Pickers find scorers by DNS, which keeps an answer for 30 s. An old one stays until they know the new one. */}}
   minReadySeconds: 40

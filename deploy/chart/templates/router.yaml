@@ -36,7 +36,8 @@ release, and each of its ports leads to those that have a port of that name.
 {{- $passesEvents = and (not $small) (not (empty $passesEvents)) }}
 {{- $http := $passesEvents | ternary "http-router" "http" }}
 {{- /* Pickers let streams end for 120 s, gateways answers for 10 minutes. */}}
-{{- $role := dict "root" $ "name" "epp" "role" "router" "settings" ($small | ternary .Values.small .Values.router)
+{{- $settings := $small | ternary (merge (dict "replicas" 1) .Values.small) .Values.router }}
+{{- $role := dict "root" $ "name" "epp" "role" "router" "settings" $settings
   "args" $args "ports" $ports "httpName" $http "grace" ($gateway | ternary 650 130) "account" (ne $discovery "dns") "claim" $claim }}
 {{- $service := .Values.service | default dict }}
 {{- $isExposed := ne ($service.type | default "ClusterIP") "ClusterIP" }}
