@@ -193,6 +193,14 @@ impl PoolControl {
         troubles
     }
 
+    /// Whether `wanted` is a pod that Kubernetes is ending. No command ends its drain.
+    #[must_use]
+    pub fn is_terminating(&self, wanted: &str) -> bool {
+        let state = self.shared.state();
+        let mut matching = state.matching(wanted).into_iter();
+        matching.any(|listed| state.pool.drained.contains(&listed.endpoint))
+    }
+
     /// Adds an endpoint, or ends this picker's drain of it. Returns none for a drained pod that is not ready.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         let existing = self.shared.change(|state| state.keep(wanted));
@@ -334,12 +342,15 @@ impl EndpointSources {
         let pool = self
             .pool
             .all_endpoints()
+            .chain(&self.pool.drained)
             .map(|endpoint| (endpoint, ListedBy::Pool));
         let named = self.named.values().flat_map(OperatorEntry::listed);
         let announced = self
             .announced
             .values()
             .map(|endpoint| (endpoint, ListedBy::Engine));
+
+        let terminating: BTreeSet<_> = self.pool.drained.iter().map(Arc::as_ptr).collect();
 
         let mut by_address = BTreeMap::<_, Vec<ListedEndpoint>>::new();
         for (endpoint, listed_by) in pool.chain(named).chain(announced) {
@@ -358,7 +369,8 @@ impl EndpointSources {
                 listed_by,
                 drained: false,
             };
-            listed.drained = self.drains.covers(&listed);
+            let is_terminating = terminating.contains(&Arc::as_ptr(endpoint));
+            listed.drained = is_terminating || self.drains.covers(&listed);
             at_address.push(listed);
         }
         by_address.into_values().flatten().collect()

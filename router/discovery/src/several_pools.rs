@@ -90,10 +90,12 @@ fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
         .flat_map(|pool| pool.all_endpoints())
         .map(|endpoint| (endpoint.address, Arc::clone(endpoint)))
         .collect();
+    let drained = pools.iter().flat_map(|pool| pool.drained.clone()).collect();
     let unready = pools.iter().flat_map(|pool| pool.unready.clone()).collect();
     let first = PoolView::clone(&pools[0]);
     let view = PoolView {
         synced: all.synced,
+        drained,
         unready,
         pools,
         ..first

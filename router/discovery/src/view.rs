@@ -38,7 +38,8 @@ pub struct PoolView {
     pub prefill_endpoints: Vec<Arc<PoolEndpoint>>,
     /// The gateways of other clusters.
     pub peers: Vec<Arc<PoolEndpoint>>,
-    /// Endpoints that an operator has drained. They get no requests, and are still monitored.
+    /// Terminating pods, and endpoints that an operator has drained. They get no requests, and are still
+    /// monitored.
     pub drained: Vec<Arc<PoolEndpoint>>,
     /// Endpoints of the manifests that are not ready. They are neither used nor monitored, but they
     /// have not left, so they keep their drains. The view of a `PoolControl` has none.

@@ -71,6 +71,12 @@ impl PoolAdmin {
             ));
         }
 
+        if self.control.is_terminating(id) {
+            troubles.push(format!(
+                "{id} stays drained, because Kubernetes is ending its pod"
+            ));
+        }
+
         let drains = self.stored_drains(id, &added);
         if let Err(reason) = self.drains.cluster.end(&drains).await {
             troubles.push(format!(
@@ -147,7 +153,9 @@ impl PoolAdmin {
         let mut names = Vec::new();
         for pool in &self.control.view().pools {
             let mut endpoints = pool.all_endpoints();
-            if endpoints.any(|endpoint| endpoint.address == listed.endpoint.address) {
+            if endpoints.any(|endpoint| endpoint.address == listed.endpoint.address)
+                || pool.drained.contains(&listed.endpoint)
+            {
                 names.push(pool.pool.clone());
             }
         }

@@ -229,7 +229,7 @@ impl DrainFollower {
     }
 
     /// Returns whether this picker has requests at an address of the engine that is not listed any more,
-    /// as that of a terminating pod.
+    /// as that of a pod that is not ready.
     fn track_unlisted_requests(&self, known: &mut FollowedDrain, sighted: &SightedDrain) -> bool {
         let endpoints = sighted.endpoints.iter();
         let listed: BTreeSet<_> = endpoints.map(|listed| listed.endpoint.address).collect();

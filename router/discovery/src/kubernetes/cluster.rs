@@ -220,15 +220,21 @@ impl Cluster {
         let mut endpoints = BTreeMap::<_, ResolvedEndpoint>::new();
         for found in endpoints_of(pool, self.valid_resources()) {
             let address = found.endpoint.address;
-            let ready = found.ready;
+            let readiness = found.readiness;
 
             // A terminating pod may still have the address of a new one.
             if endpoints
                 .get(&address)
-                .is_none_or(|other| ready && !other.ready)
+                .is_none_or(|other| readiness > other.readiness)
             {
                 let endpoint = Arc::new(found.endpoint);
-                endpoints.insert(address, ResolvedEndpoint { endpoint, ready });
+                endpoints.insert(
+                    address,
+                    ResolvedEndpoint {
+                        endpoint,
+                        readiness,
+                    },
+                );
             }
         }
         endpoints

@@ -32,7 +32,17 @@ pub(crate) struct EngineAddress {
     pub(crate) labels: BTreeMap<String, String>,
     /// Empty unless a pod has one.
     pub(crate) pod_uid: String,
-    pub(crate) ready: bool,
+    pub(crate) readiness: Readiness,
+}
+
+/// Of two pods at one address, the one with the greater readiness counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Readiness {
+    Unready,
+    /// Kubernetes is deleting the pod. It gets no new requests, but its engine still answers, and can pass
+    /// its cache on.
+    Terminating,
+    Ready,
 }
 
 impl EngineAddress {
@@ -76,7 +86,7 @@ fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
             active_ports: None,
             labels,
             pod_uid: String::new(),
-            ready: true,
+            readiness: Readiness::Ready,
         })
     })
 }
@@ -125,6 +135,13 @@ pub(super) fn pod(
             return None;
         }
 
+        let readiness = if !is_ready(&status.optional("conditions"), origin) {
+            Readiness::Unready
+        } else if is_terminating {
+            Readiness::Terminating
+        } else {
+            Readiness::Ready
+        };
         Some(EngineAddress {
             name: Some(name),
             ip: ip.to_canonical(),
@@ -132,7 +149,7 @@ pub(super) fn pod(
             active_ports,
             labels,
             pod_uid,
-            ready: is_ready(&status.optional("conditions"), origin) && !is_terminating,
+            readiness,
         })
     })
 }

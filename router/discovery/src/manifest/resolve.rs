@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::endpoints::Readiness;
 use super::mistake::ManifestMistake;
 use super::pool::{InferencePool, PoolChoice};
 use super::resource::{Kind, Resource, RouterGroup, Spec};
@@ -26,7 +27,7 @@ pub(crate) struct PoolRules {
 /// An endpoint that a resource names.
 pub(crate) struct FoundEndpoint<'r> {
     pub(crate) endpoint: PoolEndpoint,
-    pub(crate) ready: bool,
+    pub(crate) readiness: Readiness,
     resource: &'r Resource,
     /// The endpoint's path in the resource.
     path: String,
@@ -43,22 +44,17 @@ pub(crate) struct Resolved {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ResolvedEndpoint {
     pub(crate) endpoint: Arc<PoolEndpoint>,
-    pub(crate) ready: bool,
+    pub(crate) readiness: Readiness,
 }
 
 impl Resolved {
     /// `strategy` applies if the pool's manifests set none.
     pub(crate) fn view(&self, synced: bool, strategy: &Strategy) -> PoolView {
-        let mut ready = Vec::new();
-        let mut unready = Vec::new();
-        for resolved in self.endpoints.values() {
-            let endpoint = Arc::clone(&resolved.endpoint);
-            if resolved.ready {
-                ready.push(endpoint);
-            } else {
-                unready.push(endpoint);
-            }
-        }
+        let with = |readiness: Readiness| {
+            let all = self.endpoints.values();
+            all.filter(move |resolved| resolved.readiness == readiness)
+                .map(|resolved| Arc::clone(&resolved.endpoint))
+        };
 
         let view = PoolView {
             pool: self.pool.clone(),
@@ -66,10 +62,11 @@ impl Resolved {
             strategy: self.rules.strategy.as_ref().unwrap_or(strategy).clone(),
             models: self.rules.models.clone(),
             objectives: self.rules.objectives.clone(),
-            unready,
+            drained: with(Readiness::Terminating).collect(),
+            unready: with(Readiness::Unready).collect(),
             ..PoolView::default()
         };
-        view.with_endpoints(ready)
+        view.with_endpoints(with(Readiness::Ready))
     }
 
     /// The address and name of every endpoint, ready or not.
@@ -185,7 +182,7 @@ pub(crate) fn endpoints_of<'r>(
             for port in engine.ports(&pool.ports) {
                 found.push(FoundEndpoint {
                     endpoint: engine.endpoint(port),
-                    ready: engine.ready,
+                    readiness: engine.readiness,
                     resource,
                     path: path.clone(),
                 });
@@ -252,8 +249,14 @@ fn distinct_endpoints(
             mistakes.push(found.resource.mistake(found.path, reason));
         } else {
             let endpoint = Arc::new(found.endpoint);
-            let ready = found.ready;
-            endpoints.insert(address, ResolvedEndpoint { endpoint, ready });
+            let readiness = found.readiness;
+            endpoints.insert(
+                address,
+                ResolvedEndpoint {
+                    endpoint,
+                    readiness,
+                },
+            );
         }
     }
 

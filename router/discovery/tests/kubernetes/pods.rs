@@ -26,15 +26,22 @@ async fn pods_become_ready_unready_and_are_deleted() {
 }
 
 #[tokio::test]
-async fn a_pod_on_its_way_out_is_no_endpoint_even_if_ready() {
+async fn a_terminating_pod_is_drained_for_as_long_as_it_is_ready() {
     let mut world = World::with_pods(&[("a", "10.0.0.1"), ("b", "10.0.0.2")]).await;
     world
         .endpoints(&["llm/a 10.0.0.1:8000", "llm/b 10.0.0.2:8000"])
         .await;
     let mut leaving = pod("a", "10.0.0.1", true, "qwen");
     leaving["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    world.server.apply(leaving.clone());
+    let view = world.endpoints(&["llm/b 10.0.0.2:8000"]).await;
+    let drained = Vec::from_iter(view.drained.iter().map(|pod| pod.name.as_str()));
+    assert_eq!(drained, ["llm/a"]);
+
+    leaving["status"] = pod("a", "10.0.0.1", false, "qwen")["status"].take();
     world.server.apply(leaving);
-    world.endpoints(&["llm/b 10.0.0.2:8000"]).await;
+    world.view(|view| view.drained.is_empty()).await;
+
     let mut ended = pod("b", "10.0.0.2", true, "qwen");
     ended["status"]["phase"] = json!("Failed");
     world.server.apply(ended);

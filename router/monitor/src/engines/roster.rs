@@ -104,7 +104,9 @@ impl Roster {
     /// Endpoints that operators have added belong to the first pool, and peers to all pools.
     fn split_by_pool(&self) -> Vec<Arc<Self>> {
         let pools = &self.view.pools;
-        let in_any_pool: HashSet<_> = pools.iter().flat_map(|pool| addresses(pool)).collect();
+        let mut in_any_pool: HashSet<_> = pools.iter().flat_map(|pool| addresses(pool)).collect();
+        let terminating = pools.iter().flat_map(|pool| &pool.drained);
+        in_any_pool.extend(terminating.map(|pod| pod.address));
 
         let mut rosters = Vec::new();
         for (index, pool) in pools.iter().enumerate() {
@@ -124,7 +126,14 @@ impl Roster {
         };
         let engines = members(&self.engines);
         let prefill = members(&self.prefill);
-        let drained = members(&self.drained);
+
+        // A terminating pod is known by more than its address, which another pool's pod may have already.
+        let is_terminating_here = |engine: &Engine| {
+            let mut pods = pool.drained.iter();
+            pods.any(|pod| pod.name == engine.endpoint.name)
+        };
+        let mut drained = self.drained.clone();
+        drained.retain(|engine| is_member(&engine.id.address) || is_terminating_here(engine));
 
         let view = PoolView {
             endpoints: endpoints(&engines),

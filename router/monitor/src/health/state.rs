@@ -10,7 +10,7 @@ pub enum EngineState {
     Failing,
     Stalled,
     Silent,
-    /// An operator has drained it.
+    /// An operator has drained it, or its pod is terminating.
     Draining,
 }
 

@@ -48,3 +48,25 @@ async fn pools_share_engines_and_added_ones_belong_to_the_first() {
     sender.send_replace(Arc::clone(&all.views().borrow()));
     assert_eq!(members(), ["a:19", "b:3", "c:4"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_terminating_pod_is_drained_in_its_own_pool_and_leaves_its_address_to_a_new_pod() {
+    let with_terminating = PoolView {
+        drained: pool("", &[3, 4]).endpoints,
+        ..pool("b", &[2])
+    };
+    let (all, control) = joined([pool("a", &[1]), with_terminating, pool("c", &[4])]).await;
+    let engines = Engines::new(MonitorSettings::default(), all.views()).unwrap();
+
+    let members = [0, 1, 2].map(|index| {
+        let roster = engines.of_pool(Some(index));
+        [&roster.engines, &roster.drained].map(|engines| {
+            let names = engines.iter().map(|engine| &*engine.endpoint.name);
+            names.collect::<String>()
+        })
+    });
+    assert_eq!(members, [["19", ""], ["2", "3"], ["4", ""]]);
+
+    let added = control.add("10.0.0.3:80").await.unwrap();
+    assert!(added[0].drained && control.is_terminating("10.0.0.3:80"));
+}

@@ -65,7 +65,7 @@ pub(crate) fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diag
     let (seen, advice) = if endpoints.iter().any(EndpointListing::decodes) {
         (
             "all engines that answer are drained",
-            "kvatlas pool add ENDPOINT",
+            "kvatlas pool add ENDPOINT, or start new pods if these are terminating",
         )
     } else {
         (

@@ -15,7 +15,7 @@ const NO_ENDPOINTS: &str = "the pool has no ready endpoint, so every request is 
     or, in Kubernetes, see that pods which the InferencePool or epp.pool.selector selects are Ready";
 
 const ALL_DRAINED: &str = "the pool has no ready endpoint that is not drained, so every request is \
-    refused with 503: kvatlas pool add ENDPOINT ends a drain";
+    refused with 503: kvatlas pool add ENDPOINT ends a drain, and terminating pods need successors";
 
 /// Logged once, because an operator who runs scorers expects them to be used.
 const BY_LOAD: &str = "requests are routed by load alone, and scorers are not asked: epp.strategy is \
