@@ -70,30 +70,12 @@ impl CapacityCounter<'_> {
         }
 
         let sample = engine.load()?;
-        let load = sample.load;
-        let has_memory = load.kv_usage <= self.limits.saturated_kv_usage;
-        if !has_memory {
-            return Some(0);
-        }
-
-        // All requests that were sent after the sample are assumed to wait.
         let sent = records.in_flight(Placement::whole(engine.id), Some(sample.sampled_at));
-        let waiting = load
-            .waiting
-            .saturating_add(sent.requests)
-            .saturating_sub(sent.at_scrape);
-
-        // Metrics change once a step, and a step with long prompts outlasts many samples.
-        let not_running = sent.requests.saturating_sub(load.running);
-        let waiting = waiting.max(not_running.min(sent.prefills));
-
         let ranks = sample.ranks.len().max(1) as u32;
-        let waiting_max = self
-            .limits
-            .saturated_waiting
-            .saturating_add(1)
-            .saturating_mul(ranks);
-        Some(waiting_max.saturating_sub(waiting) as usize)
+        Some(
+            self.limits
+                .requests_until_saturated(&sample.load, &sent, ranks) as usize,
+        )
     }
 
     fn of_peer(&self, peer: &Engine, model: &str) -> usize {
