@@ -41,16 +41,9 @@ use crate::policy::Policy;
 use crate::select::SelectionRequest;
 use crate::speed::work;
 
-/// The share of pending prefill that always counts as remaining, however long ago it was sent: the
-/// prediction may be wrong.
-const PREFILL_LEFT_MIN: f64 = 0.2;
-
 /// A second copy of a prefix costs twice: it is computed now, and it evicts another prefix that is
 /// computed again later.
 const COPY_WEIGHT: f64 = 2.0;
-
-/// The weight of a second of decoding, relative to a second before the first token.
-const REPLY_SHARE: f64 = 0.5;
 
 /// The context for which `sequence_delay_us` is given.
 const DELAY_CONTEXT_TOKENS: f64 = 7_000.0;
@@ -61,13 +54,7 @@ const SEQUENCE_TOKENS: f64 = 500.0;
 /// Above this usage of the KV cache a prompt may have to wait for capacity, because replies grow.
 const FULL_KV_USAGE: f64 = 0.85;
 
-/// A whole KV cache is free again after this many times the duration of a reply.
-const TURNOVER_REPLIES: f64 = 1.6;
-
-/// The weight of the KV capacity that a copy of a prefix takes from other requests.
-const COPY_CAPACITY_WEIGHT: f64 = 1.25;
-
-/// The weight of the KV capacity that any prompt takes from other requests.
+/// The weight of the KV capacity that any prompt takes from other requests, relative to that of a copy.
 const PROMPT_CAPACITY_WEIGHT: f64 = 0.125;
 
 /// The most requests that count as waiting for the capacity of a copy. More would keep a crowded
@@ -148,7 +135,7 @@ impl Terms<'_> {
                 + self.fixed_seconds()
                 + self.candidate.fetch_seconds
                 + self.loading_seconds(),
-            compute: self.prefill_seconds(),
+            compute: self.prefill_seconds() + self.stalled_batch_seconds(),
             decode: self.decode_seconds(),
             displace: self.pace * (self.eviction_seconds() + self.crowding_seconds()),
         }
@@ -160,8 +147,7 @@ impl Terms<'_> {
         let token_seconds = self.pace * self.pool.token_seconds;
 
         let sent = in_flight.prefill_work as f64 * token_seconds;
-        let own_prompts =
-            (sent - in_flight.prefill_time.as_secs_f64()).max(PREFILL_LEFT_MIN * sent);
+        let own_prompts = (sent - in_flight.prefill_time.as_secs_f64()).max(0.0);
 
         let others_waiting = self.pool.others_waiting_at(self.candidate);
         let waiting_tokens = self
@@ -171,7 +157,8 @@ impl Terms<'_> {
         own_prompts + others_waiting * waiting_tokens * token_seconds
     }
 
-    /// A prompt that does not fit into the KV cache waits for replies to end.
+    /// A prompt that does not fit into the KV cache waits for replies to end. The whole cache is free again
+    /// after the duration of one reply.
     fn kv_capacity_seconds(&self) -> f64 {
         let capacity = self.pool.kv_tokens(self.candidate);
         let usage = match self.candidate.load {
@@ -183,7 +170,7 @@ impl Terms<'_> {
         let used = (usage * capacity + self.unsampled_tokens()).min(self.context_tokens);
         let lacking = ((used + self.model.prompt_tokens) / capacity - FULL_KV_USAGE).max(0.0);
 
-        self.pace * (lacking * TURNOVER_REPLIES * self.pool.reply_seconds)
+        self.pace * (lacking * self.pool.reply_seconds)
     }
 
     /// The tokens that the sampled KV usage lacks: those of the requests that waited at the time,
@@ -226,13 +213,23 @@ impl Terms<'_> {
     }
 
     /// The engine computes the tokens that it lacks. It does so in the steps in which it decodes, so
-    /// every reply there stalls meanwhile.
+    /// every reply there stalls meanwhile. Prompts that share a step all get their first token at its end,
+    /// so each pending prompt waits too.
     fn prefill_seconds(&self) -> f64 {
         let seconds = self.model.seconds(self.model.new_tokens) + COPY_WEIGHT * self.copy_seconds
             - self.fetch_saving.compute_seconds;
-        let stalled = 1.0 + self.policy.others_share * self.requests;
+        let pending_prompts = f64::from(self.candidate.in_flight.prefills);
+        let delayed = 1.0 + pending_prompts + self.policy.others_share * self.requests;
 
-        self.pace * seconds * stalled
+        self.pace * seconds * delayed
+    }
+
+    /// The request prolongs a stall that earlier prompts have begun, which counts for up to one step of each
+    /// reply. The other terms grow with the batch, so without this one a few requests more in a large batch
+    /// would outweigh a queue.
+    fn stalled_batch_seconds(&self) -> f64 {
+        let stall = (self.policy.others_share * self.queue_seconds()).min(self.pool.step_seconds);
+        stall * self.requests
     }
 
     /// Each step reads every context, so one more sequence slows all of them. Two replies overlap
@@ -242,9 +239,8 @@ impl Terms<'_> {
             + self.requests * SEQUENCE_TOKENS;
         let step_delay =
             read_tokens / DELAY_CONTEXT_TOKENS * f64::from(self.policy.sequence_delay_us) / 1e6;
-        let weight = REPLY_SHARE + self.policy.others_share;
 
-        self.pace * (self.pool.reply_tokens / 2.0 * step_delay * weight)
+        self.pace * (self.pool.reply_tokens / 2.0 * step_delay)
     }
 
     /// New tokens evict the contexts of paused conversations, the more likely the more crowded the
@@ -261,7 +257,7 @@ impl Terms<'_> {
     /// others wait. Requests share the blocks of a common prefix, so a copy takes more.
     fn crowding_seconds(&self) -> f64 {
         let waiting = self.pool.requests.min(WAITING_FOR_CAPACITY_MAX);
-        let copied = COPY_CAPACITY_WEIGHT * (self.missing_tokens - self.model.new_tokens) * waiting;
+        let copied = (self.missing_tokens - self.model.new_tokens) * waiting;
         let own = PROMPT_CAPACITY_WEIGHT * self.model.prompt_tokens * self.requests;
 
         let cache_share = (copied + own) / self.pool.kv_tokens(self.candidate);

@@ -117,17 +117,14 @@ fn at_low_load_a_prefix_stays_on_one_endpoint() {
 #[test]
 fn a_burst_waits_for_its_prefix_until_a_copy_costs_less() {
     let mut fleet = Fleet::new(8);
-    let picks: Vec<_> = (0..5).map(|seed| fleet.route(seed).0).collect();
+    let picks: Vec<_> = (0..3).map(|seed| fleet.route(seed).0).collect();
     let home = picks[0].ranked[0];
     let costs = picks
         .iter()
         .map(|it| format!("{:.2}", it.costs[0].1.total()));
-    assert_eq!(
-        costs.collect::<Vec<_>>(),
-        ["0.81", "0.99", "1.18", "1.37", "1.47"]
-    );
-    assert_eq!(picks[3].reason, Reason::Prefix);
-    assert_eq!(picks[4].reason, Reason::Spill { from: home });
+    assert_eq!(costs.collect::<Vec<_>>(), ["0.81", "1.18", "1.47"]);
+    assert_eq!(picks[1].reason, Reason::Prefix);
+    assert_eq!(picks[2].reason, Reason::Spill { from: home });
 }
 
 #[test]

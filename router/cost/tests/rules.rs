@@ -105,6 +105,7 @@ fn the_endpoint_that_began_first_is_done_first() {
         let mut candidate = loaded(0, 0);
         candidate.in_flight = InFlight {
             requests: 1,
+            prefills: 1,
             prefill_work: 4_000,
             prefill_time: Duration::from_millis(millis),
             ..InFlight::default()
@@ -114,13 +115,21 @@ fn the_endpoint_that_began_first_is_done_first() {
     let pool = [computing(50), computing(150), computing(0)];
     assert_eq!(usual(&pool), (1, Reason::Load));
     // Without a first token it is not done, however late it is.
-    let pool = [computing(60_000), loaded(0, 0)];
+    let pool = [computing(60_000), loaded(0, 1)];
     assert_eq!(usual(&pool), (1, Reason::Load));
 }
 
 #[test]
+fn a_few_requests_more_in_a_large_batch_outweigh_no_queued_prompt() {
+    let mut computing = loaded(0, 150);
+    computing.in_flight.prefill_work = 1_000;
+    let pool = [computing, loaded(0, 160)];
+    assert_eq!(first(&Policy::default(), 1_000, &pool), (1, Reason::Load));
+}
+
+#[test]
 fn what_many_endpoints_hold_is_copied_sooner() {
-    let holder = with_prefix(loaded(0, 25), 6_000, 0.83);
+    let holder = with_prefix(loaded(0, 18), 6_000, 0.83);
     let idle = loaded(0, 0);
     assert_eq!(usual(&[holder, idle]), (0, Reason::Prefix));
     let (last, reason) = usual(&[holder, holder, holder, idle]);

@@ -29,6 +29,8 @@ pub(crate) struct PoolMeans {
     pub(crate) token_seconds: f64,
     pub(crate) reply_tokens: f64,
     pub(crate) reply_seconds: f64,
+    /// The time between two tokens of a reply.
+    pub(crate) step_seconds: f64,
     /// The prompt of a request in flight.
     pub(crate) context_tokens: f64,
     /// The part of such a prompt that has to be computed.
@@ -73,7 +75,8 @@ impl PoolMeans {
         let mut pool = Self {
             token_seconds: prefill_speed.token_seconds(policy),
             reply_tokens: replies.tokens,
-            reply_seconds: replies.seconds,
+            reply_seconds: replies.tokens * replies.step_seconds,
+            step_seconds: replies.step_seconds,
             context_tokens: prompts.tokens,
             uncached_tokens: prompts.uncached_tokens,
             requests: mean(sampled().map(Candidate::requests)),
@@ -174,7 +177,7 @@ impl PromptMeans {
 /// The mean reply, by the engines' metrics. The settings stand in where no engine reports a figure.
 struct ReplyMeans {
     tokens: f64,
-    seconds: f64,
+    step_seconds: f64,
     slowness: f64,
 }
 
@@ -199,7 +202,7 @@ impl ReplyMeans {
 
         Self {
             tokens,
-            seconds: tokens * token_seconds,
+            step_seconds: token_seconds,
             slowness: known_or(slowness / observed_tokens, 0.0),
         }
     }
