@@ -70,6 +70,10 @@ enum Command {
     Situations(situations::Args),
     /// Public traces, with ours and with published policies: one table.
     Traces(Box<traces::TableArgs>),
+    /// Generated traffic of many shapes, with ours and with published policies: one table.
+    Families(traces::families::Args),
+    /// A load that rises fourfold and falls again, with autoscalers that start and stop engines.
+    Scaling(traces::scaling::Args),
     /// Ten clusters whose demand moves with the hour, with peers and with simpler policies.
     Clusters(traces::clusters::Args),
 }
@@ -91,6 +95,8 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     match &args.command {
         Some(Command::Situations(args)) => return situations::run(args),
         Some(Command::Traces(args)) => return traces::run_table(args),
+        Some(Command::Families(args)) => return traces::families::run(args),
+        Some(Command::Scaling(args)) => return traces::scaling::run(args),
         Some(Command::Clusters(args)) => return traces::clusters::run(args),
         None if args.trace.trace.is_some() => {
             return traces::run_one(&args.trace, &args.seed, args.engines, args.kv_tokens);

@@ -10,6 +10,7 @@ pub struct Report {
     title: String,
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
+    notes: Vec<String>,
     findings: Vec<String>,
 }
 
@@ -25,6 +26,11 @@ impl Report {
     /// Adds a row, with a value for each column.
     pub fn row(&mut self, values: impl IntoIterator<Item = String>) {
         self.rows.push(values.into_iter().collect());
+    }
+
+    /// Records an assumption on which the figures rest.
+    pub fn note(&mut self, note: impl Into<String>) {
+        self.notes.push(note.into());
     }
 
     /// Records a failed expectation.
@@ -55,12 +61,13 @@ impl Report {
             Value::Object(Map::from_iter(pairs))
         });
         serde_json::json!({
-            "title": self.title, "rows": rows.collect::<Vec<_>>(), "findings": self.findings,
+            "title": self.title, "rows": rows.collect::<Vec<_>>(), "notes": self.notes,
+            "findings": self.findings,
         })
     }
 }
 
-/// A Markdown table, then the findings.
+/// A Markdown table, then the notes and the findings.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let header: Vec<_> = self.columns.iter().map(ToString::to_string).collect();
@@ -77,6 +84,9 @@ impl fmt::Display for Report {
                 write!(f, "| {value:<width$} ")?;
             }
             writeln!(f, "|")?;
+        }
+        for note in &self.notes {
+            writeln!(f, "\nNote: {note}")?;
         }
         for finding in &self.findings {
             writeln!(f, "\nNOT RIGHT: {finding}")?;

@@ -53,7 +53,16 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     Ok(match &args.trace {
-        Some(path) => vec![more_cache(kvatlas, Trace::read(path, 512)?.into(), &args.times).await?],
+        Some(path) => {
+            vec![
+                more_cache(
+                    kvatlas,
+                    Trace::read(path, Some(crate::fleet::BLOCK_TOKENS))?.into(),
+                    &args.times,
+                )
+                .await?,
+            ]
+        }
         None => vec![
             causes(args, kvatlas).await?,
             round_robin(args, kvatlas).await?,

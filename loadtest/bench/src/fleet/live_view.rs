@@ -83,7 +83,7 @@ struct Picker {
 }
 
 enum Event {
-    FirstToken(RequestId),
+    PrefillEnded(RequestId, PrefillEnd),
     Ended(RequestId),
     Publish(usize),
     Arrive { from: usize, to: usize, news: News },
@@ -147,8 +147,8 @@ impl LiveView {
     }
 
     /// Engines are observed one after the other, so `time` may be earlier than in the call before.
-    pub(crate) fn first_token(&mut self, request: RequestId, time: Instant) {
-        self.observe(Event::FirstToken(request), time);
+    pub(crate) fn end_prefill(&mut self, request: RequestId, end: PrefillEnd, time: Instant) {
+        self.observe(Event::PrefillEnded(request, end), time);
     }
 
     pub(crate) fn end(&mut self, request: RequestId, time: Instant) {
@@ -174,9 +174,8 @@ impl LiveView {
 
     fn happen(&mut self, event: Event, now: Instant) {
         match event {
-            Event::FirstToken(RequestId { picker, number }) => {
-                let ledger = &mut self.pickers[picker].ledger;
-                ledger.end_prefill(number, PrefillEnd::FirstToken, now);
+            Event::PrefillEnded(RequestId { picker, number }, end) => {
+                self.pickers[picker].ledger.end_prefill(number, end, now);
                 self.publish_at_next_interval(picker, now);
             }
             Event::Ended(RequestId { picker, number }) => {

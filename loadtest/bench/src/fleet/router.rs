@@ -7,7 +7,9 @@ use clap::ValueEnum;
 use proto_model::{BlockKey, RouteKind};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use router_cost::{AdapterId, Adapters, Candidate, Load, Placement, Policy, SentRequest};
+use router_cost::{
+    AdapterId, Adapters, Candidate, Load, Placement, Policy, PrefillEnd, SentRequest,
+};
 
 use crate::fleet::FleetOptions;
 use crate::fleet::caches::{CachedBlocks, Caches};
@@ -168,7 +170,8 @@ impl Router {
     }
 
     pub(crate) fn first_token(&mut self, now: Duration, request: usize) {
-        self.view.first_token(self.ids[&request], self.start + now);
+        self.view
+            .end_prefill(self.ids[&request], PrefillEnd::FirstToken, self.start + now);
     }
 
     pub(crate) fn finished(&mut self, now: Duration, request: usize) {

@@ -1,48 +1,54 @@
-//! Recorded traces on a simulated fleet: KVAtlas beside published policies, each tuned for the row.
+//! Traces on a simulated fleet: KVAtlas beside published policies, each tuned for the row.
 //!
 //! ```text
-//!  formats ─▶ Trace ─▶ clients ─▶ replay ─▶ pickers, or a rival ─▶ engine, cache
+//!  formats ───┐
+//!             ├─▶ Trace ─▶ clients ─▶ replay ─▶ pickers, or a rival ─▶ engine, cache ─▶ figures
+//!  generator ─┘
 //! ```
-//! The choice and the accounting of requests in flight are the production code. Every router knows
-//! all caches exactly.
+//! The choice, the rule of saturation and the accounting of requests in flight are the production code.
+//! Every router knows all caches exactly.
 
 mod cache;
 mod clients;
 pub(super) mod clusters;
+mod compare;
 mod engine;
+pub(super) mod families;
 mod fetching;
+mod figures;
 mod formats;
+mod generator;
+mod mooncake;
 mod pickers;
 mod replay;
 mod rivals;
+mod router;
 mod rows;
+pub(super) mod scaling;
+mod setup;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod transfers;
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use rayon::prelude::*;
+use loadtest_engines::sim::engine::EngineConfig;
 
-use super::live_view::NewsOptions;
+use self::rows::{EngineModel, ROWS};
+use self::setup::{ClientOptions, PAUSE_MAX, PickerOptions, Setup};
+use self::trace::Timing;
 use crate::Report;
-use pickers::Pickers;
-use replay::{Figures, Setup, replay};
+
+pub(crate) use formats::BLOCK_TOKENS;
 pub(super) use rivals::scaled;
-use rivals::{Rival, RivalRouter};
-use rows::{EngineModel, PAUSE_MAX, ROWS};
-use trace::Timing;
 pub(crate) use trace::Trace;
 
-/// Rivals are tuned on these seeds, and everything is measured on the others.
-const TUNING_SEEDS: [u64; 2] = [1, 2];
 const SEEDS: [u64; 6] = [3, 4, 5, 6, 7, 8];
 
-/// Tokens per id in Mooncake's traces.
-pub(crate) const BLOCK_TOKENS: u32 = 512;
+/// A trace whose own rate is this many times what the engines can serve has its times in another unit.
+const OVERLOAD_MAX: f64 = 20.0;
 
 /// One trace of the user's choice.
 #[derive(Debug, clap::Args)]
@@ -57,9 +63,9 @@ pub(crate) struct TraceArgs {
     load: Option<f64>,
     #[arg(long, value_enum, default_value = "base", requires = "trace")]
     engine: EngineModel,
-    /// Tokens for which an id of `hash_ids` stands.
-    #[arg(long, default_value_t = BLOCK_TOKENS, requires = "trace", value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    block_tokens: u32,
+    /// Tokens for which an id of `hash_ids` stands. Default: what fits the lengths of the prompts.
+    #[arg(long, requires = "trace", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    block_tokens: Option<u32>,
     /// Longer pauses of a session are cut to this many seconds.
     #[arg(long, default_value_t = PAUSE_MAX as u32, requires = "trace")]
     pause_max: u32,
@@ -89,26 +95,24 @@ pub(crate) struct TableArgs {
 
 #[derive(Debug, clap::Args)]
 struct Routers {
-    /// With a trace: how many pickers of KVAtlas share the requests.
-    #[arg(long, default_value_t = 1)]
-    pickers: usize,
     #[command(flatten)]
-    news: NewsOptions,
+    pickers: PickerOptions,
+    #[command(flatten)]
+    clients: ClientOptions,
     /// With a trace: leaves the rivals out, which take nearly all of the time.
     #[arg(long)]
     no_rivals: bool,
 }
 
-const COLUMNS: &[&str] = &[
-    "trace, engines, load",
-    "policy",
-    "TTFT mean s",
-    "P90 s",
-    "P99 s",
-    "ITL ms",
-    "hits %",
-    "setting",
-];
+impl Routers {
+    fn apply(&self, setup: Setup) -> Setup {
+        Setup {
+            pickers: self.pickers,
+            clients: self.clients,
+            ..setup
+        }
+    }
+}
 
 pub(crate) fn run_one(
     args: &TraceArgs,
@@ -118,138 +122,79 @@ pub(crate) fn run_one(
 ) -> Result<Report> {
     let path = args.trace.clone().unwrap_or_default();
     let trace = Trace::read(&path, args.block_tokens)?;
-    let span = trace.requests[trace.requests.len() - 1].seconds - trace.requests[0].seconds;
-    let load = match (args.load, trace.timing) {
-        (Some(load), _) => load,
-        (None, Timing::Sessions) => 4.0 * engines as f64,
-        (None, _) => {
-            ensure!(
-                trace.timing == Timing::Timestamps && span > 0.0,
-                "{} has no usable timestamps: give requests per second with --load",
-                path.display()
-            );
-            trace.requests.len() as f64 / span
-        }
-    };
+
     let mut engine = args.engine.config();
     engine.kv_tokens = kv_tokens.unwrap_or(engine.kv_tokens);
-    let setup = Setup {
-        engine,
-        engines,
-        pickers: args.routers.pickers,
-        news: args.routers.news,
-        load,
+    let load = match args.load {
+        Some(load) => load,
+        None => own_load(&trace, &path, &engine, engines)?,
+    };
+    let setup = args.routers.apply(Setup {
         pause_max: f64::from(args.pause_max),
         requests_max: args.requests,
-        seed: 0,
-    };
+        ..Setup::new(engine, engines, load)
+    });
+
     let seeds = if seeds.is_empty() { &SEEDS } else { seeds };
     let title = format!("{}, means of {} seeds", path.display(), seeds.len());
-    let mut report = Report::new(title, COLUMNS);
+    let mut report = compare::report(title);
+    trace.notes.iter().for_each(|note| report.note(note));
+
+    let sessions = trace.requests.iter().filter(|it| !it.is_later_turn).count();
+    if trace.timing == Timing::Sessions && load > sessions as f64 {
+        report.note(format!(
+            "the trace has only {sessions} sessions, so there are no more users than that"
+        ));
+    }
+
     let name = format!("{engines} engines, {load:.2}");
-    compare(&mut report, &name, &trace, &setup, seeds, &args.routers)?;
+    let is_alone = args.routers.no_rivals;
+    compare::add_rows(&mut report, &name, &trace, &setup, seeds, is_alone)?;
     Ok(report)
 }
 
+/// The load of a trace for which the user gives none.
+fn own_load(trace: &Trace, path: &Path, engine: &EngineConfig, engines: usize) -> Result<f64> {
+    if trace.timing == Timing::Sessions {
+        return Ok(4.0 * engines as f64);
+    }
+
+    let path = path.display();
+    let requests = trace.requests.len();
+    let span = trace.requests[requests - 1].seconds - trace.requests[0].seconds;
+    ensure!(
+        trace.timing != Timing::Poisson && span > 0.0,
+        "{path} has no usable timestamps: give requests per second with --load"
+    );
+
+    let rate = requests as f64 / span;
+    let most = engines as f64 * generator::load_of_engine(trace, engine, 1.0, 1.0);
+    ensure!(
+        rate <= OVERLOAD_MAX * most,
+        "{path} has {requests} requests in {span:.3} s, and {engines} engines serve about {most:.1} a \
+         second. Timestamps are read as milliseconds: if they are seconds, give --load {:.3}. \
+         Otherwise give more --engines, or a lower --load",
+        rate / 1e3
+    );
+    Ok(rate)
+}
+
 pub(crate) fn run_table(args: &TableArgs) -> Result<Report> {
-    let title = format!("Public traces, means of {} seeds", args.seed.len());
-    let mut report = Report::new(title, COLUMNS);
     let mut rows = ROWS.to_vec();
     rows.retain(|row| row.name().contains(&args.only));
     ensure!(!rows.is_empty(), "no row's name contains {:?}", args.only);
     if args.fetching.fetching.is_some() {
         return fetching::run(args, rows);
     }
+
+    let (seeds, is_alone) = (&args.seed, args.routers.no_rivals);
+    let mut report = compare::report(format!("Public traces, means of {} seeds", seeds.len()));
     for rows in rows.chunk_by(|a, b| a.source == b.source) {
-        let trace = Trace::read(&args.folder.join(rows[0].source.1), BLOCK_TOKENS)?;
+        let trace = Trace::read(&args.folder.join(rows[0].source.1), None)?;
         for row in rows {
-            let setup = Setup {
-                news: args.routers.news,
-                ..row.setup(args.routers.pickers)
-            };
-            compare(
-                &mut report,
-                &row.name(),
-                &trace,
-                &setup,
-                &args.seed,
-                &args.routers,
-            )?;
+            let setup = args.routers.apply(row.setup());
+            compare::add_rows(&mut report, &row.name(), &trace, &setup, seeds, is_alone)?;
         }
     }
     Ok(report)
-}
-
-/// Adds a row for KVAtlas, and one for each rival in its best setting, the best rival first.
-fn compare(
-    report: &mut Report,
-    name: &str,
-    trace: &Trace,
-    setup: &Setup,
-    seeds: &[u64],
-    routers: &Routers,
-) -> Result<()> {
-    setup.validate(trace)?;
-    let mut add = |policy: &str, setting: String, figures: Figures| {
-        let names = [name, policy].map(str::to_owned).into_iter();
-        report.row(names.chain(figures.columns()).chain([setting]));
-    };
-    add(
-        "KVAtlas",
-        "defaults".into(),
-        measure(None, trace, setup, seeds),
-    );
-    if setup.engines > router_cost::COMPARED_WHOLE_MAX {
-        let figures = mean_of(setup, seeds, |setup| {
-            let mut pickers = Pickers::new(trace, setup);
-            pickers.all_candidates = true;
-            replay(trace, setup, &mut pickers)
-        });
-        add("KVAtlas", "all candidates".into(), figures);
-    }
-    if routers.no_rivals {
-        return Ok(());
-    }
-    let mut settings = BTreeMap::<_, Vec<_>>::new();
-    for rival in Rival::SETTINGS {
-        settings.entry(rival.name()).or_default().push(rival);
-    }
-    let lateness = |figures: &Figures| figures.ttft_mean * figures.ttft_p90;
-    let tuned = settings.into_values().filter_map(|settings| {
-        let tried = |rival: &Rival| match settings.len() {
-            1 => (*rival, 0.0),
-            _ => (
-                *rival,
-                lateness(&measure(Some(*rival), trace, setup, &TUNING_SEEDS)),
-            ),
-        };
-        let (best, _) = settings
-            .iter()
-            .map(tried)
-            .min_by(|a, b| a.1.total_cmp(&b.1))?;
-        Some((best, measure(Some(best), trace, setup, seeds)))
-    });
-    let mut tuned: Vec<_> = tuned.collect();
-    tuned.sort_by(|a, b| lateness(&a.1).total_cmp(&lateness(&b.1)));
-    for (rival, figures) in tuned {
-        add(rival.name(), format!("{rival:?}"), figures);
-    }
-    Ok(())
-}
-
-/// The mean figures of a rival, or of KVAtlas.
-fn measure(rival: Option<Rival>, trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
-    mean_of(setup, seeds, |setup| match rival {
-        Some(rival) => replay(trace, setup, &mut RivalRouter::new(rival, trace, setup)),
-        None => replay(trace, setup, &mut Pickers::new(trace, setup)),
-    })
-}
-
-fn mean_of(setup: &Setup, seeds: &[u64], replay: impl Fn(&Setup) -> Figures + Sync) -> Figures {
-    let run = |seed: &u64| {
-        let mut setup = setup.clone();
-        setup.seed = *seed;
-        replay(&setup)
-    };
-    Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
 }

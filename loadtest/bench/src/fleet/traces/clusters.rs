@@ -13,9 +13,12 @@ use rayon::prelude::*;
 use router_cost::{Candidate, Load, Policy};
 
 use super::engine::{Output, OutputKind};
+use super::figures::WARM_UP;
 use super::pickers::Pickers;
-use super::replay::{Arrival, EngineView, Router, Setup, WARM_UP, replay};
-use super::rows::{EngineModel, PAUSE_MAX};
+use super::replay::replay;
+use super::router::{Arrival, EngineView, Router};
+use super::rows::EngineModel;
+use super::setup::Setup;
 use super::trace::{Request, Trace, hash_of};
 use crate::Report;
 use crate::quantiles::Quantiles;
@@ -248,7 +251,7 @@ fn measure(choice: Choice, trace: &Trace, setup: &Setup) -> [f64; 4] {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
-    let trace = Trace::read(&args.trace, super::BLOCK_TOKENS)?;
+    let trace = Trace::read(&args.trace, Some(super::BLOCK_TOKENS))?;
     let (engines, seeds) = (args.engines, args.seed.len());
     let title = format!("{CLUSTERS} clusters of {engines} engines, means of {seeds} seeds");
     let columns = [
@@ -261,20 +264,11 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     ];
     let mut report = Report::new(title, &columns);
     for load in &args.load {
-        let setup = |seed: &u64| Setup {
-            engine: EngineModel::Base.config(),
-            engines: CLUSTERS * engines,
-            pickers: 1,
-            news: Default::default(),
-            load: *load,
-            pause_max: PAUSE_MAX,
-            requests_max: None,
-            seed: *seed,
-        };
-        setup(&0).validate(&trace)?;
+        let setup = Setup::new(EngineModel::Base.config(), CLUSTERS * engines, *load);
+        setup.validate(&trace)?;
         let mut ours = None;
         for (choice, name) in CHOICES {
-            let run = |seed| measure(choice, &trace, &setup(seed));
+            let run = |seed: &u64| measure(choice, &trace, &setup.with_seed(*seed));
             let runs: Vec<_> = args.seed.par_iter().map(run).collect();
             let mean = |at: usize| runs.iter().map(|run| run[at]).sum::<f64>() / seeds as f64;
             let figures = [0, 1, 2, 3].map(|at| format!("{:.2}", mean(at)));
@@ -310,16 +304,7 @@ mod tests {
             builder.add(request, std::iter::empty());
         }
         let trace = builder.finish(Timing::Poisson);
-        let setup = Setup {
-            engine: EngineModel::Base.config(),
-            engines: CLUSTERS,
-            pickers: 1,
-            news: Default::default(),
-            load: 8.0,
-            pause_max: PAUSE_MAX,
-            requests_max: None,
-            seed: 1,
-        };
+        let setup = Setup::new(EngineModel::Base.config(), CLUSTERS, 8.0).with_seed(1);
         let [mean, p90, _, crossed] = measure(Choice::Peers, &trace, &setup);
         let local = measure(Choice::AlwaysLocal, &trace, &setup);
         assert!(mean < local[0] && p90 < local[1], "{mean} {p90} {local:?}");

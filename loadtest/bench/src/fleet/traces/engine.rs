@@ -20,8 +20,12 @@ pub(crate) struct Output {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OutputKind {
-    FirstToken { cached_tokens: u32 },
+    FirstToken {
+        cached_tokens: u32,
+    },
     LastToken,
+    /// The client has given up before the first token.
+    Aborted,
 }
 
 /// An engine's gauges and counters.
@@ -110,6 +114,25 @@ impl<'a> Engine<'a> {
         self.arriving.insert(at, (arrival, sequence));
     }
 
+    /// Drops a request whose client has gone. False if its first token is already under way.
+    pub(super) fn abort(&mut self, number: usize) -> bool {
+        let is_it =
+            |it: &Sequence<'_>| it.number == number && it.tokens == it.request.prompt_tokens;
+        if let Some(at) = self.running.iter().position(is_it) {
+            let mut sequence = self.running.remove(at);
+            self.cache
+                .free(&mut sequence.allocation, &sequence.request.blocks);
+        } else if let Some(at) = self.waiting.iter().position(is_it) {
+            self.waiting.remove(at);
+        } else if let Some(at) = self.arriving.iter().position(|(_, it)| is_it(it)) {
+            self.arriving.remove(at);
+        } else {
+            return false;
+        }
+        self.note_load();
+        true
+    }
+
     /// The number of leading blocks of a prompt that are cached.
     pub(crate) fn cached_blocks(&self, request: &Request) -> usize {
         self.cache.find(&request.blocks)
@@ -118,6 +141,14 @@ impl<'a> Engine<'a> {
     /// The number of leading blocks of a prompt that the CPU tier has.
     pub(super) fn tier_blocks(&self, request: &Request) -> usize {
         self.tier.as_ref().map_or(0, |it| it.find(&request.blocks))
+    }
+
+    /// Whether its clients have all their answers.
+    pub(super) fn is_idle(&self) -> bool {
+        self.arriving.is_empty()
+            && self.waiting.is_empty()
+            && self.running.is_empty()
+            && self.outputs.is_empty()
     }
 
     /// When the current step ends, or the last one has ended.

@@ -3,12 +3,14 @@
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
+use super::TableArgs;
+use super::figures::{self, Figures, measured};
 use super::pickers::Pickers;
-use super::replay::{Figures, Setup, measured, replay_with};
+use super::replay::Replay;
 use super::rows::{EngineModel, Row};
+use super::setup::Setup;
 use super::trace::Trace;
 use super::transfers::{Hardware, Transfers};
-use super::{BLOCK_TOKENS, TableArgs};
 use crate::Report;
 
 /// A request of an agent keeps the limits if its first token and the mean time between its tokens
@@ -62,19 +64,6 @@ struct Outcome {
     fetched: f64,
 }
 
-const COLUMNS: &[&str] = &[
-    "trace, engines, load",
-    "tier",
-    "policy",
-    "TTFT mean s",
-    "P90 s",
-    "P99 s",
-    "ITL ms",
-    "hits %",
-    "fetched %",
-    "within 5 s, 50 ms %",
-];
-
 pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
     let (args, seeds) = (&table.fetching, &table.seed[..]);
     ensure!(
@@ -99,15 +88,16 @@ pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
         args.gbits,
         seeds.len()
     );
-    let mut report = Report::new(title, COLUMNS);
+    let names = ["trace, engines, load", "tier", "policy"];
+    let shares = ["fetched %", "within 5 s, 50 ms %"];
+    let mut report = Report::new(title, &[&names[..], &figures::COLUMNS, &shares].concat());
     for rows in rows.chunk_by(|a, b| a.source == b.source) {
-        let trace = Trace::read(&table.folder.join(rows[0].source.1), BLOCK_TOKENS)?;
+        let trace = Trace::read(&table.folder.join(rows[0].source.1), None)?;
         for (row, tier) in rows
             .iter()
             .flat_map(|row| args.tier.iter().map(move |it| (row, it)))
         {
-            let mut setup = row.setup(table.routers.pickers);
-            setup.news = table.routers.news;
+            let mut setup = table.routers.apply(row.setup());
             setup.validate(&trace)?;
             let hardware = Hardware {
                 tier_tokens: (setup.engine.kv_tokens as f64 * tier) as usize,
@@ -117,7 +107,8 @@ pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
             };
             for variant in variants(hardware) {
                 if counts_users {
-                    setup.load = most_users(&trace, row.setup(setup.pickers), &variant, seeds);
+                    setup.load = row.load;
+                    setup.load = most_users(&trace, setup.clone(), &variant, seeds);
                 }
                 let Outcome {
                     figures,
@@ -176,19 +167,18 @@ fn most_users(trace: &Trace, mut setup: Setup, variant: &Variant, seeds: &[u64])
 
 fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Outcome {
     let run = |seed: &u64| {
-        let setup = Setup {
-            seed: *seed,
-            ..setup.clone()
-        };
+        let setup = setup.with_seed(*seed);
         let mut pickers = Pickers::new(trace, &setup);
         pickers.fetches = variant.fetches;
         pickers.has_free_tier = variant.hardware.is_free();
         pickers.policy.tier_tokens = variant.hardware.tier_tokens as u32;
         pickers.policy.fetch_rate = variant.hardware.tokens_per_second() as u32;
-        let mut transfers = Transfers::new(variant.hardware, setup.engines);
-        let sent = replay_with(trace, &setup, &mut pickers, &mut transfers);
+        let transfers = Transfers::new(variant.hardware, setup.engines);
+        let mut replay = Replay::new(trace, &setup, transfers);
+        replay.run_until(f64::INFINITY, &mut pickers);
+        let sent = replay.records();
         let tokens = sent.iter().map(|it| f64::from(it.0.prompt_tokens));
-        let fetched = transfers.fetched_tokens / tokens.sum::<f64>();
+        let fetched = replay.transfers.fetched_tokens / tokens.sum::<f64>();
         let measured = measured(&sent);
         let kept = measured.iter().filter(|(request, record)| {
             let gaps = f64::from(request.reply_tokens - 1);
@@ -196,7 +186,7 @@ fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Ou
                 && record.last_token - record.first_token <= LIMITS.1 * gaps
         });
         let kept = kept.count() as f64 / measured.len() as f64;
-        (Figures::of(measured), (kept, fetched))
+        (Figures::of(&sent), (kept, fetched))
     };
     let (figures, (kept, fetched)): (Vec<_>, (Vec<_>, Vec<_>)) = seeds.par_iter().map(run).unzip();
     let mean = |shares: Vec<f64>| shares.iter().sum::<f64>() / shares.len() as f64;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -9,21 +10,22 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use super::mooncake;
 use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
 
 /// An agent's session ends before its first longer prompt.
 const CONTEXT_TOKENS_MAX: u32 = 200_000;
 const REPLY_TOKENS_MAX: u32 = 32_000;
 
-/// A longer prompt is a mistake in the file.
-const PROMPT_TOKENS_MAX: u32 = 1 << 24;
+/// Tokens per id in Mooncake's traces.
+pub(crate) const BLOCK_TOKENS: u32 = 512;
 
 impl Trace {
-    /// Reads a file in Mooncake's format whose ids stand for `block_tokens` tokens each, or a
-    /// checkout of kv-cache-tester or of RAGPulse.
-    pub(crate) fn read(path: &Path, block_tokens: u32) -> Result<Self> {
+    /// Reads a file in Mooncake's format, or a checkout of kv-cache-tester or of RAGPulse. Without
+    /// `block_tokens`, the file's ids tell for how many tokens each of them stands.
+    pub(crate) fn read(path: &Path, block_tokens: Option<u32>) -> Result<Self> {
         let trace = if !path.is_dir() {
-            mooncake(path, block_tokens)?
+            mooncake::read(path, block_tokens)?
         } else if path.join("data/0_trace.jsonl").exists() {
             ragpulse(&path.join("data"))?
         } else if path.join("traces").is_dir() {
@@ -42,89 +44,47 @@ impl Trace {
 }
 
 fn text_of(path: &Path) -> Result<String> {
-    let text = fs::read_to_string(path);
-    let mut text = text.with_context(|| format!("cannot read the trace {}", path.display()))?;
-    if text.starts_with('\u{feff}') {
-        text.remove(0);
-    }
-    Ok(text)
+    let text = fs::read(path).map_err(Into::into).and_then(decode);
+    text.with_context(|| format!("cannot read the trace {}", path.display()))
 }
 
-fn json_lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
+/// Text in UTF-8, or in UTF-16 as PowerShell writes it. It may be compressed with gzip or zstd.
+fn decode(bytes: Vec<u8>) -> Result<String> {
+    let mut inflated = Vec::new();
+    match &bytes[..] {
+        [0x1f, 0x8b, ..] => {
+            flate2::read::MultiGzDecoder::new(&bytes[..]).read_to_end(&mut inflated)?;
+            decode(inflated)
+        }
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => decode(zstd::decode_all(&bytes[..])?),
+        [0xfd, b'7', b'z', b'X', b'Z', ..] | [b'B', b'Z', b'h', ..] | [b'P', b'K', 3, 4, ..] => {
+            bail!("it is compressed with xz, bzip2 or zip: unpack it, or use gzip or zstd")
+        }
+        [b'P', b'A', b'R', b'1', ..] => bail!("it is Parquet: export it as one JSON object a line"),
+        [0xff, 0xfe, units @ ..] => {
+            let units = units.as_chunks().0.iter().copied().map(u16::from_le_bytes);
+            Ok(char::decode_utf16(units).collect::<Result<_, _>>()?)
+        }
+        [0xef, 0xbb, 0xbf, text @ ..] => decode(text.to_vec()),
+        _ => String::from_utf8(bytes).context("it is no text in UTF-8"),
+    }
+}
+
+/// One JSON object a line, or a JSON list of them.
+pub(super) fn json_lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
     let text = text_of(path)?;
-    let lines = serde_json::Deserializer::from_str(&text).into_iter();
-    lines.collect::<Result<_, _>>().with_context(|| {
+    let objects = match text.trim_start().starts_with('[') {
+        true => serde_json::from_str(&text),
+        false => serde_json::Deserializer::from_str(&text)
+            .into_iter()
+            .collect(),
+    };
+    objects.with_context(|| {
         format!(
             "{} is not a trace of one JSON object a line",
             path.display()
         )
     })
-}
-
-/// Times are in milliseconds. A trace with any `delay` consists of sessions.
-#[derive(Deserialize)]
-struct MooncakeRequest {
-    timestamp: Option<f64>,
-    delay: Option<f64>,
-    session_id: Option<Value>,
-    input_length: u32,
-    output_length: u32,
-    #[serde(default)]
-    hash_ids: Vec<u64>,
-}
-
-fn mooncake(path: &Path, block_tokens: u32) -> Result<Trace> {
-    let mut lines: Vec<MooncakeRequest> = json_lines(path)?;
-    let timing = if lines.iter().any(|line| line.delay.is_some()) {
-        Timing::Sessions
-    } else if lines.iter().all(|line| line.timestamp.is_some()) {
-        lines.sort_by(|a, b| {
-            f64::total_cmp(&a.timestamp.unwrap_or(0.0), &b.timestamp.unwrap_or(0.0))
-        });
-        Timing::Timestamps
-    } else {
-        let lacking = lines.iter().take_while(|it| it.timestamp.is_some()).count();
-        ensure!(
-            lines.iter().all(|line| line.timestamp.is_none()),
-            "request {} of {} has no timestamp; give one to every request, or to none",
-            lacking + 1,
-            path.display()
-        );
-        Timing::Poisson
-    };
-    // Without an id, a conversation is known by its opening after the text that all prompts share.
-    let first = lines.first().map_or(&[][..], |line| &line.hash_ids);
-    let all_share = |(at, id): &(usize, &u64)| {
-        let mut lines = lines.iter();
-        lines.all(|line| line.hash_ids.get(*at).is_none_or(|other| other == *id))
-    };
-    let opening = 1 + first.iter().enumerate().take_while(all_share).count();
-    let mut builder = TraceBuilder::new(block_tokens);
-    for (number, line) in lines.iter().enumerate() {
-        let tokens = line.input_length.max(line.output_length);
-        ensure!(
-            tokens <= PROMPT_TOKENS_MAX,
-            "{} has a request of {tokens} tokens: at most {PROMPT_TOKENS_MAX} can be simulated",
-            path.display()
-        );
-        let milliseconds = match timing {
-            Timing::Sessions => line.delay,
-            _ => line.timestamp,
-        };
-        let request = Request {
-            seconds: milliseconds.unwrap_or(0.0).max(0.0) / 1e3,
-            prompt_tokens: line.input_length,
-            reply_tokens: line.output_length,
-            conversation: match (&line.session_id, line.hash_ids.get(..opening)) {
-                (Some(id), _) => hash_of(id.to_string()),
-                (None, Some(ids)) => hash_of(ids),
-                (None, None) => hash_of(number),
-            },
-            ..Request::default()
-        };
-        builder.add(request, line.hash_ids.iter().copied());
-    }
-    Ok(builder.finish(timing))
 }
 
 #[derive(Deserialize)]
@@ -148,7 +108,6 @@ struct AgentRequest {
 /// Ids have a meaning only within their session. Sessions share their tool definitions if those have
 /// the same length, and nothing else.
 fn kv_cache_tester(folder: &Path) -> Result<Trace> {
-    const BLOCK_TOKENS: u32 = 512;
     let entries = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
     let mut files = entries.collect::<Result<Vec<_>>>()?;
     files.retain(|file| file.extension().is_some_and(|ending| ending == "json"));

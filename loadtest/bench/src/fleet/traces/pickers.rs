@@ -1,18 +1,26 @@
-//! KVAtlas as a router: the product's choice, and its accounting of requests in flight.
+//! KVAtlas as a router: the product's choice, its accounting of requests in flight, and flow control.
+//!
+//! A trace has one tenant and one priority, so the queues of all pickers are one, in the order of arrival.
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use router_cost::{Candidate, Placement, Policy, SentRequest};
+use router_cost::{Candidate, Placement, Policy, PrefillEnd, SentRequest};
 
 use super::engine::{Output, OutputKind};
-use super::replay::{Arrival, EngineView, Router, Setup};
+use super::router::{Arrival, EngineView, Moment, Release, Router};
+use super::setup::{ClientOptions, Setup};
 use super::trace::{Trace, hash_of};
 use crate::fleet::live_view::{LiveView, RequestId};
 use crate::fleet::shortlist::{pick_among, shortlist};
 
 /// The scorer's weight of a block in host memory.
 const CPU_WEIGHT: f64 = 0.8;
+
+/// How often the queue of flow control is looked at, and the default of `epp.flow_control.timeout`.
+const PASS_SECONDS: f64 = 0.01;
+const QUEUE_TIMEOUT_SECONDS: f64 = 60.0;
 
 pub(crate) struct Pickers {
     pub(super) policy: Policy,
@@ -23,17 +31,22 @@ pub(crate) struct Pickers {
     source: Option<usize>,
     /// Compares all engines of a large pool, not a shortlist as the product does.
     pub(crate) all_candidates: bool,
+    clients: ClientOptions,
     seed: u64,
     /// The moment at which virtual time begins.
     start: Instant,
     view: LiveView,
-    /// By request.
-    ids: Vec<Option<RequestId>>,
+    /// By request, with whether its answer is streamed.
+    ids: Vec<Option<(RequestId, bool)>>,
     routed: usize,
+    has_flow_control: bool,
+    /// The waiting requests, each with the time of its arrival.
+    queue: VecDeque<(usize, f64)>,
+    next_pass_at: f64,
 }
 
 impl Pickers {
-    pub(crate) fn new(trace: &Trace, setup: &Setup) -> Self {
+    pub(super) fn new(trace: &Trace, setup: &Setup) -> Self {
         let start = Instant::now();
         Self {
             policy: Policy::default(),
@@ -41,16 +54,31 @@ impl Pickers {
             has_free_tier: false,
             source: None,
             all_candidates: false,
+            clients: setup.clients,
             seed: setup.seed,
             start,
-            view: LiveView::new(setup.pickers, setup.news, setup.seed, start),
+            view: LiveView::new(setup.pickers.count, setup.pickers.news, setup.seed, start),
             ids: vec![None; trace.requests.len()],
             routed: 0,
+            has_flow_control: setup.pickers.flow_control,
+            queue: VecDeque::new(),
+            next_pass_at: 0.0,
         }
     }
 
     fn moment(&self, seconds: f64) -> Instant {
         self.start + Duration::from_secs_f64(seconds)
+    }
+
+    /// Whether the picker that gets the next request knows of an engine that is not saturated.
+    fn has_capacity(&mut self, moment: Moment<'_>) -> bool {
+        let (now, sampled_at) = (self.moment(moment.now), self.moment(moment.scraped_at));
+        let ledger = self.view.ledger(self.routed % self.view.pickers(), now);
+
+        moment.engines.iter().enumerate().any(|(at, engine)| {
+            let sent = ledger.in_flight(Placement::whole(at), Some(sampled_at), now);
+            !engine.is_absent && self.policy.requests_until_saturated(&engine.load, &sent, 1) > 0
+        })
     }
 
     /// Routes among the eligible engines, whose candidates `adjust` may change first.
@@ -115,13 +143,13 @@ impl Pickers {
         );
         let sent = SentRequest {
             conversation: Some(request.conversation),
-            is_streamed: true,
+            is_streamed: self.clients.is_streamed(request),
             prompt_tokens: request.prompt_tokens,
             ..SentRequest::default()
         };
         let (sent, at) = (sent.to(at, &candidates), eligible[at]);
         self.source = source.filter(|_| sent.fetched_tokens > 0);
-        self.ids[arrival.number] = Some(self.view.send(picker, at, sent, now));
+        self.ids[arrival.number] = Some((self.view.send(picker, at, sent, now), sent.is_streamed));
         at
     }
 }
@@ -134,7 +162,48 @@ fn best_source(engines: &[EngineView]) -> Option<usize> {
 
 impl Router for Pickers {
     fn route(&mut self, arrival: &Arrival<'_>) -> usize {
-        self.route_among(arrival, |_| true, |_| ())
+        self.route_among(arrival, |at| !arrival.engines[at].is_absent, |_| ())
+    }
+
+    fn holds(&mut self, arrival: &Arrival<'_>) -> bool {
+        if !self.has_flow_control {
+            return false;
+        }
+
+        if self.queue.is_empty() {
+            if self.has_capacity(arrival.moment()) {
+                return false;
+            }
+            self.next_pass_at = arrival.now + PASS_SECONDS;
+        }
+        self.queue.push_back((arrival.number, arrival.now));
+        true
+    }
+
+    fn next_pass_at(&self) -> f64 {
+        match self.queue.is_empty() {
+            true => f64::INFINITY,
+            false => self.next_pass_at,
+        }
+    }
+
+    fn release(&mut self, moment: Moment<'_>) -> Option<Release> {
+        self.next_pass_at = moment.now + PASS_SECONDS;
+        let (number, since) = *self.queue.front()?;
+
+        let release = if self.has_capacity(moment) {
+            Release::Admitted(number)
+        } else if moment.now - since >= QUEUE_TIMEOUT_SECONDS {
+            Release::Refused(number)
+        } else {
+            return None;
+        };
+        self.queue.pop_front();
+        Some(release)
+    }
+
+    fn withdraw(&mut self, number: usize) {
+        self.queue.retain(|(waiting, _)| *waiting != number);
     }
 
     fn source(&self) -> Option<usize> {
@@ -142,11 +211,18 @@ impl Router for Pickers {
     }
 
     fn observe(&mut self, _engine: usize, output: Output) {
-        let id = self.ids[output.request].expect("the request was routed");
+        let (id, is_streamed) = self.ids[output.request].expect("the request was routed");
         let time = self.moment(output.seconds);
         match output.kind {
-            OutputKind::FirstToken { .. } => self.view.first_token(id, time),
+            OutputKind::FirstToken { .. } if !is_streamed => {}
+            OutputKind::FirstToken { .. } => {
+                self.view.end_prefill(id, PrefillEnd::FirstToken, time)
+            }
             OutputKind::LastToken => self.view.end(id, time),
+            OutputKind::Aborted => {
+                self.view.end_prefill(id, PrefillEnd::Refused, time);
+                self.view.end(id, time);
+            }
         }
     }
 }

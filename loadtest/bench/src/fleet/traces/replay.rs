@@ -1,98 +1,51 @@
 //! One replay of a trace: clients, a router and engines in virtual time.
 
-use anyhow::{Result, ensure};
-use loadtest_engines::sim::engine::EngineConfig;
 use router_cost::Load;
 
-use super::clients::Clients;
+use super::clients::{Clients, Due};
 use super::engine::{Engine, Metrics, Output, OutputKind};
-use super::trace::{Request, Timing, Trace};
+use super::figures::{Figures, Record};
+use super::router::{Arrival, EngineView, Moment, Release, Router};
+use super::setup::Setup;
+use super::trace::{Request, Trace};
 use super::transfers::Transfers;
-use crate::fleet::live_view::NewsOptions;
-use crate::quantiles::Quantiles;
 
 pub(super) const SCRAPE_SECONDS: f64 = 0.2;
 
-/// Requests of one replay of sessions, unless a number is given.
-const SESSION_REQUESTS: usize = 6_000;
-
-/// The share of the requests that fill the caches, and are not measured.
-pub(super) const WARM_UP: f64 = 0.15;
-
-#[derive(Debug, Clone)]
-pub(crate) struct Setup {
-    pub(crate) engine: EngineConfig,
-    pub(crate) engines: usize,
-    /// KVAtlas's pickers, which get the requests in turn. A rival is always a single router.
-    pub(crate) pickers: usize,
-    pub(crate) news: NewsOptions,
-    /// Users if the trace consists of sessions, and otherwise requests per second.
-    pub(crate) load: f64,
-    /// Longer pauses in a session are cut to this many seconds.
-    pub(crate) pause_max: f64,
-    /// Only so many requests are sent.
-    pub(crate) requests_max: Option<usize>,
-    pub(crate) seed: u64,
+pub(super) fn replay(trace: &Trace, setup: &Setup, router: &mut dyn Router) -> Figures {
+    let mut replay = Replay::new(trace, setup, Transfers::default());
+    replay.run_until(f64::INFINITY, router);
+    Figures::of(&replay.records())
 }
 
-/// Of the requests after the warm-up. Times are in seconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Figures {
-    pub(crate) ttft_mean: f64,
-    pub(crate) ttft_p90: f64,
-    pub(crate) ttft_p99: f64,
-    /// The mean time between two tokens of a reply.
-    pub(crate) itl_mean: f64,
-    /// The share of prompt tokens that engines found in their caches.
-    pub(crate) hit_rate: f64,
+pub(super) struct Replay<'a> {
+    trace: &'a Trace,
+    setup: &'a Setup,
+    clients: Clients<'a>,
+    pub(super) transfers: Transfers,
+
+    /// These three are by engine.
+    engines: Vec<Engine<'a>>,
+    members: Vec<Member>,
+    views: Vec<EngineView>,
+    scraped_at: f64,
+
+    /// These two are by request.
+    records: Vec<Record>,
+    places: Vec<Place>,
+    /// The requests in the order of their first tries.
+    sent: Vec<usize>,
+    unanswered: usize,
 }
 
-/// What every router is told of an engine.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct EngineView {
-    /// As of the last scrape.
-    pub(crate) load: Load,
-    /// Waiting requests and KV usage at this moment, for llm-d, which scrapes every 50 ms.
-    pub(crate) current_load: (u32, f64),
-    /// Tokens of the arriving prompt that the engine holds or has been sent.
-    pub(crate) cached_tokens: u32,
-    /// Those of them that are only in its CPU tier.
-    pub(crate) offloaded_tokens: u32,
-    /// Tokens of the arriving prompt in its CPU tier, which other engines can fetch.
-    pub(crate) servable_tokens: u32,
-    /// Tokens of the arriving prompt that requests in flight there have too.
-    pub(crate) shared_tokens: u32,
-    /// Prompt tokens of the requests in flight, with shared blocks counted once.
-    pub(crate) distinct_tokens: u32,
-}
-
-pub(crate) struct Arrival<'a> {
-    pub(crate) now: f64,
-    pub(crate) scraped_at: f64,
-    /// The request's position in the trace.
-    pub(crate) number: usize,
-    pub(crate) request: &'a Request,
-    pub(crate) engines: &'a [EngineView],
-}
-
-pub(crate) trait Router {
-    /// The engine that gets the request.
-    fn route(&mut self, arrival: &Arrival<'_>) -> usize;
-
-    /// The engine from which the request that was routed last fetches its prefix.
-    fn source(&self) -> Option<usize> {
-        None
-    }
-
-    fn observe(&mut self, engine: usize, output: Output);
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Record {
-    pub(super) sent: f64,
-    pub(super) first_token: f64,
-    pub(super) last_token: f64,
-    cached_tokens: u32,
+/// Where a request is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Client,
+    Router,
+    Engine(usize),
+    /// It has had its first token.
+    Answering,
 }
 
 /// What is known of an engine outside of it.
@@ -102,123 +55,236 @@ struct Member {
     in_flight: Vec<u32>,
 }
 
-impl Setup {
-    pub(super) fn requests(&self, trace: &Trace) -> usize {
-        let usual = (trace.timing == Timing::Sessions).then_some(SESSION_REQUESTS);
-        let limit = self.requests_max.or(usual).unwrap_or(usize::MAX);
-        limit.clamp(1, trace.requests.len())
-    }
-
-    pub(super) fn validate(&self, trace: &Trace) -> Result<()> {
-        for (name, count) in [("engines", self.engines), ("pickers", self.pickers)] {
-            let is_sensible = (1..=1_000).contains(&count);
-            ensure!(is_sensible, "{name} is {count}; give 1 to 1000");
+impl<'a> Replay<'a> {
+    pub(super) fn new(trace: &'a Trace, setup: &'a Setup, transfers: Transfers) -> Self {
+        let engine = |_| Engine::new(&setup.engine, trace);
+        let mut engines: Vec<_> = (0..setup.engines).map(engine).collect();
+        let tiers = transfers.hardware.map(|it| it.tiers(trace, setup));
+        for (engine, tier) in engines.iter_mut().zip(tiers.unwrap_or_default()) {
+            engine.tier = Some(tier);
         }
-        self.news.validate()?;
-        let load = self.load;
-        let is_sensible = (1e-3..=1e6).contains(&load);
-        ensure!(is_sensible, "load is {load}; give 0.001 to 1000000");
-        let tokens = |request: &Request| request.prompt_tokens + request.reply_tokens;
-        let longest = trace.requests.iter().map(tokens).max().unwrap_or(0);
-        let needed = (longest.div_ceil(trace.block_tokens) + 1) * trace.block_tokens;
-        ensure!(
-            self.engine.kv_tokens >= needed as usize,
-            "the trace's longest request has {longest} tokens, and an engine's cache {}: give \
-             --kv-tokens {needed} or more",
-            self.engine.kv_tokens
-        );
-        Ok(())
+
+        Self {
+            trace,
+            setup,
+            clients: Clients::new(trace, setup),
+            transfers,
+            engines,
+            members: (0..setup.engines).map(|_| Member::new(trace)).collect(),
+            views: vec![EngineView::default(); setup.engines],
+            scraped_at: -SCRAPE_SECONDS,
+            records: vec![Record::default(); trace.requests.len()],
+            places: vec![Place::Client; trace.requests.len()],
+            sent: Vec::new(),
+            unanswered: 0,
+        }
     }
-}
 
-pub(crate) fn replay(trace: &Trace, setup: &Setup, router: &mut dyn Router) -> Figures {
-    let sent = replay_with(trace, setup, router, &mut Transfers::default());
-    Figures::of(measured(&sent))
-}
+    /// Runs until the first scrape from `end` on. Returns false once no client has anything left to do.
+    pub(super) fn run_until(&mut self, end: f64, router: &mut dyn Router) -> bool {
+        while self.unanswered > 0 || self.clients.next_at().is_finite() {
+            if self.scraped_at >= end {
+                return true;
+            }
 
-/// The requests after the warm-up.
-pub(super) fn measured<T>(sent: &[T]) -> &[T] {
-    &sent[(sent.len() as f64 * WARM_UP) as usize..]
-}
+            let scrape_at = self.scraped_at + SCRAPE_SECONDS;
+            let (client_at, pass_at) = (self.clients.next_at(), router.next_pass_at());
+            let now = [client_at, pass_at, self.transfers.next_at()]
+                .into_iter()
+                .fold(scrape_at, f64::min);
 
-/// Returns the requests in the order in which they were sent.
-pub(super) fn replay_with<'a>(
-    trace: &'a Trace,
-    setup: &Setup,
-    router: &mut dyn Router,
-    transfers: &mut Transfers,
-) -> Vec<(&'a Request, Record)> {
-    let engine = |_| Engine::new(&setup.engine, trace);
-    let mut engines: Vec<_> = (0..setup.engines).map(engine).collect();
-    let tiers = transfers.hardware.map(|it| it.tiers(trace, setup));
-    for (engine, tier) in engines.iter_mut().zip(tiers.unwrap_or_default()) {
-        engine.tier = Some(tier);
-    }
-    let member = |_| Member {
-        scraped: Metrics::default(),
-        in_flight: vec![0; trace.blocks],
-    };
-    let mut members: Vec<_> = (0..setup.engines).map(member).collect();
-    let mut views = vec![EngineView::default(); setup.engines];
-    let mut clients = Clients::new(trace, setup);
-    let mut records = vec![Record::default(); trace.requests.len()];
-    let (mut sent, mut open, mut scraped_at) = (Vec::new(), 0, -SCRAPE_SECONDS);
-    while open > 0 || clients.next_at().is_some() {
-        let scrape = scraped_at + SCRAPE_SECONDS;
-        let arrival = clients.next_at().unwrap_or(f64::INFINITY);
-        let now = arrival.min(scrape).min(transfers.next_at());
-        for (at, (member, view)) in members.iter_mut().zip(&mut views).enumerate() {
-            engines[at].run_until(now);
-            while let Some(output) = engines[at].next_output(now) {
-                router.observe(at, output);
-                let record = &mut records[output.request];
-                if let OutputKind::FirstToken { cached_tokens } = output.kind {
-                    (record.first_token, record.cached_tokens) = (output.seconds, cached_tokens);
-                    continue;
+            self.run_engines(now, router);
+            if now == scrape_at {
+                self.scrape(now);
+            }
+            self.transfers.advance(now, self.trace, &mut self.engines);
+
+            if now == client_at {
+                match self.clients.take() {
+                    Due::Try(number) => self.arrive(number, now, router),
+                    Due::Timeout { request, attempt } => {
+                        self.give_up(request, attempt, now, router)
+                    }
                 }
-                record.last_token = output.seconds;
-                open -= 1;
-                let blocks = member.leave(&trace.requests[output.request]);
-                view.distinct_tokens -= blocks * trace.block_tokens;
-                clients.answered(output.request, output.seconds);
-            }
-            if now == scrape {
-                member.scrape(engines[at].metrics(now), setup, &mut view.load);
-                view.load.waiting += transfers.waiting_at(at);
+            } else if now == pass_at {
+                self.pass(now, router);
             }
         }
-        transfers.advance(now, trace, &mut engines);
-        if now == scrape {
-            scraped_at = now;
-        } else if now == arrival
-            && let Some(number) = clients.take()
-        {
-            let request = &trace.requests[number];
-            for ((member, engine), view) in members.iter().zip(&engines).zip(&mut views) {
-                member.compare(engine, request, trace.block_tokens, view);
-            }
-            let at = router.route(&Arrival {
-                now,
-                scraped_at,
-                number,
-                request,
-                engines: &views,
-            });
-            views[at].distinct_tokens += members[at].enter(request) * trace.block_tokens;
-            match router.source() {
-                Some(source) => transfers.begin(now, number, source, at),
-                None => engines[at].submit(now, number, request),
-            }
-            records[number].sent = now;
-            sent.push(number);
-            open += 1;
+        false
+    }
+
+    /// The requests in the order of their first tries.
+    pub(super) fn records(&self) -> Vec<(&'a Request, Record)> {
+        let with_record = |at: &usize| (&self.trace.requests[*at], self.records[*at]);
+        self.sent.iter().map(with_record).collect()
+    }
+
+    /// The fleet as of the last scrape.
+    pub(super) fn moment(&self) -> Moment<'_> {
+        Moment {
+            now: self.scraped_at,
+            scraped_at: self.scraped_at,
+            engines: &self.views,
         }
     }
-    let with_record = |at: usize| (&trace.requests[at], records[at]);
-    sent.into_iter().map(with_record).collect()
+
+    /// An engine joins the pool with an empty cache. False while its predecessor still has requests.
+    pub(super) fn try_start_engine(&mut self, at: usize) -> bool {
+        if !self.engines[at].is_idle() {
+            return false;
+        }
+
+        self.engines[at] = Engine::new(&self.setup.engine, self.trace);
+        self.members[at].scraped = Metrics::default();
+        self.views[at] = EngineView::default();
+        true
+    }
+
+    /// An engine leaves the pool, and finishes its requests.
+    pub(super) fn stop_engine(&mut self, at: usize) {
+        self.views[at].is_absent = true;
+    }
+
+    fn run_engines(&mut self, now: f64, router: &mut dyn Router) {
+        for at in 0..self.engines.len() {
+            self.engines[at].run_until(now);
+            while let Some(output) = self.engines[at].next_output(now) {
+                self.receive(at, output, router);
+            }
+        }
+    }
+
+    fn receive(&mut self, engine: usize, output: Output, router: &mut dyn Router) {
+        router.observe(engine, output);
+        let number = output.request;
+        let record = &mut self.records[number];
+
+        match output.kind {
+            OutputKind::FirstToken { cached_tokens } => {
+                record.first_token = output.seconds;
+                record.cached_tokens = cached_tokens;
+                self.places[number] = Place::Answering;
+                return;
+            }
+            OutputKind::LastToken => {
+                record.last_token = output.seconds;
+                self.unanswered -= 1;
+                self.clients.answered(number, output.seconds);
+            }
+            OutputKind::Aborted => {}
+        }
+
+        let blocks = self.members[engine].leave(&self.trace.requests[number]);
+        self.views[engine].distinct_tokens -= blocks * self.trace.block_tokens;
+    }
+
+    fn scrape(&mut self, now: f64) {
+        self.scraped_at = now;
+        for (at, (member, view)) in self.members.iter_mut().zip(&mut self.views).enumerate() {
+            member.scrape(self.engines[at].metrics(now), self.setup, &mut view.load);
+            view.load.waiting += self.transfers.waiting_at(at);
+        }
+    }
+
+    fn arrive(&mut self, number: usize, now: f64, router: &mut dyn Router) {
+        let record = &mut self.records[number];
+        if record.failed_tries == 0 {
+            record.sent = now;
+            self.sent.push(number);
+            self.unanswered += 1;
+        }
+        self.clients.wait_for(number, record.failed_tries, now);
+
+        self.compare(number);
+        if router.holds(&self.arrival(number, now)) {
+            self.places[number] = Place::Router;
+        } else {
+            self.send(number, now, router);
+        }
+    }
+
+    fn pass(&mut self, now: f64, router: &mut dyn Router) {
+        while let Some(release) = router.release(Moment {
+            now,
+            ..self.moment()
+        }) {
+            match release {
+                Release::Admitted(number) => {
+                    self.compare(number);
+                    self.send(number, now, router);
+                }
+                Release::Refused(number) => self.try_again(number, now),
+            }
+        }
+    }
+
+    /// The views must be those of this request.
+    fn send(&mut self, number: usize, now: f64, router: &mut dyn Router) {
+        let request = &self.trace.requests[number];
+        let at = router.route(&self.arrival(number, now));
+
+        self.places[number] = Place::Engine(at);
+        self.views[at].distinct_tokens += self.members[at].enter(request) * self.trace.block_tokens;
+        match router.source() {
+            Some(source) => self.transfers.begin(now, number, source, at),
+            None => self.engines[at].submit(now, number, request),
+        }
+    }
+
+    fn give_up(&mut self, number: usize, attempt: u32, now: f64, router: &mut dyn Router) {
+        if self.records[number].failed_tries != attempt {
+            return;
+        }
+
+        match self.places[number] {
+            Place::Router => router.withdraw(number),
+            Place::Engine(at) if self.engines[at].abort(number) => {
+                let output = Output {
+                    seconds: now,
+                    request: number,
+                    kind: OutputKind::Aborted,
+                };
+                self.receive(at, output, router);
+            }
+            _ => return,
+        }
+        self.clients.lose_patience(number);
+        self.try_again(number, now);
+    }
+
+    fn try_again(&mut self, number: usize, now: f64) {
+        self.places[number] = Place::Client;
+        self.records[number].failed_tries += 1;
+        self.clients.try_again(number, now);
+    }
+
+    /// Tells the views what each engine holds of a request.
+    fn compare(&mut self, number: usize) {
+        let request = &self.trace.requests[number];
+        for (at, view) in self.views.iter_mut().enumerate() {
+            self.members[at].compare(&self.engines[at], request, self.trace.block_tokens, view);
+        }
+    }
+
+    fn arrival(&self, number: usize, now: f64) -> Arrival<'_> {
+        Arrival {
+            now,
+            scraped_at: self.scraped_at,
+            number,
+            request: &self.trace.requests[number],
+            engines: &self.views,
+        }
+    }
 }
 
 impl Member {
+    fn new(trace: &Trace) -> Self {
+        Self {
+            scraped: Metrics::default(),
+            in_flight: vec![0; trace.blocks],
+        }
+    }
+
     fn scrape(&mut self, new: Metrics, setup: &Setup, load: &mut Load) {
         let old = std::mem::replace(&mut self.scraped, new);
         *load = Load {
@@ -268,50 +334,5 @@ impl Member {
             u32::from(self.in_flight[*block as usize] == 0)
         };
         request.blocks.iter().map(leave).sum()
-    }
-}
-
-impl Figures {
-    pub(super) fn of(measured: &[(&Request, Record)]) -> Self {
-        let mut waits = Vec::new();
-        let (mut cached, mut prompts, mut decoding, mut gaps) = (0.0, 0.0, 0.0, 0.0);
-        for (request, record) in measured {
-            waits.push(record.first_token - record.sent);
-            cached += f64::from(record.cached_tokens);
-            prompts += f64::from(request.prompt_tokens);
-            decoding += record.last_token - record.first_token;
-            gaps += f64::from(request.reply_tokens - 1);
-        }
-        let ttft_mean = waits.iter().sum::<f64>() / waits.len() as f64;
-        let waits = Quantiles::of(waits);
-        Self {
-            ttft_mean,
-            ttft_p90: waits.at(0.9),
-            ttft_p99: waits.at(0.99),
-            itl_mean: decoding / gaps.max(1.0),
-            hit_rate: cached / prompts,
-        }
-    }
-
-    pub(super) fn columns(&self) -> [String; 5] {
-        [
-            format!("{:.3}", self.ttft_mean),
-            format!("{:.3}", self.ttft_p90),
-            format!("{:.1}", self.ttft_p99),
-            format!("{:.1}", self.itl_mean * 1e3),
-            format!("{:.1}", self.hit_rate * 100.0),
-        ]
-    }
-
-    /// The mean of each figure.
-    pub(crate) fn mean(runs: &[Self]) -> Self {
-        let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
-        Self {
-            ttft_mean: mean(|run| run.ttft_mean),
-            ttft_p90: mean(|run| run.ttft_p90),
-            ttft_p99: mean(|run| run.ttft_p99),
-            itl_mean: mean(|run| run.itl_mean),
-            hit_rate: mean(|run| run.hit_rate),
-        }
     }
 }

@@ -8,7 +8,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::engine::{Output, OutputKind, prefill_seconds};
-use super::replay::{Arrival, EngineView, Router, Setup};
+use super::router::{Arrival, EngineView, Router};
+use super::setup::Setup;
 use super::trace::{Request, Trace};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
@@ -150,7 +151,7 @@ pub(crate) struct RivalRouter<'a> {
 }
 
 impl<'a> RivalRouter<'a> {
-    pub(crate) fn new(rival: Rival, trace: &'a Trace, setup: &Setup) -> Self {
+    pub(super) fn new(rival: Rival, trace: &'a Trace, setup: &Setup) -> Self {
         Self {
             rival,
             trace,
@@ -292,9 +293,11 @@ impl Router for RivalRouter<'_> {
     fn observe(&mut self, engine: usize, output: Output) {
         let prompt = self.trace.requests[output.request].prompt_tokens;
         let (sent, cached) = (&mut self.sent[engine], self.cached_tokens[output.request]);
-        if output.kind == OutputKind::LastToken {
+        if matches!(output.kind, OutputKind::LastToken | OutputKind::Aborted) {
             sent.requests -= 1.0;
             sent.context_tokens -= f64::from(prompt);
+        }
+        if output.kind == OutputKind::LastToken {
             return;
         }
         sent.backlog_tokens -= f64::from(prompt - cached);

@@ -1,9 +1,11 @@
 //! The engines, traces and loads of the published table.
 
+use std::fmt;
+
 use clap::ValueEnum;
 use loadtest_engines::sim::engine::{Calibration, EngineConfig};
 
-use super::replay::Setup;
+use super::setup::{PAUSE_MAX, Setup};
 use crate::fleet::FleetOptions;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -22,6 +24,12 @@ pub(crate) enum EngineModel {
     Moe,
     /// `loadtest-engine-sim --speed 5`.
     Sim,
+}
+
+impl fmt::Display for EngineModel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
 }
 
 impl EngineModel {
@@ -87,9 +95,6 @@ const DOCS: Source = (
     "Mooncake/FAST25-release/traces/synthetic_trace.jsonl",
 );
 
-/// Seconds to which the pauses of sessions are cut, unless another limit is given.
-pub(crate) const PAUSE_MAX: f64 = 60.0;
-
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Row {
     pub(crate) source: Source,
@@ -142,22 +147,16 @@ pub(crate) const ROWS: [Row; 22] = {
 };
 
 impl Row {
-    pub(crate) fn setup(&self, pickers: usize) -> Setup {
+    pub(super) fn setup(&self) -> Setup {
         Setup {
-            engine: self.model.config(),
-            engines: self.engines,
-            pickers,
-            news: Default::default(),
-            load: self.load,
             pause_max: self.pause_max,
-            requests_max: None,
-            seed: 0,
+            ..Setup::new(self.model.config(), self.engines, self.load)
         }
     }
 
     pub(crate) fn name(&self) -> String {
-        let model = format!("{:?}", self.model).to_lowercase();
-        let mut name = format!("{}, {} {model}, {}", self.source.0, self.engines, self.load);
+        let (trace, model) = (self.source.0, self.model);
+        let mut name = format!("{trace}, {} {model}, {}", self.engines, self.load);
         if self.pause_max != PAUSE_MAX {
             name.push_str(", long pauses");
         }

@@ -1,12 +1,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use loadtest_engines::sim::engine as sim;
+use loadtest_engines::sim::engine::{self as sim, EngineConfig};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::json;
 
+use super::compare::{ours, theirs};
 use super::engine::{Engine, OutputKind};
+use super::replay::Replay;
+use super::rivals::Rival;
+use super::router::{Arrival, Router};
 use super::trace::{Request, TraceBuilder};
 use super::transfers::{Hardware, Transfers};
 use super::*;
@@ -32,33 +36,170 @@ pub(super) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timin
 }
 
 pub(super) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
-    Setup {
-        engine: sim::EngineConfig {
-            kv_tokens,
-            ..model.config()
-        },
-        engines: 4,
-        pickers: 1,
-        news: Default::default(),
-        load,
-        pause_max: PAUSE_MAX,
-        requests_max: None,
-        seed: 0,
-    }
+    let engine = EngineConfig {
+        kv_tokens,
+        ..model.config()
+    };
+    Setup::new(engine, 4, load)
 }
 
 fn read(lines: &[serde_json::Value]) -> Result<Trace> {
-    let file = tempfile::NamedTempFile::new()?;
+    read_bytes(text_of(lines).as_bytes(), Some(100))
+}
+
+fn text_of(lines: &[serde_json::Value]) -> String {
     let lines: Vec<_> = lines.iter().map(ToString::to_string).collect();
-    std::fs::write(file.path(), lines.join("\n"))?;
-    Trace::read(file.path(), 100)
+    lines.join("\n")
+}
+
+fn read_bytes(bytes: &[u8], block_tokens: Option<u32>) -> Result<Trace> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(file.path(), bytes)?;
+    Trace::read(file.path(), block_tokens)
+}
+
+/// Two prompts with an id for each 16 tokens, which share their first block.
+fn clean_lines() -> [serde_json::Value; 2] {
+    [
+        json!({"timestamp": 1_000, "input_length": 40, "output_length": 20, "hash_ids": [7, 1, 2]}),
+        json!({"timestamp": 2_500, "input_length": 64, "output_length": 5, "hash_ids": [7, 3, 4, 5]}),
+    ]
+}
+
+/// New prompts at these milliseconds.
+fn at_times(milliseconds: impl Iterator<Item = u32>) -> Trace {
+    let line = |time| json!({"timestamp": time, "input_length": 2_000, "output_length": 10});
+    read(&Vec::from_iter(milliseconds.map(line))).unwrap()
+}
+
+#[test]
+fn a_trace_is_read_alike_however_it_was_exported() {
+    let clean = text_of(&clean_lines());
+    let expected = read_bytes(clean.as_bytes(), Some(16)).unwrap().requests;
+    assert_eq!(expected[1].repeated_tokens, 16);
+
+    let exported = text_of(&[
+        json!({"Timestamp": "1970-01-01T01:00:01+01:00", "prompt_tokens": 40.0, "completion_tokens": "20", "hash_ids": ["7", "1", "2"]}),
+        json!({"Timestamp": "1970-01-01 00:00:02.5", "prompt_tokens": 64.0, "completion_tokens": "5", "hash_ids": [7.0, 3, 4, 5], "delay": null}),
+    ]);
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut gzip, clean.as_bytes()).unwrap();
+    let utf16 = "\u{feff}".encode_utf16().chain(clean.encode_utf16());
+
+    for bytes in [
+        exported.into_bytes(),
+        json!(clean_lines()).to_string().into_bytes(),
+        gzip.finish().unwrap(),
+        zstd::encode_all(clean.as_bytes(), 1).unwrap(),
+        utf16.flat_map(u16::to_le_bytes).collect(),
+    ] {
+        let trace = read_bytes(&bytes, None).unwrap();
+        assert_eq!(trace.requests, expected);
+        assert!(trace.notes[0].ends_with("--block-tokens 16"));
+    }
+}
+
+#[test]
+fn ids_that_do_not_fit_are_named() {
+    let clean = text_of(&clean_lines());
+    let refusal =
+        |text: &str, size| format!("{:#}", read_bytes(text.as_bytes(), size).unwrap_err());
+
+    assert!(refusal(&clean, Some(512)).contains("too few for --block-tokens 512"));
+    assert!(refusal(&clean.replace(":64", ":6400"), None).contains("give --block-tokens"));
+    assert!(refusal(&clean.replace("hash_ids", "blocks"), None).contains("a list `blocks`"));
+    assert!(refusal(&clean.replace(":64", ":-1"), None).contains("`input_length` is -1"));
+}
+
+#[test]
+fn timestamps_in_seconds_are_refused_with_the_load_to_give() {
+    let (trace, engine) = (
+        at_times((0..100).map(|at| at / 4)),
+        EngineModel::Base.config(),
+    );
+    let refusal = own_load(&trace, Path::new("t"), &engine, 8).unwrap_err();
+    assert!(
+        refusal.to_string().contains("give --load 4.167"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn only_a_coarse_clock_spreads_requests() {
+    let setup = setup(EngineModel::Base, 160_000, 2.0);
+    let wait = |trace: Trace| ours(&trace, &setup, &[1]).ttft_mean;
+    let even = wait(at_times((0..128).map(|at| at * 100)));
+
+    let close = wait(at_times(0..128));
+    assert!((close / even - 1.0).abs() < 0.01, "{close} {even}");
+    let in_seconds = wait(at_times((0..128).map(|at| at / 16 * 1_000)));
+    assert!(in_seconds < 1.3 * even, "{in_seconds} {even}");
+    let in_bursts = wait(at_times((0..128).map(|at| at / 32 * 30_000)));
+    assert!(in_bursts > 3.0 * even, "{in_bursts} {even}");
+}
+
+#[test]
+fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
+    // Ten times what the engines can compute.
+    let trace = at_times(0..400);
+    let mut setup = setup(EngineModel::Slow, 160_000, 30.0);
+    let at_engines = ours(&trace, &setup, &[1]);
+    assert_eq!(at_engines.refused, 0.0);
+
+    setup.pickers.flow_control = true;
+    let in_picker = ours(&trace, &setup, &[1]);
+    assert!(in_picker.refused > 0.2, "{in_picker:?}");
+    assert!((in_picker.ttft_mean / at_engines.ttft_mean - 1.0).abs() < 0.1);
+
+    for flow_control in [false, true] {
+        setup.pickers.flow_control = flow_control;
+        setup.clients.patience = Some(10.0);
+        let impatient = ours(&trace, &setup, &[1]);
+        assert!(impatient.refused > 0.5, "{impatient:?}");
+        assert!(impatient.ttft_mean > 0.9 * at_engines.ttft_mean);
+    }
+}
+
+#[test]
+fn turns_a_second_are_the_load_of_a_fleet_that_keeps_up() {
+    let mut setup = setup(EngineModel::Base, 160_000, 5.0);
+    setup.clients.unstreamed = 0.5;
+    let figures = ours(&at_times(0..200), &setup, &[1]);
+
+    assert!((figures.turns_per_second - 5.0).abs() < 0.1, "{figures:?}");
+    let reply = figures.answer_mean - figures.ttft_mean;
+    assert!((reply - 9.0 * figures.itl_mean).abs() < 1e-9);
+}
+
+#[test]
+fn short_prompts_in_large_batches_wait_no_longer_than_with_round_robin() {
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut builder = TraceBuilder::new(128);
+    for conversation in 0..1_500 {
+        let request = Request {
+            prompt_tokens: 1_150,
+            reply_tokens: random.random_range(1..520),
+            conversation,
+            ..Request::default()
+        };
+        builder.add(request, std::iter::empty());
+    }
+    let trace = builder.finish(Timing::Poisson);
+
+    let setup = setup(EngineModel::Base, 307_328, 36.0);
+    let ours = ours(&trace, &setup, &[1]);
+    let in_turn = theirs(Rival::RoundRobin, &trace, &setup, &[1]);
+    assert!(
+        ours.ttft_p90 < 1.1 * in_turn.ttft_p90,
+        "{ours:?} {in_turn:?}"
+    );
 }
 
 #[test]
 fn the_engine_answers_as_the_one_that_works_on_tokens() {
     const BLOCK: u32 = 16;
     let trace = agents(7, 8, BLOCK, Timing::Poisson);
-    let config = sim::EngineConfig {
+    let config = EngineConfig {
         block_size: BLOCK as usize,
         kv_tokens: 4_000,
         max_model_len: 2_000,
@@ -109,7 +250,7 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
     while let Some(output) = fast.next_output(1e6) {
         let cached = match output.kind {
             OutputKind::FirstToken { cached_tokens } => Some(cached_tokens),
-            OutputKind::LastToken => None,
+            OutputKind::LastToken | OutputKind::Aborted => None,
         };
         let time = expected.remove(&(output.request as u64, cached));
         let is_same = |time: Duration| (time.as_secs_f64() - output.seconds).abs() < 1e-4;
@@ -123,7 +264,7 @@ fn mooncakes_format_is_read_and_conversations_are_told_apart() {
     let line = |timestamp, tokens, ids: &[u64]| json!({"timestamp": timestamp, "input_length": tokens, "output_length": 0, "hash_ids": ids});
     let lines = [
         line(0, 250, &[0, 1, 2]),
-        line(3_000, 420, &[0, 1, 3]),
+        line(3_000, 420, &[0, 1, 3, 4]),
         line(1_500, 200, &[0, 9]),
     ];
     let trace = read(&lines).unwrap();
@@ -144,7 +285,7 @@ fn mooncakes_format_is_read_and_conversations_are_told_apart() {
         trace.requests.iter().map(seen).collect::<Vec<_>>(),
         expected
     );
-    assert_eq!(trace.timing, Timing::Timestamps);
+    assert_eq!(trace.timing, Timing::Timestamps { tick_seconds: 0.0 });
 }
 
 #[test]
@@ -167,10 +308,10 @@ fn a_byte_order_mark_is_skipped_and_a_lacking_timestamp_is_named() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let timed = r#"{"timestamp": 0, "input_length": 9, "output_length": 1}"#;
     std::fs::write(&file, format!("\u{feff}{timed}\r\n")).unwrap();
-    assert_eq!(Trace::read(file.path(), 100).unwrap().requests.len(), 1);
+    assert_eq!(Trace::read(file.path(), None).unwrap().requests.len(), 1);
     let untimed = timed.replace("timestamp", "time");
     std::fs::write(&file, format!("{timed}\n{untimed}\n")).unwrap();
-    let refusal = Trace::read(file.path(), 100).err().unwrap().to_string();
+    let refusal = Trace::read(file.path(), None).err().unwrap().to_string();
     assert!(refusal.starts_with("request 2 "), "{refusal}");
 }
 
@@ -183,7 +324,10 @@ fn the_checkouts_of_published_traces_are_read() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, value.to_string()).unwrap();
         }
-        let requests = Trace::read(folder.path(), 1).unwrap().requests.into_iter();
+        let requests = Trace::read(folder.path(), None)
+            .unwrap()
+            .requests
+            .into_iter();
         let seen = requests.map(|it| (it.prompt_tokens, it.blocks));
         seen.collect::<Vec<_>>()
     };
@@ -227,9 +371,9 @@ fn what_cannot_be_replayed_is_refused_with_the_reason() {
 fn agents_near_saturation_wait_less_than_with_any_rival() {
     let trace = agents(40, 15, 512, Timing::Sessions);
     let setup = setup(EngineModel::Base, 160_000, 14.0);
-    let ours = measure(None, &trace, &setup, &[1, 2]);
-    assert_eq!(ours, measure(None, &trace, &setup, &[1, 2]));
-    let of = |rival: &Rival| (*rival, measure(Some(*rival), &trace, &setup, &[1, 2]));
+    let [ours, again] = [(); 2].map(|()| ours(&trace, &setup, &[1, 2]));
+    assert_eq!(ours, again);
+    let of = |rival: &Rival| (*rival, theirs(*rival, &trace, &setup, &[1, 2]));
     let mut rivals = Rival::SETTINGS.to_vec();
     rivals.dedup_by_key(|rival| rival.name());
     for (rival, theirs) in rivals.iter().map(of) {
@@ -257,8 +401,8 @@ pub(super) const HARDWARE: Hardware = Hardware {
 /// Request 0 goes to engine 0, and each later one to an engine of its own that fetches from there.
 struct FanOut(usize);
 
-impl replay::Router for FanOut {
-    fn route(&mut self, arrival: &replay::Arrival<'_>) -> usize {
+impl Router for FanOut {
+    fn route(&mut self, arrival: &Arrival<'_>) -> usize {
         self.0 = arrival.number;
         self.0
     }
@@ -281,14 +425,15 @@ fn fetches_from_one_source_take_the_time_of_its_network_one_after_the_other() {
         };
         builder.add(request, 0..);
     }
-    let trace = builder.finish(Timing::Timestamps);
+    let trace = builder.finish(Timing::Timestamps { tick_seconds: 0.0 });
     let setup = setup(EngineModel::Base, 160_000, 0.001);
-    let mut transfers = Transfers::new(HARDWARE, setup.engines);
-    let sent = replay::replay_with(&trace, &setup, &mut FanOut(0), &mut transfers);
+    let mut replay = Replay::new(&trace, &setup, Transfers::new(HARDWARE, setup.engines));
+    replay.run_until(f64::INFINITY, &mut FanOut(0));
+    let sent = replay.records();
     let waits = sent
         .iter()
         .map(|(_, it)| (10.0 * (it.first_token - it.sent)).floor() / 10.0);
     // Computing takes 17 s. A transfer takes 2 s, and loading onto the GPU 0.5 s.
     assert_eq!(waits.collect::<Vec<_>>(), [17.1, 2.5, 4.5]);
-    assert_eq!(transfers.fetched_tokens, 200_000.0);
+    assert_eq!(replay.transfers.fetched_tokens, 200_000.0);
 }

@@ -10,13 +10,18 @@ pub(crate) struct Trace {
     pub(crate) blocks: usize,
     pub(crate) timing: Timing,
     pub(crate) requests: Vec<Request>,
+    /// What was assumed in reading it.
+    pub(crate) notes: Vec<String>,
 }
 
 /// When a trace's requests are sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Timing {
     /// At their timestamps, stretched to a rate.
-    Timestamps,
+    Timestamps {
+        /// The resolution of the trace's clock; 0 if timestamps are exact.
+        tick_seconds: f64,
+    },
     /// In their order, at random times.
     Poisson,
     /// By users who run one session after the other. A request follows the previous reply.
@@ -89,6 +94,7 @@ impl TraceBuilder {
             blocks: self.numbers.len(),
             timing,
             requests: self.requests,
+            notes: Vec::new(),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use super::cache::{Allocation, Cache};
 use super::engine::Engine;
-use super::replay::Setup;
+use super::setup::Setup;
 use super::trace::Trace;
 
 /// From host memory to the GPU: PCIe 5 with 16 lanes.

@@ -53,7 +53,7 @@ impl Traffic {
         let trace = args
             .trace
             .as_ref()
-            .map(|path| Trace::read(path, BLOCK_TOKENS));
+            .map(|path| Trace::read(path, Some(BLOCK_TOKENS)));
         let trace = trace.transpose()?;
 
         let mut requests = Vec::new();

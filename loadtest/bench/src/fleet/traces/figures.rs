@@ -1,0 +1,119 @@
+//! What is measured of a replay. Times are in seconds, and count from a client's first try.
+
+use super::trace::Request;
+use crate::quantiles::Quantiles;
+
+/// The share of the requests that fill the caches, and are not measured.
+pub(super) const WARM_UP: f64 = 0.15;
+
+pub(super) const COLUMNS: [&str; 9] = [
+    "TTFT mean s",
+    "P90 s",
+    "P99 s",
+    "longest s",
+    "ITL ms",
+    "answer s",
+    "hits %",
+    "turns/s",
+    "refused %",
+];
+
+/// What became of one request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Record {
+    pub(super) sent: f64,
+    pub(super) first_token: f64,
+    pub(super) last_token: f64,
+    pub(super) cached_tokens: u32,
+    /// Tries that got 429, or that the client gave up.
+    pub(super) failed_tries: u32,
+}
+
+/// Of the requests after the warm-up.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Figures {
+    pub(super) ttft_mean: f64,
+    pub(super) ttft_p90: f64,
+    pub(super) ttft_p99: f64,
+    pub(super) ttft_max: f64,
+    /// The mean time between two tokens of a reply.
+    pub(super) itl_mean: f64,
+    /// The mean time to the last token.
+    pub(super) answer_mean: f64,
+    /// The share of prompt tokens that engines found in their caches.
+    pub(super) hit_rate: f64,
+    /// Answers that were completed in a second, while clients were still sending.
+    pub(super) turns_per_second: f64,
+    /// The share of the requests that needed more than one try.
+    pub(super) refused: f64,
+}
+
+/// The requests after the warm-up.
+pub(super) fn measured<T>(sent: &[T]) -> &[T] {
+    &sent[(sent.len() as f64 * WARM_UP) as usize..]
+}
+
+impl Figures {
+    /// `sent` are all requests, in the order of their first tries.
+    pub(super) fn of(sent: &[(&Request, Record)]) -> Self {
+        let measured = measured(sent);
+        let count = measured.len() as f64;
+        let sum = |of: fn(&Request, &Record) -> f64| -> f64 {
+            let values = measured.iter().map(|(request, record)| of(request, record));
+            values.sum()
+        };
+
+        let waits = measured.iter().map(|(_, it)| it.first_token - it.sent);
+        let waits = Quantiles::of(waits.collect());
+        let decoding = sum(|_, it| it.last_token - it.first_token);
+        let gaps = sum(|request, _| f64::from(request.reply_tokens - 1));
+        let prompts = sum(|request, _| f64::from(request.prompt_tokens));
+
+        let sending = measured[0].1.sent..measured[measured.len() - 1].1.sent;
+        let completed = sent.iter().map(|(_, it)| it.last_token);
+        let completed = completed.filter(|time| sending.contains(time)).count();
+
+        Self {
+            ttft_mean: sum(|_, it| it.first_token - it.sent) / count,
+            ttft_p90: waits.at(0.9),
+            ttft_p99: waits.at(0.99),
+            ttft_max: waits.at(1.0),
+            itl_mean: decoding / gaps.max(1.0),
+            answer_mean: sum(|_, it| it.last_token - it.sent) / count,
+            hit_rate: sum(|_, it| f64::from(it.cached_tokens)) / prompts,
+            turns_per_second: completed as f64 / (sending.end - sending.start).max(1e-9),
+            refused: sum(|_, it| f64::from(it.failed_tries.min(1))) / count,
+        }
+    }
+
+    /// The mean of each figure, but the longest wait of any run.
+    pub(super) fn mean(runs: &[Self]) -> Self {
+        let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        Self {
+            ttft_mean: mean(|run| run.ttft_mean),
+            ttft_p90: mean(|run| run.ttft_p90),
+            ttft_p99: mean(|run| run.ttft_p99),
+            ttft_max: runs.iter().map(|run| run.ttft_max).fold(0.0, f64::max),
+            itl_mean: mean(|run| run.itl_mean),
+            answer_mean: mean(|run| run.answer_mean),
+            hit_rate: mean(|run| run.hit_rate),
+            turns_per_second: mean(|run| run.turns_per_second),
+            refused: mean(|run| run.refused),
+        }
+    }
+
+    /// The values of [`COLUMNS`].
+    pub(super) fn columns(&self) -> [String; COLUMNS.len()] {
+        [
+            format!("{:.3}", self.ttft_mean),
+            format!("{:.3}", self.ttft_p90),
+            format!("{:.1}", self.ttft_p99),
+            format!("{:.0}", self.ttft_max),
+            format!("{:.1}", self.itl_mean * 1e3),
+            format!("{:.2}", self.answer_mean),
+            format!("{:.1}", self.hit_rate * 100.0),
+            format!("{:.2}", self.turns_per_second),
+            format!("{:.1}", self.refused * 100.0),
+        ]
+    }
+}

@@ -1,0 +1,137 @@
+//! The fleet, the load and the clients of one replay.
+
+use anyhow::{Result, ensure};
+use loadtest_engines::sim::engine::EngineConfig;
+
+use super::trace::{Request, Timing, Trace, hash_of};
+use crate::fleet::live_view::NewsOptions;
+
+/// Requests of one replay of sessions, unless a number is given.
+const SESSION_REQUESTS: usize = 6_000;
+
+/// Seconds to which the pauses of sessions are cut, unless another limit is given.
+pub(super) const PAUSE_MAX: f64 = 60.0;
+
+#[derive(Debug, Clone)]
+pub(super) struct Setup {
+    pub(super) engine: EngineConfig,
+    pub(super) engines: usize,
+    /// Users if the trace consists of sessions, and otherwise requests per second.
+    pub(super) load: f64,
+    /// Longer pauses in a session are cut to this many seconds.
+    pub(super) pause_max: f64,
+    /// Only so many requests are sent.
+    pub(super) requests_max: Option<usize>,
+    /// The load swells and falls again within this many seconds, and then ends.
+    pub(super) wave_seconds: Option<f64>,
+    pub(super) clients: ClientOptions,
+    pub(super) pickers: PickerOptions,
+    pub(super) seed: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(super) struct ClientOptions {
+    /// With a trace: a client gives up after so many seconds without a first token, and tries again with
+    /// twice the patience. Default: it never gives up.
+    #[arg(long)]
+    pub(super) patience: Option<f64>,
+    /// With a trace: the share of the conversations whose answers are not streamed, so that KVAtlas does
+    /// not see their first tokens. Rivals still do.
+    #[arg(long, default_value_t = 0.0)]
+    pub(super) unstreamed: f64,
+}
+
+/// How KVAtlas is deployed. A rival is always a single router without a queue.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct PickerOptions {
+    /// With a trace: how many pickers of KVAtlas get the requests in turn.
+    #[arg(long = "pickers", value_name = "PICKERS", default_value_t = 1)]
+    pub(super) count: usize,
+    #[command(flatten)]
+    pub(super) news: NewsOptions,
+    /// With a trace: requests wait in KVAtlas while all engines are saturated.
+    #[arg(long)]
+    pub(super) flow_control: bool,
+}
+
+impl Default for PickerOptions {
+    fn default() -> Self {
+        Self {
+            count: 1,
+            news: NewsOptions::default(),
+            flow_control: false,
+        }
+    }
+}
+
+impl Setup {
+    pub(super) fn new(engine: EngineConfig, engines: usize, load: f64) -> Self {
+        Self {
+            engine,
+            engines,
+            load,
+            pause_max: PAUSE_MAX,
+            requests_max: None,
+            wave_seconds: None,
+            clients: ClientOptions::default(),
+            pickers: PickerOptions::default(),
+            seed: 0,
+        }
+    }
+
+    pub(super) fn with_seed(&self, seed: u64) -> Self {
+        Self {
+            seed,
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn requests(&self, trace: &Trace) -> usize {
+        let usual = (trace.timing == Timing::Sessions).then_some(SESSION_REQUESTS);
+        let limit = self.requests_max.or(usual).unwrap_or(usize::MAX);
+        limit.clamp(1, trace.requests.len())
+    }
+
+    pub(super) fn validate(&self, trace: &Trace) -> Result<()> {
+        for (name, count) in [("engines", self.engines), ("pickers", self.pickers.count)] {
+            let is_sensible = (1..=1_000).contains(&count);
+            ensure!(is_sensible, "{name} is {count}; give 1 to 1000");
+        }
+        self.pickers.news.validate()?;
+        self.clients.validate()?;
+
+        let load = self.load;
+        let is_sensible = (1e-3..=1e6).contains(&load);
+        ensure!(is_sensible, "load is {load}; give 0.001 to 1000000");
+
+        let tokens = |request: &Request| request.prompt_tokens + request.reply_tokens;
+        let longest = trace.requests.iter().map(tokens).max().unwrap_or(0);
+        let needed = (longest.div_ceil(trace.block_tokens) + 1) * trace.block_tokens;
+        ensure!(
+            self.engine.kv_tokens >= needed as usize,
+            "the trace's longest request has {longest} tokens, and an engine's cache {}: give \
+             --kv-tokens {needed} or more",
+            self.engine.kv_tokens
+        );
+        Ok(())
+    }
+}
+
+impl ClientOptions {
+    pub(super) fn is_streamed(&self, request: &Request) -> bool {
+        let drawn = hash_of(("streamed", request.conversation)) as f64 / u64::MAX as f64;
+        drawn >= self.unstreamed
+    }
+
+    fn validate(&self) -> Result<()> {
+        if let Some(patience) = self.patience {
+            let is_sensible = (0.1..=86_400.0).contains(&patience);
+            ensure!(is_sensible, "--patience is {patience}; give 0.1 to 86400");
+        }
+
+        let unstreamed = self.unstreamed;
+        let is_share = (0.0..=1.0).contains(&unstreamed);
+        ensure!(is_share, "--unstreamed is {unstreamed}; give 0 to 1");
+        Ok(())
+    }
+}
