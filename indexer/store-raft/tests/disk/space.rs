@@ -66,15 +66,17 @@ async fn the_directory_shrinks_when_the_log_has_become_shorter() {
 
     grow_and_purge(&disk, 96).await;
     let largest = disk.bytes_on_disk().expect("listed");
-    for _ in 0..40 {
-        grow_and_purge(&disk, 4).await;
-    }
 
-    let bytes = disk.bytes_on_disk().expect("listed");
-    assert!(bytes < largest / 2, "{bytes} bytes, after {largest}");
+    // It usually takes ten rounds, but sled frees the end of its file at no fixed time.
+    let mut rounds = 0;
+    while disk.bytes_on_disk().expect("listed") >= largest / 2 {
+        assert!(rounds < 200, "it has stayed above half of {largest} bytes");
+        grow_and_purge(&disk, 4).await;
+        rounds += 1;
+    }
 
     drop(disk);
     let found = open(directory.path()).try_get_log_entries(..).await;
-    let last = entry(1, 256 * 16 - 1, ENTRY_BYTES as usize);
+    let last = entry(1, (96 + 4 * rounds) * 16 - 1, ENTRY_BYTES as usize);
     assert_eq!(found.expect("read"), [last]);
 }
