@@ -15,6 +15,9 @@ use super::marker::{Marker, sync_directory};
 /// like a backup.
 pub(super) const SNAPSHOTS: &str = "snapshots";
 
+/// sled writes a page whole at this change.
+const CHANGES_UNTIL_REWRITE: usize = 10;
+
 /// The file of the snapshot of this generation.
 pub(super) fn snapshot_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(SNAPSHOTS).join(format!("{generation}.kva"))
@@ -71,6 +74,11 @@ pub(crate) trait Database: Debug + Send + Sync {
 
     /// Removes all files of snapshots, finished or not, except that of generation `kept`.
     fn remove_files_except(&self, kept: Option<u64>) -> io::Result<()>;
+
+    /// Moves up to this many pages out of the parts of the file that are mostly free.
+    fn move_pages(&self, _pages: usize) -> sled::Result<()> {
+        Ok(())
+    }
 
     /// Durably records that the data needs these rules.
     fn raise_format(&self, _rules: Rules) -> Result<(), String> {
@@ -135,6 +143,15 @@ impl Database for SledDatabase {
                 tracing::info!(path = %path.display(), "removing an obsolete snapshot file");
                 fs::remove_file(path)?;
             }
+        }
+        Ok(())
+    }
+
+    /// sled has no call for this, but moves one page whenever it writes another one whole. So a key
+    /// is changed in its default tree, which holds nothing else.
+    fn move_pages(&self, pages: usize) -> sled::Result<()> {
+        for change in 0..pages * CHANGES_UNTIL_REWRITE {
+            self.db.insert([], &[(change % 2) as u8])?;
         }
         Ok(())
     }

@@ -41,6 +41,9 @@ const GROUP_OVERHEAD: usize = 2048;
 /// Most groups that one purge empties, to keep it short.
 const TRIM_MAX: usize = 64;
 
+/// Most pages that one purge has sled move. Each costs about 400 bytes of writes.
+const MOVES_MAX: usize = 4096;
+
 /// Numbers of groups that are always used before numbers begin again at 0.
 const NUMBERS_MIN: usize = 1024;
 
@@ -77,6 +80,8 @@ pub(super) struct Slots {
     emptied_bytes: usize,
     /// The needed groups before the last purge. Purged groups are kept up to this total.
     groups_to_keep: usize,
+    /// The most groups that the database has had since the start.
+    most_groups: usize,
 }
 
 impl Slots {
@@ -121,11 +126,18 @@ impl Slots {
     /// Records how long the log has become. Call it before a purge.
     pub(super) fn note_peak(&mut self) {
         self.groups_to_keep = self.filled() - self.purged.len();
+        self.most_groups = self.most_groups.max(self.groups.len());
     }
 
     /// Gives some space back if the log has become shorter.
+    ///
+    /// sled keeps a record of each removed page, and moves these records like live pages, beginning
+    /// at the front of the file. At its own pace it may never reach the end, where the file is cut.
     pub(super) fn trim(&mut self, database: &dyn Database) -> sled::Result<()> {
-        self.empty_surplus(database, TRIM_MAX)
+        self.empty_surplus(database, TRIM_MAX)?;
+
+        let removed_pages = self.most_groups.saturating_sub(self.groups.len());
+        database.move_pages((2 * removed_pages).min(MOVES_MAX))
     }
 
     /// The groups that are needed or purged.

@@ -60,7 +60,6 @@ fn the_log_is_written_about_once() {
 }
 
 #[tokio::test]
-#[ignore = "a known fault: in some runs sled's file keeps its largest size"]
 async fn the_directory_shrinks_when_the_log_has_become_shorter() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
@@ -68,10 +67,9 @@ async fn the_directory_shrinks_when_the_log_has_become_shorter() {
     grow_and_purge(&disk, 96).await;
     let largest = disk.bytes_on_disk().expect("listed");
 
-    // It takes about ten rounds where it works.
     let mut rounds = 0;
     while disk.bytes_on_disk().expect("listed") >= largest / 2 {
-        assert!(rounds < 200, "it has stayed above half of {largest} bytes");
+        assert!(rounds < 40, "it has stayed above half of {largest} bytes");
         grow_and_purge(&disk, 4).await;
         rounds += 1;
     }
