@@ -5,6 +5,7 @@ import time
 from fnmatch import fnmatch
 from pathlib import Path
 
+import admission
 import apart
 import scenarios
 import transfers
@@ -16,7 +17,7 @@ from processes import Failure, Server
 from scenarios import Run
 from traffic import Traffic
 
-SCENARIOS = scenarios.SCENARIOS | apart.SCENARIOS | transfers.SCENARIOS
+SCENARIOS = scenarios.SCENARIOS | admission.SCENARIOS | apart.SCENARIOS | transfers.SCENARIOS
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
 

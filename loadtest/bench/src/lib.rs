@@ -56,7 +56,7 @@ enum Benchmark {
     /// The causes of misses, and the hit rates with more cache, beside the truth.
     Savings(savings::Args),
     /// Routing strategies on a simulated fleet, in virtual time.
-    Fleet(fleet::Args),
+    Fleet(Box<fleet::Args>),
     /// A server of the Score API that does no work; started by `score`.
     #[command(hide = true)]
     ScoreEcho(score::EchoArgs),

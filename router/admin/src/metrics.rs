@@ -2,6 +2,7 @@
 //! `router/decision`.
 
 mod inference_pool;
+mod needs;
 mod peers;
 mod picker;
 
@@ -9,22 +10,24 @@ use std::sync::Arc;
 
 use common_server::metrics::Registry;
 use router_cost::Load;
-use router_decision::Scorers;
+use router_decision::{Decider, Scorers};
 use router_discovery::SourceStatus;
-use router_monitor::Engines;
 use tokio::sync::watch;
 
 use self::inference_pool::InferencePoolCollector;
+use self::needs::NeedsCollector;
 use self::peers::PeerCollector;
 use self::picker::PickerCollector;
 
 /// Adds the metrics of a picker's engines, peers, scorers and source of endpoints.
 pub fn register_metrics(
     registry: &mut Registry,
-    engines: &Arc<Engines>,
+    decider: &Arc<Decider>,
     scorers: Arc<Scorers>,
     source_status: watch::Receiver<Arc<SourceStatus>>,
 ) {
+    let engines = decider.engines();
+    registry.register_collector(Box::new(NeedsCollector(Arc::clone(decider))));
     registry.register_collector(Box::new(PickerCollector {
         engines: Arc::clone(engines),
         scorers,

@@ -19,7 +19,8 @@ use hashbrown::HashMap;
 use self::other_parts::OtherPart;
 use self::own_part::OwnPart;
 use crate::{
-    AdapterId, AdapterState, Adapters, InFlight, Policy, SentId, SentRequest, SentRequests,
+    AdapterId, AdapterState, Adapters, InFlight, Newcomer, Policy, PreviousTurn, SentId,
+    SentRequest, SentRequests, Usage,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause
@@ -86,8 +87,16 @@ pub struct Ledger<E> {
     own: OwnPart<E>,
     /// By picker.
     others: HashMap<u64, OtherPart<E>>,
-    /// The conversation that was resumed last, and where it has lost a context by that.
-    resumed: Option<(u64, Vec<Placement<E>>)>,
+    resumed: Option<Resumption<E>>,
+}
+
+/// The conversation that was resumed last.
+#[derive(Debug)]
+struct Resumption<E> {
+    conversation: u64,
+    previous: PreviousTurn,
+    /// Where it has lost a context by that.
+    left: Vec<Placement<E>>,
 }
 
 #[derive(Debug)]
@@ -135,6 +144,25 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         }
     }
 
+    pub fn usage(&mut self, engine: E, now: Instant) -> Usage {
+        let record = self.record(Placement::whole(engine));
+        record.map(|record| record.usage(now)).unwrap_or_default()
+    }
+
+    /// Whether a request is the next turn of a conversation whose context one of `engines` still has.
+    pub fn is_continued(
+        &self,
+        engines: impl Iterator<Item = E>,
+        conversation: u64,
+        request: &Newcomer,
+        now: Instant,
+    ) -> bool {
+        engines
+            .filter_map(|engine| self.records.by_placement.get(&Placement::whole(engine)))
+            .filter_map(|record| record.previous_turn(conversation, request.prompt_tokens, now))
+            .any(|previous| request.continues(previous.tokens))
+    }
+
     /// Whether an adapter is on the GPU there, by the engine's report and the requests since.
     pub fn adapter(
         &self,
@@ -161,10 +189,15 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         };
 
         let resumed = record.resume(conversation, prompt_tokens, now);
-        if resumed.has_lost_context {
-            self.resumed.take_if(|(last, _)| *last != conversation);
-            let (_, left) = self.resumed.get_or_insert((conversation, Vec::new()));
-            left.push(placement);
+        if let Some(previous) = resumed.replaced {
+            self.resumed
+                .take_if(|last| last.conversation != conversation);
+            let resumption = self.resumed.get_or_insert(Resumption {
+                conversation,
+                previous,
+                left: Vec::new(),
+            });
+            resumption.left.push(placement);
         }
         resumed.is_running
     }

@@ -14,13 +14,16 @@
 //! | `sent`, `speed`, `adapters` | The record of one endpoint, from which a caller fills in a [`Candidate`] |
 //! | `ledger` | The records of all endpoints, with the requests of all pickers |
 //! | `shortlist` | Which endpoints of a large pool become candidates |
+//! | `demand`, `admission` | What a group of engines has room for, and which requests wait for that |
 //!
 //! `docs/picking.md` explains the rules to operators.
 
 mod adapters;
+mod admission;
 mod candidate;
 mod compat;
 mod cost;
+mod demand;
 mod jitter;
 mod ledger;
 mod policy;
@@ -30,11 +33,13 @@ mod shortlist;
 mod speed;
 
 pub use adapters::{AdapterId, AdapterState, Adapters};
+pub use admission::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
 pub use candidate::{Candidate, InFlight, Load, share_of_others};
 pub use cost::Cost;
+pub use demand::{Backlog, Demand, Member};
 pub use ledger::{Ledger, NEWS_INTERVAL, Placement, PrefillEnd, RequestState, URGENT_NEWS_PAUSE};
 pub use policy::Policy;
 pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
-pub use sent::{Resumed, SentId, SentRequest, SentRequests};
+pub use sent::{PreviousTurn, Resumed, SentId, SentRequest, SentRequests, SharedPrefix, Usage};
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

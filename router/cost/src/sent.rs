@@ -2,6 +2,7 @@
 //! conversations that may go on. Engines' metrics lag, and show none of the sizes.
 
 mod conversations;
+pub(crate) mod work;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
 use crate::candidate::{Candidate, InFlight};
 use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, Conversations};
+use crate::sent::work::{RecentWork, WorkRates};
 use crate::speed::{PrefillSpeed, work};
 
 /// Limits of the timestamps. No usable load sample is older.
@@ -33,20 +35,58 @@ pub struct SentRequest {
     /// The most tokens of the prompt that any endpoint holds.
     pub repeated_tokens: u32,
     pub conversation: Option<u64>,
+    /// The prompt of the conversation's previous turn; 0 if there was none. The ledger sets it.
+    pub continued_tokens: u32,
+    /// The ledger keeps that of the conversation's first turn.
+    pub shared: SharedPrefix,
     pub adapter: Option<AdapterId>,
     /// Its first token will be seen when it is generated.
     pub is_streamed: bool,
 }
 
+/// The beginning that a conversation has in common with others, such as a system prompt. A cache holds it
+/// once for all of them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SharedPrefix {
+    pub hash: u64,
+    pub tokens: u32,
+}
+
+/// The context that a conversation's turn has left in a cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PreviousTurn {
+    pub tokens: u32,
+    pub shared: SharedPrefix,
+}
+
+/// What recent traffic takes of one endpoint, for [`Demand`](crate::Demand).
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Usage {
+    pub(crate) live_tokens: f64,
+    pub(crate) work: WorkRates,
+    pub(crate) speed: PrefillSpeed,
+}
+
 impl SentRequest {
-    /// Fills in the cached tokens of a request that goes to the candidate at `chosen`.
+    /// Fills in the cached tokens of a request that goes to the candidate at `chosen`. `hash_of` gets a
+    /// number of tokens, and returns a hash of the prompt up to there or a little less.
     #[must_use]
-    pub fn to(self, chosen: usize, candidates: &[Candidate]) -> Self {
+    pub fn to(
+        self,
+        chosen: usize,
+        candidates: &[Candidate],
+        hash_of: impl FnOnce(u32) -> u64,
+    ) -> Self {
         let held = |candidate: &Candidate| candidate.cached_tokens().min(self.prompt_tokens);
+        let repeated_tokens = candidates.iter().map(held).max().unwrap_or(0);
         Self {
             cached_tokens: held(&candidates[chosen]),
             fetched_tokens: candidates[chosen].fetched_tokens,
-            repeated_tokens: candidates.iter().map(held).max().unwrap_or(0),
+            repeated_tokens,
+            shared: SharedPrefix {
+                hash: hash_of(repeated_tokens),
+                tokens: repeated_tokens,
+            },
             ..self
         }
     }
@@ -77,8 +117,8 @@ struct Prefill {
 pub struct Resumed {
     /// Another request of the conversation is in flight at the endpoint.
     pub is_running: bool,
-    /// A paused context of the conversation has stopped counting there.
-    pub has_lost_context: bool,
+    /// A paused context of the conversation that has stopped counting there.
+    pub replaced: Option<PreviousTurn>,
 }
 
 /// The requests at one endpoint. Those of other pickers are recorded late, with the times at which things
@@ -99,6 +139,7 @@ pub struct SentRequests {
     computes_since: Option<Instant>,
     speed: PrefillSpeed,
     conversations: Conversations,
+    work: RecentWork,
     adapters: SentAdapters,
     /// [`InFlight::unheard`] at the time of the last news.
     unheard: Option<(f64, Instant)>,
@@ -145,6 +186,26 @@ impl SentRequests {
         (self.conversations.likely(), self.conversations.live_tokens)
     }
 
+    /// The context that [`resume`](Self::resume) would replace.
+    pub fn previous_turn(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> Option<PreviousTurn> {
+        self.conversations
+            .previous_turn(conversation, prompt_tokens, now)
+    }
+
+    pub fn usage(&mut self, now: Instant) -> Usage {
+        self.conversations.weigh(now);
+        Usage {
+            live_tokens: self.conversations.live_tokens,
+            work: self.work.at(now),
+            speed: self.speed,
+        }
+    }
+
     pub fn adapter(&self, adapter: AdapterId, reported: &Adapters) -> AdapterState {
         self.adapters.state(adapter, reported)
     }
@@ -183,7 +244,7 @@ impl SentRequests {
         };
         let context = request.conversation.map(|conversation| {
             self.conversations
-                .begin((conversation, number), prompt_tokens, now)
+                .begin((conversation, number), request, now)
         });
         let id = SentId {
             deadline,
@@ -197,6 +258,7 @@ impl SentRequests {
         self.requests += 1;
         self.context_tokens += u64::from(prompt_tokens);
         self.sent.note(now);
+        self.work.note(request, now);
         self.conversations
             .note_prompt(prompt_tokens, request.repeated_tokens);
         if let Some(adapter) = request.adapter {

@@ -229,8 +229,8 @@ fn a_conversation_counts_once_and_a_side_request_does_not_replace_it() {
     }
     fleet.endpoints[0].0.resume(1, 70_000, fleet.now);
     assert_eq!(fleet.in_flight(0).live_tokens, 500.0);
-    (0..1_000).for_each(|number| fleet.answer(0, &turn(number, 10), 0.0));
-    assert_eq!(fleet.in_flight(0).live_tokens, 2_560.0, "the newest 256");
+    (0..2_000).for_each(|number| fleet.answer(0, &turn(number, 10), 0.0));
+    assert_eq!(fleet.in_flight(0).live_tokens, 10_240.0, "the newest 1024");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 mod dispatch;
 mod flow_control;
 mod other_queues;
-mod queued_models;
 mod request_queue;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,17 +13,27 @@ use router_discovery::Strategy;
 use router_monitor::{Engines, PromptSize, Roster};
 use router_openai::{BodyDecoder, Refused, Steering};
 
-use self::dispatch::CapacityOf;
 use self::flow_control::{Admission, Arrival, FlowControl, QueueTopic};
 use crate::history::tenants::TenantPermit;
 use crate::live::{NewsBell, Topic};
-use crate::refusals::no_endpoint;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Parsing, Purpose, Requirements};
 use crate::{DecisionStats, PickerSettings, RouteRequest};
 
 pub(crate) use dispatch::Capacity;
-pub use queued_models::QueuedModel;
+pub use waiting::QueuedModel;
+pub(crate) use waiting::{Waiting, WaitingCounts};
+
+/// What this step needs to know of the engines. The next step finds them.
+pub(crate) trait Supply: Sync {
+    /// How many more requests with these requirements the engines and peers take. In a large pool,
+    /// capacity beyond `enough` requests may be left out.
+    fn capacity(&self, requirements: &Requirements, enough: usize) -> Capacity;
+
+    /// Why a request has waited in vain, unless its engines were saturated. An absent engine is not a busy
+    /// one, and the client should learn the difference.
+    fn absence(&self, requirements: &Requirements) -> Option<Refused>;
+}
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
@@ -49,6 +59,7 @@ pub(crate) struct Admitted<'a> {
     /// The body has a KV transfer that the client has arranged.
     pub(crate) has_kv_transfer: bool,
     queued: Duration,
+    /// Later by the time in the queue.
     began: Instant,
     /// Reserves capacity until the request counts as in flight. `None` without flow control.
     admission: Option<Admission<'a>>,
@@ -83,29 +94,36 @@ impl Admitter {
         Some(Box::new(QueueTopic::new(control)))
     }
 
-    /// Refuses a request that cannot be read, and one that finds the queue full or waits too long.
+    /// Refuses a request that cannot be read, and one that finds the queue full or waits too long. One that
+    /// comes here for the second time has been `queued` before.
     pub(crate) async fn admit(
         &self,
         pool: Option<usize>,
         mut route: RouteRequest,
         parsing: Parsing,
-        capacity_of: &CapacityOf<'_>,
+        mut queued: Duration,
+        supply: &dyn Supply,
     ) -> Result<Admitted<'_>, Refused> {
         let began = Instant::now();
+        let queued_before = queued;
         self.check_connecting_fields(&route).await?;
 
         let mut roster = self.engines.of_pool(pool);
         let mut parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
 
-        let mut admission = self.enter(pool, &route, &parsed, capacity_of)?;
-        let mut queued = Duration::ZERO;
+        let mut admission = self.enter(pool, &route, &parsed, supply)?;
         if let Some(admission) = &mut admission
             && admission.is_waiting()
         {
             // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
+            let requirements = Requirements::of(pool, &route, &parsed);
             drop(parsed);
-            queued = self.wait(pool, admission, capacity_of).await?;
-            route.deadline += queued;
+
+            let capacity_of = |needs: &Requirements, enough| supply.capacity(needs, enough);
+            let waited = admission.wait(queued, &capacity_of).await;
+            let waited = waited.map_err(|busy| supply.absence(&requirements).unwrap_or(busy))?;
+            queued += waited;
+            route.deadline += waited;
 
             roster = self.engines.of_pool(pool);
             parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
@@ -127,14 +145,15 @@ impl Admitter {
             may_fetch,
             has_kv_transfer,
             queued,
-            began,
+            began: began + (queued - queued_before),
             admission,
         })
     }
 
-    pub(crate) fn queued(&self) -> Vec<QueuedModel> {
-        let flow_control = self.flow_control.as_deref();
-        flow_control.map(FlowControl::queued).unwrap_or_default()
+    pub(crate) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
+        if let Some(flow_control) = &self.flow_control {
+            flow_control.visit_waiting(visit);
+        }
     }
 
     async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
@@ -154,7 +173,7 @@ impl Admitter {
         pool: Option<usize>,
         route: &RouteRequest,
         parsed: &ParsedRequest<'_>,
-        capacity_of: &CapacityOf<'_>,
+        supply: &dyn Supply,
     ) -> Result<Option<Admission<'_>>, Refused> {
         let (Some(flow_control), Some(body)) = (&self.flow_control, &route.body) else {
             return Ok(None);
@@ -170,28 +189,17 @@ impl Admitter {
             bytes: body.len(),
             requirements,
         };
-        flow_control.enter(arrival, capacity_of).map(Some)
-    }
-
-    async fn wait(
-        &self,
-        pool: Option<usize>,
-        admission: &mut Admission<'_>,
-        capacity_of: &CapacityOf<'_>,
-    ) -> Result<Duration, Refused> {
-        admission.wait(capacity_of).await.map_err(|saturated| {
-            // An empty pool is not a busy one, and its client should learn the difference.
-            let roster = self.engines.of_pool(pool);
-            if roster.destinations().next().is_none() {
-                no_endpoint(&roster.view)
-            } else {
-                saturated
-            }
-        })
+        let capacity_of = |needs: &Requirements, enough| supply.capacity(needs, enough);
+        flow_control.enter(arrival, &capacity_of).map(Some)
     }
 }
 
 impl Admitted<'_> {
+    /// Gives up the admission and the parsed body, for a request that has to wait and begin again.
+    pub(crate) fn into_route(self) -> RouteRequest {
+        self.route
+    }
+
     /// The target model; empty where none was read.
     pub(crate) fn model(&self) -> &str {
         &self.requirements.model
@@ -231,7 +239,7 @@ impl Admitted<'_> {
 
     /// The time of the decision so far, without the time in the queue.
     pub(crate) fn decision_time(&self) -> Duration {
-        self.began.elapsed().saturating_sub(self.queued)
+        self.began.elapsed()
     }
 
     /// The permit counts the request against its tenant's limit until it is dropped.

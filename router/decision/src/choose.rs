@@ -1,4 +1,4 @@
-//! Step 4: chooses the engine at which a request costs least.
+//! Step 5: chooses the engine at which a request costs least.
 //!
 //! `comparison.rs` turns engines into the candidates of `router/cost`, and its answer into an
 //! [`Assignment`]. Each of the other files brings one thing into that comparison:
@@ -10,10 +10,13 @@
 //! | `peers.rs` | the load and the delay of another cluster |
 //! | `p2p.rs` | the tokens that a candidate could fetch from a P2P source |
 //! | `prefill.rs` | a second comparison, among prefill engines |
+//!
+//! `newcomer.rs` uses the same prefixes to tell the step before this one which requests it is about.
 
 mod assignment;
 mod cached_prefix;
 mod comparison;
+mod newcomer;
 mod p2p;
 mod peers;
 mod prefill;
@@ -21,7 +24,7 @@ mod ranks;
 
 use std::sync::Arc;
 
-use router_cost::Policy;
+use router_cost::{Newcomer, Policy};
 use router_monitor::Engine;
 use router_openai::{RESERVE, Refused, RefusedKind};
 
@@ -63,6 +66,23 @@ impl Chooser {
             fetch: settings.fetch.clone(),
             prefill: PrefillRules::new(settings),
         }
+    }
+
+    /// `Some` if the request would add a conversation to the caches of this cluster.
+    pub(crate) fn newcomer(&self, request: &Admitted<'_>, matched: &Matched) -> Option<Newcomer> {
+        // The prompt of a client's own KV transfer has been computed, and a reservation computes none.
+        let adds_nothing = !request.parsed.is_scored()
+            || request.has_kv_transfer
+            || request.route.headers.prefers(RESERVE);
+        if adds_nothing {
+            return None;
+        }
+
+        let eligible = &matched.eligible;
+        let own = eligible.decode.iter();
+        let own = own.take_while(|engine| engine.peer().is_none());
+        let engines: Vec<_> = own.chain(&eligible.prefill).collect();
+        newcomer::find(&self.history, request, &matched.prompt, &engines)
     }
 
     /// Refuses a sheddable request if all engines are saturated, and one that needs a prefill engine if

@@ -1,4 +1,4 @@
-//! Step 5: makes a choice known, and tells the front end what to send. This step cannot fail.
+//! Step 6: makes a choice known, and tells the front end what to send. This step cannot fail.
 //!
 //! | file | tells |
 //! |---|---|

@@ -2,22 +2,25 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use common_server::telemetry::{SPANS, adopt_parent};
+use proto_api::v1::ModelBacklog;
 use router_monitor::{Engine, Engines};
 use router_openai::{Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admit::Admitter;
+use crate::admit::{Admitter, WaitingCounts};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
 use crate::history::{History, Placement, saved_prompts};
-use crate::live::{self, LiveParts, OtherPickers};
+use crate::hold::{Hold, Holder};
+use crate::live::{self, Backlogs, LiveParts, OtherPickers};
+use crate::needs::{self, ModelNeed};
 use crate::prefix::PrefixMatcher;
 use crate::request::Requirements;
 use crate::{
@@ -28,9 +31,11 @@ use crate::{
 /// Picks endpoints among the engines of one or several pools. The pools share scorers, in-flight
 /// requests and the queue of flow control.
 pub struct Decider {
-    admitter: Admitter,
+    admitter: Arc<Admitter>,
     filter: Filter,
     matcher: PrefixMatcher,
+    /// `None` without admission by cache.
+    holder: Option<Arc<Holder>>,
     chooser: Chooser,
     committer: Committer,
 
@@ -38,6 +43,7 @@ pub struct Decider {
     scorers: Arc<Scorers>,
     history: Arc<History>,
     others: Arc<OtherPickers>,
+    backlogs: Backlogs,
     stats: Arc<DecisionStats>,
     settings: PickerSettings,
 }
@@ -47,28 +53,57 @@ impl Decider {
     async fn run_steps(
         &self,
         pool: Option<usize>,
-        route: RouteRequest,
+        mut route: RouteRequest,
         summary: &mut RequestSummary,
     ) -> Result<Routed, Refused> {
-        let capacity = |needs: &Requirements, enough| self.filter.capacity(needs, enough);
-        let parsing = self.matcher.parsing();
+        let demand_of = |needs: &Requirements| self.filter.demand(needs);
+        let mut hold: Option<Hold<'_>> = None;
+        let mut queued = Duration::ZERO;
 
-        // Parse the request, and queue it while its engines are saturated.
-        let request = self.admitter.admit(pool, route, parsing, &capacity).await?;
-        summary.note_admitted(&request);
+        loop {
+            // Parse the request, and queue it while its engines are saturated.
+            let parsing = self.matcher.parsing();
+            let admitting = self
+                .admitter
+                .admit(pool, route, parsing, queued, &self.filter);
+            let request = admitting.await?;
+            summary.note_admitted(&request);
 
-        // Find the engines and peers that may serve it.
-        let shortlist = self.filter.shortlist(&request)?;
+            // Find the engines and peers that may serve it.
+            let shortlist = self.filter.shortlist(&request)?;
 
-        // Ask a scorer how much of the prompt each of them has cached.
-        let matched = self.matcher.match_prefix(&request, shortlist).await?;
+            // Ask a scorer how much of the prompt each of them has cached.
+            let mut matched = self.matcher.match_prefix(&request, shortlist).await?;
 
-        // Take the one with the least cost, with its rank, P2P source and prefill engine.
-        let choice = self.chooser.choose(&request, &matched)?;
+            // Hold a new or evicted conversation back while the caches are full. What is known of the
+            // engines is out of date after that, so the request begins again, once.
+            if hold.is_none()
+                && let Some(holder) = &self.holder
+                && let Some(newcomer) = self.chooser.newcomer(&request, &matched)
+            {
+                hold = holder.enter(&request, &mut matched, newcomer, &demand_of)?;
+            }
+            if let Some(hold) = hold.as_mut().filter(|hold| hold.is_waiting()) {
+                queued = request.queue_time().unwrap_or_default();
+                route = request.into_route();
+                drop(matched);
 
-        // Record and report the choice, and tell the front end what to send.
-        let requester = summary.take_requester();
-        Ok(self.committer.commit(request, requester, matched, choice))
+                let waited = hold.wait(queued, &demand_of).await?;
+                queued += waited;
+                route.deadline += waited;
+                continue;
+            }
+
+            // Take the one with the least cost, with its rank, P2P source and prefill engine.
+            let choice = self.chooser.choose(&request, &matched)?;
+            if let Some(hold) = hold {
+                hold.end();
+            }
+
+            // Record and report the choice, and tell the front end what to send.
+            let requester = summary.take_requester();
+            return Ok(self.committer.commit(request, requester, matched, choice));
+        }
     }
 
     /// Runs the steps in a span, and reports a refusal. Without a `pool`, all engines count.
@@ -94,17 +129,26 @@ impl Decider {
         let stats = Arc::<DecisionStats>::default();
         let admitter = Admitter::new(&settings, &engines, &stats, scorers.member().id(), &bell);
 
+        let admitter = Arc::new(admitter);
+        let holder = Holder::new(&settings.flow_control, &history.in_flight, &stats).map(Arc::new);
+        let backlogs = own_backlogs(&engines, &admitter, holder.clone());
+
+        let mut queues = Vec::from_iter(admitter.queue_topic());
+        queues.extend(holder.as_deref().map(Holder::waits_topic));
         let parts = LiveParts {
             engines: &engines,
             in_flight: &history.in_flight,
-            queue: admitter.queue_topic(),
+            queues,
+            backlogs: &backlogs,
             bell: &bell,
         };
         let others = live::start(&scorers, &settings, parts);
 
         Self {
             admitter,
+            holder,
             others,
+            backlogs,
             filter: Filter::new(&settings, &engines, &history),
             matcher: PrefixMatcher::new(&settings, &engines, &scorers, &history, &stats),
             chooser: Chooser::new(&settings, &history),
@@ -153,10 +197,16 @@ impl Decider {
         }
     }
 
-    /// The requests that wait in this picker's flow control, by model.
+    /// The requests that wait at this picker, by model.
     #[must_use]
     pub fn queued(&self) -> Vec<QueuedModel> {
-        self.admitter.queued()
+        count_waiting(&self.admitter, self.holder.as_deref()).by_model()
+    }
+
+    /// What the traffic of all pickers asks of the engines, by pool, model and role.
+    #[must_use]
+    pub fn needs(&self) -> Vec<ModelNeed> {
+        needs::of_all_pools(&self.engines.current(), &self.filter, &self.backlogs)
     }
 
     /// The in-flight requests of this picker alone at an engine.
@@ -184,6 +234,40 @@ impl Decider {
     ) -> impl Future<Output = ()> + Send + use<> {
         saved_prompts::restore_and_save(&self.history.prefixes, file, stop)
     }
+}
+
+fn count_waiting(admitter: &Admitter, holder: Option<&Holder>) -> WaitingCounts {
+    let mut counts = WaitingCounts::default();
+    admitter.visit_waiting(&mut |request| counts.add(&request));
+    if let Some(holder) = holder {
+        holder.visit_waiting(&mut |request| counts.add(&request));
+    }
+    counts
+}
+
+/// Pools go by their names here, because another picker may have them in another order.
+fn own_backlogs(
+    engines: &Arc<Engines>,
+    admitter: &Arc<Admitter>,
+    holder: Option<Arc<Holder>>,
+) -> Backlogs {
+    let engines = Arc::clone(engines);
+    let admitter = Arc::clone(admitter);
+
+    Backlogs::new(move || {
+        let mut backlogs = Vec::new();
+        for (model, pool, backlog) in count_waiting(&admitter, holder.as_deref()).backlogs() {
+            backlogs.push(ModelBacklog {
+                // A request that may go to any of several pools counts for the first.
+                pool: engines.of_pool(pool.or(Some(0))).view.pool.clone(),
+                model: model.to_owned(),
+                queued: backlog.queued,
+                held: backlog.held,
+                held_tokens: backlog.held_tokens,
+            });
+        }
+        backlogs
+    })
 }
 
 #[async_trait]

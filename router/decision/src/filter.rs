@@ -9,6 +9,7 @@
 
 mod capacity;
 mod clusters;
+mod demand;
 mod eligible_set;
 mod p2p_sources;
 mod rules;
@@ -25,8 +26,9 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::EligibleSets;
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
-use crate::admit::{Admitted, Capacity};
+use crate::admit::{Admitted, Capacity, Supply};
 use crate::history::History;
+use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
 pub use p2p_sources::EngineUse;
@@ -40,6 +42,9 @@ pub(crate) struct Filter {
     clusters: ClusterFilter,
     drained_sources: DrainedSources,
     policy: Policy,
+    always_prefill: bool,
+    /// `epp.flow_control.models`
+    configured_models: Vec<String>,
 }
 
 impl Filter {
@@ -55,6 +60,8 @@ impl Filter {
             clusters: ClusterFilter::new(settings, Arc::clone(engines)),
             drained_sources: DrainedSources::new(&settings.fetch, Arc::clone(&history.in_flight)),
             policy: settings.policy,
+            always_prefill: settings.always_prefill,
+            configured_models: settings.flow_control.models.clone(),
         }
     }
 
@@ -72,9 +79,13 @@ impl Filter {
         Ok(shortlist)
     }
 
-    /// How many more requests with these requirements the engines and peers take. In a large pool,
-    /// capacity beyond `enough` requests may be left out.
-    pub(crate) fn capacity(&self, requirements: &Requirements, enough: usize) -> Capacity {
+    pub(crate) fn use_of(&self, engine: &Engine) -> EngineUse {
+        self.drained_sources.use_of(engine)
+    }
+}
+
+impl Supply for Filter {
+    fn capacity(&self, requirements: &Requirements, enough: usize) -> Capacity {
         let roster = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {
             in_flight: &self.history.in_flight,
@@ -82,18 +93,33 @@ impl Filter {
             enough,
         };
 
+        let model = &requirements.model;
+        let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
+
         match Shortlist::new(self, &roster, requirements, None) {
-            Ok(shortlist) => counter.count(&shortlist, &requirements.model),
-            // The request waits, because an endpoint may still become ready.
-            Err(refused) if roster.engines.is_empty() && refused.kind != RefusedKind::Forbidden => {
+            Ok(list) if list.destinations.iter().all(lacks_model) && self.is_awaited(model) => {
                 Capacity::NONE
             }
+            Ok(shortlist) => counter.count(&shortlist, model),
+            Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
+            // The request waits, because an endpoint may still become ready.
+            Err(_) if roster.engines.is_empty() || self.is_awaited(model) => Capacity::NONE,
             // The request need not wait to be refused.
             Err(_) => Capacity::UNLIMITED,
         }
     }
 
-    pub(crate) fn use_of(&self, engine: &Engine) -> EngineUse {
-        self.drained_sources.use_of(engine)
+    fn absence(&self, requirements: &Requirements) -> Option<Refused> {
+        let roster = self.engines.of_pool(requirements.pool);
+        let model = &requirements.model;
+        let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
+
+        if roster.destinations().next().is_none() {
+            Some(no_endpoint(&roster.view))
+        } else if roster.destinations().all(lacks_model) && self.is_awaited(model) {
+            Some(model_away(model))
+        } else {
+            None
+        }
     }
 }

@@ -1,10 +1,10 @@
 //! Decides which endpoint serves a request, for every front end.
 //!
-//! A decision is a pipeline of five steps, which `decider.rs` runs:
+//! A decision is a pipeline of six steps, which `decider.rs` runs:
 //!
 //! ```text
-//!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ choose ─▶ commit ─▶ Routed
-//!                      Admitted  Shortlist  Matched    Choice
+//!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ hold ─▶ choose ─▶ commit ─▶ Routed
+//!                      Admitted  Shortlist  Matched           Choice
 //! ```
 //!
 //! | step | question | to add |
@@ -12,10 +12,12 @@
 //! | `admit` | What is asked, and must it wait? | a reason to queue or to refuse early |
 //! | `filter` | Which engines may serve it? | a filter: `filter/rules.rs` |
 //! | `prefix` | How much of the prompt has each engine cached? | a field of the scorer's query |
+//! | `hold` | Must it wait for room in the caches? | a part of the rule: `router/cost` |
 //! | `choose` | Where does it cost least? | an input of the cost: `choose/comparison.rs`; a term: `router/cost` |
 //! | `commit` | What is sent, recorded and reported? | a header, a log field |
 //!
-//! A step imports only the steps before it. The other modules lie below all steps and import none.
+//! A step imports only the steps before it. `decider` and `needs` lie above the steps, and the other modules
+//! below them.
 
 // The steps, in their order.
 mod admit;
@@ -23,6 +25,8 @@ mod admit;
 mod filter;
 
 mod prefix;
+
+mod hold;
 
 mod choose;
 
@@ -33,9 +37,10 @@ mod decide;
 mod decider;
 mod lifecycle;
 
-// Beside the decisions: upkeep of the index, and news for the other pickers.
+// Beside the decisions: upkeep of the index, news for the other pickers, and the signal for autoscalers.
 mod departed;
 mod live;
+mod needs;
 
 // What the steps share.
 mod hash;
@@ -58,6 +63,7 @@ pub use filter::EngineUse;
 pub use hash::stable_hash;
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
 pub use live::OtherPickers;
+pub use needs::{ModelNeed, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::prompt_hashes::names_conversation;
 pub use request::{Requirements, reads_header};

@@ -7,9 +7,12 @@
 //! | requests | `live/requests.rs` | what was sent, has had its first token, and has ended |
 //! | samples | `live/samples.rs` | the metrics of the engines that this picker reads |
 //! | queue | `admit/flow_control.rs` | what waits here, and how many requests each tenant has |
+//! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
+//! | waits | `hold/waits.rs` | for how long refused conversations have waited |
 //!
 //! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
 
+mod backlogs;
 mod questions;
 mod requests;
 mod samples;
@@ -27,11 +30,13 @@ use router_monitor::{EngineKeys, Engines, SampleExchange};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use self::backlogs::BacklogTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
 use crate::history::in_flight::InFlightTracker;
 use crate::{PickerSettings, Scorers, stable_hash};
 
+pub(crate) use backlogs::Backlogs;
 pub use questions::OtherPickers;
 
 /// A picker without others only follows its pool's name, and discards its news.
@@ -85,7 +90,9 @@ impl NewsBell {
 pub(crate) struct LiveParts<'a> {
     pub(crate) engines: &'a Arc<Engines>,
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
-    pub(crate) queue: Option<Box<dyn Topic>>,
+    /// Those of flow control and of admission by cache.
+    pub(crate) queues: Vec<Box<dyn Topic>>,
+    pub(crate) backlogs: &'a Backlogs,
     pub(crate) bell: &'a Arc<NewsBell>,
 }
 
@@ -106,7 +113,8 @@ pub(crate) fn start(
 
     // The queue is written first and read last. A request that leaves it for an engine may then count twice
     // for a moment, but is never missed.
-    let mut topics = Vec::from_iter(parts.queue);
+    let mut topics = parts.queues;
+    topics.push(Box::new(BacklogTopic::new(parts.backlogs.clone())));
     topics.push(Box::new(RequestsTopic::new(
         Arc::clone(parts.in_flight),
         keys(),

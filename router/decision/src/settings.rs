@@ -368,7 +368,7 @@ impl PickerSettings {
 
     /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
     pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
-        let queue_timeout = if self.flow_control.enabled {
+        let queue_timeout = if self.flow_control.enabled || self.flow_control.by_cache {
             self.flow_control.timeout
         } else {
             Duration::ZERO

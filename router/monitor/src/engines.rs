@@ -165,6 +165,13 @@ impl Engines {
         (!is_served).then_some(away.is_base)
     }
 
+    /// The base models that may be [`away`](Self::away).
+    pub fn base_models_away(&self) -> Vec<String> {
+        let away = self.away.lock();
+        let base_models = away.iter().filter(|(_, model)| model.is_base);
+        base_models.map(|(name, _)| name.clone()).collect()
+    }
+
     /// The engines and peers that list a model. They are searched once for each generation.
     pub fn listing(&self, model: &str) -> Vec<EngineId> {
         // A change of the pool moves the generation only once the roster has followed it.

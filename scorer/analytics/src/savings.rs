@@ -52,8 +52,14 @@ const FOR_HELD_ELSEWHERE: &str = "The engine with the prefix was too busy. Let e
     prefixes from each other (--fetch), or add engines.";
 const FOR_EVICTED: &str = "Give the engines more cache, such as a tier in CPU memory, or add \
     engines. Prefixes are also lost with an engine that restarts or is drained.";
+const FOR_THRASHING: &str = "Prefixes are evicted between the turns of their conversations. Give \
+    the engines more cache or add engines, or let new conversations wait for room \
+    (--admit-by-cache).";
 const FOR_OTHER_ROUTER: &str = "Route by prefix: send requests through kvatlas gateway, or let \
     your gateway ask kvatlas epp.";
+
+/// A prefix that is needed again within this time belongs to a live conversation.
+const PAUSE_SECONDS_MAX: u64 = 120;
 
 /// Each part of a prompt that a client may change: its sum, its name and the remedy.
 const CHANGES: [(Sum, &str, &str); 3] = [
@@ -325,7 +331,10 @@ fn advice(cause: Sum, sums: &Sums, remembered: Duration) -> (Option<String>, &'s
                 let mean = span(Duration::from_secs(seconds));
                 format!("last used {mean} before, on average")
             });
-            (detail, FOR_EVICTED)
+            match mean_seconds {
+                Some(1..=PAUSE_SECONDS_MAX) => (detail, FOR_THRASHING),
+                _ => (detail, FOR_EVICTED),
+            }
         }
         _ => {
             let (_, part, remedy) = most_changed(sums);

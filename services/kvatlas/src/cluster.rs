@@ -28,4 +28,6 @@ pub(crate) use self::picker::{ListedPools, PoolParts};
 pub(crate) use self::pools::{Disagreements, merge_pools};
 pub(crate) use self::processes::{ClusterProcess, OtherProcesses, ProcessState, Processes};
 pub(crate) use self::publish::join;
-pub(crate) use self::status::{Identity, Phase, ProcessStatus, SaturatedModel, Status};
+pub(crate) use self::status::{
+    Identity, Phase, ProcessStatus, SaturatedModel, Status, ThrashingModel,
+};

@@ -222,7 +222,7 @@ impl Router {
             prompt_tokens: prompt.len() as u32,
             ..SentRequest::default()
         };
-        let sent = sent.to(at, &candidates);
+        let sent = sent.to(at, &candidates, u64::from);
         let picker = self.picker_of(request);
         let id = self.view.send(picker, engine, sent, self.start + now);
         self.ids.insert(request.number, id);

@@ -8,6 +8,7 @@
 //! The choice, the rule of saturation and the accounting of requests in flight are the production code.
 //! Every router knows all caches exactly.
 
+mod admission;
 mod cache;
 mod clients;
 pub(super) mod clusters;

@@ -68,6 +68,7 @@ struct State {
     served: AtomicU64,
     waiting: AtomicU32,
     kv_percent: AtomicU32,
+    kv_tokens: AtomicU32,
     refuses: AtomicBool,
 }
 
@@ -124,6 +125,11 @@ impl EchoEngine {
     pub fn set_load(&self, waiting: u32, kv_percent: u32) {
         self.state.waiting.store(waiting, Ordering::Relaxed);
         self.state.kv_percent.store(kv_percent, Ordering::Relaxed);
+    }
+
+    /// Sets the size of the KV cache that `/metrics` reports. It is 0 at first, which means unknown.
+    pub fn set_cache(&self, tokens: u32) {
+        self.state.kv_tokens.store(tokens, Ordering::Relaxed);
     }
 
     /// Whether everything but metrics is answered with 503 from now on.
@@ -237,10 +243,12 @@ impl State {
     fn metrics(&self) -> String {
         let waiting = self.waiting.load(Ordering::Relaxed);
         let kv = f64::from(self.kv_percent.load(Ordering::Relaxed)) / 100.0;
+        let kv_tokens = self.kv_tokens.load(Ordering::Relaxed);
         format!(
             "vllm:num_requests_waiting{{model_name=\"m\"}} {waiting}\n\
              vllm:num_requests_running{{model_name=\"m\"}} 0\n\
-             vllm:kv_cache_usage_perc{{model_name=\"m\"}} {kv}\n"
+             vllm:kv_cache_usage_perc{{model_name=\"m\"}} {kv}\n\
+             vllm:cache_config_info{{block_size=\"1\",num_gpu_blocks=\"{kv_tokens}\"}} 1\n"
         )
     }
 

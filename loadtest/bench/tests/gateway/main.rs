@@ -4,6 +4,7 @@
 mod agent;
 mod agents;
 mod bench;
+mod by_cache;
 mod clusters;
 mod conversations;
 mod engine_states;

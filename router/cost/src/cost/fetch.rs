@@ -161,7 +161,7 @@ mod tests {
             prompt_tokens: PROMPT,
             ..SentRequest::default()
         };
-        let sent = request.to(1, &pool(0, 1.0, 18_000));
+        let sent = request.to(1, &pool(0, 1.0, 18_000), u64::from);
         assert_eq!((sent.cached_tokens, sent.fetched_tokens), (18_000, 18_000));
     }
 }

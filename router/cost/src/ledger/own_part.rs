@@ -47,7 +47,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
 
     /// Counts a request of this picker from now until [`end`](Self::end), and returns its number. A request
     /// at a rank counts at the engine as a whole too.
-    pub fn send(&mut self, placement: Placement<E>, request: SentRequest, now: Instant) -> u64 {
+    pub fn send(&mut self, placement: Placement<E>, mut request: SentRequest, now: Instant) -> u64 {
         let whole = Placement::whole(placement.engine);
 
         // Where ranks are the candidates, nothing has resumed the conversation at the whole engine.
@@ -59,11 +59,13 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
 
         // The other pickers resume the conversation at the chosen placement without being told.
         let mut left = Vec::new();
-        if let Some((conversation, placements)) = self.resumed.take()
-            && request.conversation == Some(conversation)
+        if let Some(resumed) = self.resumed.take()
+            && request.conversation == Some(resumed.conversation)
         {
             let is_other = |other: &Placement<E>| *other != placement && *other != whole;
-            left.extend(placements.into_iter().filter(is_other));
+            left.extend(resumed.left.into_iter().filter(is_other));
+            request.continued_tokens = resumed.previous.tokens;
+            request.shared = resumed.previous.shared;
         }
 
         let own = &mut self.own;

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use super::Resumed;
+use hashbrown::HashMap;
+
+use super::{PreviousTurn, Resumed, SentRequest, SharedPrefix};
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -26,7 +28,7 @@ const FIRST_PAUSES: f64 = 5.0;
 const WINDOW: f64 = 100.0;
 
 /// At this many conversations the oldest is forgotten.
-const CONVERSATIONS_MAX: usize = 256;
+const CONVERSATIONS_MAX: usize = 1024;
 
 /// How often the weights follow the time.
 const WEIGHING_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,9 +39,10 @@ pub(crate) type ContextId = (u64, u64);
 
 #[derive(Debug, Clone, Copy)]
 struct Context {
-    tokens: f64,
-    /// `tokens` times the chance that the conversation goes on.
-    live_tokens: f64,
+    tokens: u32,
+    shared: SharedPrefix,
+    /// The chance that the conversation goes on.
+    chance: f64,
     begun_at: Instant,
     /// When its request began or ended.
     seen_at: Instant,
@@ -48,8 +51,20 @@ struct Context {
 
 impl Context {
     /// Whether a prompt may be the next turn. A much shorter one is a side request, such as for a title.
-    fn may_grow_into(&self, prompt_tokens: f64) -> bool {
-        self.tokens <= 2.0 * prompt_tokens
+    fn may_grow_into(&self, prompt_tokens: u32) -> bool {
+        self.tokens <= prompt_tokens.saturating_mul(2)
+    }
+
+    /// Its part of the live tokens, without the shared prefix.
+    fn own_tokens(&self) -> f64 {
+        self.chance * f64::from(self.tokens - self.shared.tokens)
+    }
+
+    fn as_previous_turn(&self) -> PreviousTurn {
+        PreviousTurn {
+            tokens: self.tokens,
+            shared: self.shared,
+        }
     }
 }
 
@@ -60,7 +75,10 @@ fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
 #[derive(Debug)]
 pub(crate) struct Conversations {
     contexts: BTreeMap<ContextId, Context>,
-    /// The sum over `contexts`.
+    /// By hash: the live tokens of each shared prefix. One that is no longer used counts until the next
+    /// weighing.
+    prefixes: HashMap<u64, f64>,
+    /// The sum over `contexts` and `prefixes`.
     pub(crate) live_tokens: f64,
     weighed_at: Option<Instant>,
     /// The mean time until a conversation goes on.
@@ -75,6 +93,7 @@ impl Default for Conversations {
     fn default() -> Self {
         Self {
             contexts: BTreeMap::new(),
+            prefixes: HashMap::new(),
             live_tokens: 0.0,
             weighed_at: None,
             pause_seconds: FIRST_PAUSE_SECONDS,
@@ -93,18 +112,13 @@ impl Conversations {
         prompt_tokens: u32,
         now: Instant,
     ) -> Resumed {
-        let tokens = f64::from(prompt_tokens);
-        let contexts = self.contexts.range(ids_of(conversation));
-        let is_running = contexts.clone().any(|(_, context)| !context.is_paused);
+        let mut contexts = self.contexts.range(ids_of(conversation));
+        let is_running = contexts.any(|(_, context)| !context.is_paused);
 
-        let replaced = contexts
-            .filter(|(_, context)| context.is_paused && context.seen_at <= now)
-            .filter(|(_, context)| context.may_grow_into(tokens))
-            .min_by_key(|(_, context)| (context.tokens - tokens).abs() as u64);
-        let Some((&id, context)) = replaced else {
+        let Some((id, context)) = self.replaced_by(conversation, prompt_tokens, now) else {
             return Resumed {
                 is_running,
-                has_lost_context: false,
+                replaced: None,
             };
         };
 
@@ -116,8 +130,32 @@ impl Conversations {
         self.remove(id);
         Resumed {
             is_running,
-            has_lost_context: true,
+            replaced: Some(context.as_previous_turn()),
         }
+    }
+
+    pub(crate) fn previous_turn(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> Option<PreviousTurn> {
+        let (_, context) = self.replaced_by(conversation, prompt_tokens, now)?;
+        Some(context.as_previous_turn())
+    }
+
+    fn replaced_by(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> Option<(ContextId, Context)> {
+        self.contexts
+            .range(ids_of(conversation))
+            .filter(|(_, context)| context.is_paused && context.seen_at <= now)
+            .filter(|(_, context)| context.may_grow_into(prompt_tokens))
+            .min_by_key(|(_, context)| context.tokens.abs_diff(prompt_tokens))
+            .map(|(id, context)| (*id, *context))
     }
 
     pub(crate) fn note_prompt(&mut self, prompt_tokens: u32, repeated_tokens: u32) {
@@ -126,7 +164,12 @@ impl Conversations {
         self.repeated_tokens = kept * self.repeated_tokens + f64::from(repeated_tokens);
     }
 
-    pub(crate) fn begin(&mut self, id: ContextId, tokens: u32, now: Instant) -> ContextId {
+    pub(crate) fn begin(
+        &mut self,
+        id: ContextId,
+        request: &SentRequest,
+        now: Instant,
+    ) -> ContextId {
         if self.contexts.len() >= CONVERSATIONS_MAX {
             let oldest = self
                 .contexts
@@ -137,16 +180,19 @@ impl Conversations {
             }
         }
 
-        let tokens = f64::from(tokens);
         let context = Context {
-            tokens,
-            live_tokens: tokens,
+            tokens: request.prompt_tokens,
+            shared: SharedPrefix {
+                tokens: request.shared.tokens.min(request.prompt_tokens),
+                ..request.shared
+            },
+            chance: 1.0,
             begun_at: now,
             seen_at: now,
             is_paused: false,
         };
         self.contexts.insert(id, context);
-        self.live_tokens += tokens;
+        self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, &context);
         id
     }
 
@@ -169,13 +215,13 @@ impl Conversations {
 
     pub(crate) fn remove(&mut self, id: ContextId) {
         let removed = self.contexts.remove(&id);
-        let tokens = removed.map_or(0.0, |context| context.live_tokens);
+        let tokens = removed.map_or(0.0, |context| context.own_tokens());
         self.live_tokens = (self.live_tokens - tokens).max(0.0);
     }
 
     /// Contexts that are more likely to be used again than not.
     pub(crate) fn likely(&self) -> u32 {
-        let is_likely = |context: &&Context| 2.0 * context.live_tokens > context.tokens;
+        let is_likely = |context: &&Context| context.chance > 0.5;
         self.contexts.values().filter(is_likely).count() as u32
     }
 
@@ -189,6 +235,7 @@ impl Conversations {
 
         let alive_seconds = PAUSES_ALIVE * self.pause_seconds.max(PAUSE_SECONDS_MIN);
         self.live_tokens = 0.0;
+        self.prefixes.clear();
         self.contexts.retain(|_, context| {
             let age = if context.is_paused {
                 now.duration_since(context.seen_at).as_secs_f64() / alive_seconds
@@ -199,9 +246,21 @@ impl Conversations {
                 return false;
             }
 
-            context.live_tokens = context.tokens / (1.0 + age.powi(4));
-            self.live_tokens += context.live_tokens;
+            context.chance = 1.0 / (1.0 + age.powi(4));
+            self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, context);
             true
         });
     }
+}
+
+/// Counts a context's shared prefix, and returns the live tokens that no other context had brought.
+fn add_prefix(prefixes: &mut HashMap<u64, f64>, context: &Context) -> f64 {
+    if context.shared.tokens == 0 {
+        return 0.0;
+    }
+
+    let counted = prefixes.entry(context.shared.hash).or_default();
+    let added = (context.chance * f64::from(context.shared.tokens) - *counted).max(0.0);
+    *counted += added;
+    added
 }

@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dispatch::{CapacityOf, Dispatcher, WaitingRequest};
-use super::queued_models::{QueuedModel, by_model};
 use super::request_queue::{FlowId, Queued};
+use super::waiting::Waiting;
 use crate::history::tenants::{TenantPermit, Tenants};
 use crate::live::{ChangesLost, NewsBell, Origin, Topic};
 use crate::request::Requirements;
@@ -179,10 +179,14 @@ impl FlowControl {
         })
     }
 
-    pub(super) fn queued(&self) -> Vec<QueuedModel> {
-        let dispatcher = self.dispatcher.lock();
-        let requests = dispatcher.queue.contents();
-        by_model(requests.map(|request| (&*request.requirements.model, request.since)))
+    pub(super) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
+        for request in self.dispatcher.lock().queue.contents() {
+            visit(Waiting {
+                requirements: &request.requirements,
+                since: request.since,
+                held_tokens: None,
+            });
+        }
     }
 
     /// Whether the queue has no place for one more request of this size.
@@ -209,8 +213,13 @@ impl Admission<'_> {
         self.wait.is_some()
     }
 
-    /// Waits for admission and returns the time spent in the queue.
-    pub(super) async fn wait(&mut self, capacity_of: &CapacityOf<'_>) -> Result<Duration, Refused> {
+    /// Waits for admission, and returns the time that this took. The time for which the request has been
+    /// `queued` before counts towards the timeout.
+    pub(super) async fn wait(
+        &mut self,
+        queued: Duration,
+        capacity_of: &CapacityOf<'_>,
+    ) -> Result<Duration, Refused> {
         let Some(wait) = &mut self.wait else {
             return Ok(Duration::ZERO);
         };
@@ -225,7 +234,7 @@ impl Admission<'_> {
         };
 
         let limit = self.control.settings.timeout;
-        let (outcome, answer) = match timeout(limit, admitted).await {
+        let (outcome, answer) = match timeout(limit.saturating_sub(queued), admitted).await {
             Ok(Ok(permit)) => {
                 self.tenant_permit = Some(permit);
                 (QueueOutcome::Admitted, Ok(wait.since.elapsed()))

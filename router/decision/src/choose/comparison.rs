@@ -109,7 +109,11 @@ impl<'a> Comparison<'a> {
             history
                 .prefixes
                 .add_pending(target.engine, rank.map(|rank| rank.id), hashes);
-        let sent = self.sent.to(best, &table.candidates);
+        let hash_of = |tokens| {
+            let share = f64::from(tokens) / f64::from(self.prompt.prompt_tokens.max(1));
+            self.request.hashes.hash_within(share)
+        };
+        let sent = self.sent.to(best, &table.candidates, hash_of);
         let in_flight = records.send(target.engine, target.placement().rank, sent);
 
         Ok(Assignment {

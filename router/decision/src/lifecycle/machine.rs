@@ -159,7 +159,10 @@ impl Machine {
             RequestEvent::RankDoubted if self.names_rank => emit(Effect::RefuseUnprovenRank),
             RequestEvent::RankDoubted => {}
             RequestEvent::PromptComputed => self.prompt_computed(emit),
-            RequestEvent::PrefixAssumed => emit(Effect::ConfirmPrefix),
+            RequestEvent::PrefixAssumed => {
+                emit(Effect::ConfirmPrefix);
+                emit(Effect::EndPrefill);
+            }
             RequestEvent::BodyHidden => {
                 emit(Effect::EndPrefill);
                 if self.state.awaits_token() {

@@ -81,7 +81,7 @@ pub enum RequestEvent<'a> {
     RankDoubted,
     /// The engine has computed the prompt, although no token may have been shown.
     PromptComputed,
-    /// The engine probably holds the prompt. This says nothing about its health or its load.
+    /// The engine probably holds the prompt. This says nothing about its health or its speed.
     PrefixAssumed,
     /// The front end will show no more of a successful response's body.
     BodyHidden,

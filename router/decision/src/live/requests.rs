@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use common_server::metrics::Gauge;
 use proto_api::v1::{self, PickerNews, PrefillOutcome};
-use router_cost::{AdapterId, PrefillEnd, RequestState, SentRequest};
+use router_cost::{AdapterId, PrefillEnd, RequestState, SentRequest, SharedPrefix};
 use router_monitor::{EngineId, EngineKeys};
 
 use super::{ChangesLost, Origin, Topic};
@@ -109,6 +109,9 @@ impl RequestsTopic {
             fetched_tokens: request.fetched_tokens,
             repeated_tokens: request.repeated_tokens,
             conversation: request.conversation,
+            continued_tokens: request.continued_tokens,
+            shared_hash: request.shared.hash,
+            shared_tokens: request.shared.tokens,
             adapter: request.adapter.map(u64::from),
             streamed: request.is_streamed,
             left: state.left.iter().filter_map(engine_rank).collect(),
@@ -148,6 +151,11 @@ impl RequestsTopic {
                 fetched_tokens: news.fetched_tokens,
                 repeated_tokens: news.repeated_tokens,
                 conversation: news.conversation,
+                continued_tokens: news.continued_tokens,
+                shared: SharedPrefix {
+                    hash: news.shared_hash,
+                    tokens: news.shared_tokens,
+                },
                 adapter: news.adapter.map(AdapterId::from),
                 is_streamed: news.streamed,
             },

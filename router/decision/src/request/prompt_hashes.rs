@@ -99,6 +99,14 @@ impl PromptHashes {
         prefixes.chain(self.conversation).collect()
     }
 
+    /// The hash of the longest prefix that covers at most this share of the prompt; 0 if there is none.
+    pub(crate) fn hash_within(&self, share: f64) -> u64 {
+        let bytes = self.prefixes.last().map_or(0, |whole| whole.bytes) as f64 * share;
+        let mut longest_first = self.prefixes.iter().rev();
+        let within = longest_first.find(|prefix| prefix.bytes as f64 <= bytes);
+        within.map_or(0, |prefix| prefix.hash)
+    }
+
     /// The share of the prompt that its shortest `count` prefixes cover.
     pub(crate) fn share_of(&self, count: usize) -> f64 {
         match (self.prefixes[..count].last(), self.prefixes.last()) {

@@ -1,4 +1,4 @@
-//! Section `epp.flow_control`: requests that wait while all endpoints are saturated.
+//! Section `epp.flow_control`: requests that wait while all endpoints are saturated, or their caches full.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -11,6 +11,12 @@ use serde::{Deserialize, Serialize};
 pub struct FlowControlSettings {
     /// Whether requests [wait](picking.md#flow-control) while all endpoints are saturated.
     pub enabled: bool,
+    /// Whether new and evicted conversations [wait](picking.md#admission-by-cache) while live ones fill the
+    /// caches. It does not need `enabled`.
+    pub by_cache: bool,
+    /// Models whose requests wait while they have no engine, so that they can
+    /// [scale from zero](autoscaling.md#from-zero).
+    pub models: Vec<String>,
     /// Requests of one tenant that this picker has at engines at a time; more wait.
     pub tenant_requests: Option<NonZeroU32>,
     /// Requests of one tenant that all pickers of the pool have at engines at a time; more wait.
@@ -29,6 +35,8 @@ impl Default for FlowControlSettings {
     fn default() -> Self {
         Self {
             enabled: false,
+            by_cache: false,
+            models: Vec::new(),
             tenant_requests: None,
             cluster_tenant_requests: None,
             requests: 5_000,
@@ -50,6 +58,11 @@ impl FlowControlSettings {
             {
                 mistakes.push(name, limit, "epp.flow_control.enabled: true beside it");
             }
+        }
+
+        if !self.models.is_empty() && !self.enabled {
+            let models = self.models.join(", ");
+            mistakes.push("models", models, "epp.flow_control.enabled: true beside it");
         }
 
         mistakes.at_least_one(&[("requests", self.requests)]);

@@ -31,7 +31,7 @@ impl QueueOutcome {
     }
 }
 
-/// Counts of requests that found all endpoints saturated, and had to wait.
+/// Counts of requests that found all endpoints saturated or their caches full, and had to wait.
 #[derive(Debug)]
 pub struct QueueStats {
     requests: Gauge,
@@ -45,7 +45,7 @@ impl QueueStats {
         Self {
             requests: all.declare(
                 "kvatlas_epp_queue_requests",
-                "Requests that wait because all endpoints are saturated",
+                "Requests that wait because all endpoints are saturated, or their caches full",
             ),
             bytes: all.declare("kvatlas_epp_queue_bytes", "Bytes of their bodies"),
             outcomes: all.declare_each(

@@ -7,7 +7,7 @@ use router_decision::QueuedModel;
 use serde::Serialize;
 
 use super::processes::Processes;
-use super::status::SaturatedModel;
+use super::status::{SaturatedModel, ThrashingModel};
 
 /// The queues of all pickers together.
 #[derive(Debug, Default)]
@@ -16,6 +16,8 @@ pub(crate) struct Backlog {
     pub(crate) waiting: Vec<QueuedModel>,
     /// Only those for which requests wait. A full KV cache alone harms nobody.
     pub(crate) saturated: BTreeSet<SaturatedModel>,
+    /// By model. All pickers see the same, so any one's figures stand for them.
+    pub(crate) thrashing: BTreeMap<String, ThrashingModel>,
 }
 
 /// The requests under way, for the page.
@@ -33,24 +35,33 @@ impl Backlog {
     pub(crate) fn of(processes: &Processes, endpoints: &[EndpointListing]) -> Self {
         let mut waiting: BTreeMap<&str, QueuedModel> = BTreeMap::new();
         let mut saturated = BTreeSet::new();
+        let mut thrashing = BTreeMap::new();
 
         for queue in processes
             .present()
             .flat_map(|process| &process.status.queue)
         {
             saturated.extend(queue.saturated.iter().cloned());
+            for model in &queue.thrashing {
+                thrashing.insert(model.model.clone(), model.clone());
+            }
 
             for queued in &queue.waiting {
                 let sum = waiting.entry(&queued.model).or_default();
                 sum.model.clone_from(&queued.model);
                 sum.requests = sum.requests.saturating_add(queued.requests);
+                sum.held = sum.held.saturating_add(queued.held);
                 sum.longest_wait_s = sum.longest_wait_s.max(queued.longest_wait_s);
             }
         }
 
         let waiting: Vec<_> = waiting.into_values().collect();
         saturated.retain(|saturated| has_waiting_requests(saturated, &waiting, endpoints));
-        Self { waiting, saturated }
+        Self {
+            waiting,
+            saturated,
+            thrashing,
+        }
     }
 
     /// The figures of a base model, or with `None` those of the fleet. `engines` has each engine once.
@@ -120,12 +131,13 @@ mod tests {
             let queued = QueuedModel {
                 model: model.to_owned(),
                 requests,
+                held: 0,
                 longest_wait_s,
             };
             let mut status = status("gateway", name, 0);
             status.queue = Some(Arc::new(PickerQueue {
                 waiting: vec![queued],
-                saturated: Vec::new(),
+                ..PickerQueue::default()
             }));
             ClusterProcess::present(status)
         };
@@ -152,12 +164,13 @@ mod tests {
                 waiting: vec![QueuedModel {
                     model: queued_model.to_owned(),
                     requests: 1,
-                    longest_wait_s: 0,
+                    ..QueuedModel::default()
                 }],
                 saturated: vec![SaturatedModel {
                     model: "m".to_owned(),
                     pool: "n/p".to_owned(),
                 }],
+                ..PickerQueue::default()
             }));
             let engine = json!({
                 "name": "e", "address": "127.0.0.1:1", "url": "", "listed_by": "pool",

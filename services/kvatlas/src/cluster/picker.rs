@@ -7,7 +7,9 @@ use common_server::diagnosis::Diagnosis;
 use router_admin::{EndpointListing, ListedLoad, PoolAdmin};
 use router_monitor::{Engine, EngineState, Roster};
 
-use super::status::{EndpointLoad, PickerPool, PickerPools, PickerQueue, SaturatedModel, Status};
+use super::status::{
+    EndpointLoad, PickerPool, PickerPools, PickerQueue, SaturatedModel, Status, ThrashingModel,
+};
 use crate::findings;
 
 pub(crate) struct PoolParts {
@@ -46,7 +48,26 @@ impl PoolParts {
         PickerQueue {
             waiting: self.admin.decider.queued(),
             saturated: self.saturated_models(&self.admin.engines.current()),
+            thrashing: self.thrashing_models(),
         }
+    }
+
+    fn thrashing_models(&self) -> Vec<ThrashingModel> {
+        let decider = &self.admin.decider;
+        if decider.settings().flow_control.by_cache {
+            return Vec::new();
+        }
+
+        let percent = |share: f64| (100.0 * share).round() as u32;
+        let needs = decider.needs().into_iter();
+        needs
+            .filter(|need| need.demand.is_thrashing())
+            .map(|need| ThrashingModel {
+                live_percent: percent(need.demand.live_share()),
+                lost_percent: percent(need.demand.lost_share()),
+                model: need.model,
+            })
+            .collect()
     }
 
     fn saturated_models(&self, roster: &Arc<Roster>) -> Vec<SaturatedModel> {

@@ -106,6 +106,19 @@ pub(crate) struct PickerQueue {
     /// The requests that flow control holds back at this picker.
     pub(crate) waiting: Vec<QueuedModel>,
     pub(crate) saturated: Vec<SaturatedModel>,
+    #[serde(default)]
+    pub(crate) thrashing: Vec<ThrashingModel>,
+}
+
+/// A model whose conversations evict each other's contexts, at a picker without admission by cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ThrashingModel {
+    /// Empty for engines that list no model.
+    pub(crate) model: String,
+    /// Live contexts, of what the caches hold.
+    pub(crate) live_percent: u32,
+    /// Computing evicted contexts again, of the engines' time.
+    pub(crate) lost_percent: u32,
 }
 
 /// A model whose working engines in one pool are all saturated.

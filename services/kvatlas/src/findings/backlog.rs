@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use common_server::diagnosis::{Diagnosis, Level};
 
 use super::some_names;
-use crate::cluster::{Backlog, SaturatedModel};
+use crate::cluster::{Backlog, SaturatedModel, ThrashingModel};
 use crate::roles::FIXED_POOL;
 
 /// A request that has waited this long at a picker is worth a finding.
 const LONG_WAIT_S: u64 = 5;
 
 /// One finding for each model that is saturated, or whose requests wait long. Both together are an error.
+/// Another is for a model whose conversations evict each other.
 pub(super) fn diagnose(backlog: &Backlog) -> Vec<Diagnosis> {
     let waiting_long = backlog
         .waiting
@@ -26,7 +27,28 @@ pub(super) fn diagnose(backlog: &Backlog) -> Vec<Diagnosis> {
     models
         .into_iter()
         .map(|model| of_model(backlog, model))
+        .chain(backlog.thrashing.values().map(of_thrashing))
         .collect()
+}
+
+fn of_thrashing(thrashing: &ThrashingModel) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: match thrashing.model.as_str() {
+            "" => "caches".to_owned(),
+            model => format!("caches of {model}"),
+        },
+        seen: format!(
+            "conversations evict each other: their contexts need {} % of the caches, and computing \
+             them again takes {} % of the engines' time",
+            thrashing.live_percent, thrashing.lost_percent
+        ),
+        expected: "each turn finds its context cached".to_owned(),
+        advice:
+            "add engines or cache, or let new conversations wait for room with --admit-by-cache \
+                 (epp.flow_control.by_cache)"
+                .to_owned(),
+    }
 }
 
 fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
@@ -49,7 +71,14 @@ fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
         ));
     }
 
-    let advice = if saturated.is_empty() {
+    let held = queued.map_or(0, |queued| queued.held);
+    if held > 0 {
+        seen.push(format!("{held} of them wait for room in the caches"));
+    }
+
+    let advice = if saturated.is_empty() && held > 0 {
+        "add engines or cache; kvatlas_epp_engines_needed says how many engines the conversations need"
+    } else if saturated.is_empty() {
         "see whether an engine of the model is up, and whether a tenant is at its limit \
          (epp.flow_control)"
     } else {
@@ -93,6 +122,7 @@ mod tests {
         backlog.waiting.push(QueuedModel {
             model: "m".to_owned(),
             requests: 3,
+            held: 0,
             longest_wait_s,
         });
         if is_saturated {
@@ -102,6 +132,31 @@ mod tests {
             });
         }
         diagnose(&backlog).first().map(|finding| finding.level)
+    }
+
+    #[test]
+    fn full_caches_are_named_with_admission_by_cache_and_without() {
+        let mut backlog = Backlog::default();
+        let thrashing = ThrashingModel {
+            model: "m".to_owned(),
+            live_percent: 140,
+            lost_percent: 65,
+        };
+        backlog.thrashing.insert("m".to_owned(), thrashing);
+        backlog.waiting.push(QueuedModel {
+            model: "n".to_owned(),
+            requests: 3,
+            held: 2,
+            longest_wait_s: 20,
+        });
+
+        let [held, thrashing] = &diagnose(&backlog)[..] else {
+            panic!("expected one finding for each model");
+        };
+        assert!(held.seen.ends_with("2 of them wait for room in the caches"));
+        assert!(held.advice.starts_with("add engines or cache"));
+        assert!(thrashing.seen.contains("140 % of the caches"));
+        assert!(thrashing.advice.contains("--admit-by-cache"));
     }
 
     #[test]

@@ -101,12 +101,7 @@ impl Picker {
         }
         metrics.register(|registry| {
             let source_status = pool.discovery.status();
-            router_admin::register_metrics(
-                registry,
-                &pool.engines,
-                Arc::clone(&scorers),
-                source_status,
-            );
+            router_admin::register_metrics(registry, &decider, Arc::clone(&scorers), source_status);
         });
 
         if !section.scorers.is_empty() && !readiness::knows_a_scorer(&scorers) {

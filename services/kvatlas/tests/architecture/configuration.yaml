@@ -185,6 +185,8 @@ epp:
     drain_time: 5m
   flow_control:
     enabled: false
+    by_cache: false
+    models: []
     tenant_requests: null
     cluster_tenant_requests: null
     requests: 5000

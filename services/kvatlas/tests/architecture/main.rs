@@ -243,9 +243,9 @@ fn a_step_of_a_decision_imports_only_earlier_steps() {
         };
         let module = path.split(['/', '.']).next().unwrap();
 
-        // The decider runs all steps, and the modules that are no step lie below them.
+        // The decider runs all steps, and the signal for autoscalers reads them. Other modules lie below them.
         let may_import = match module {
-            "decider" | "lib" => steps.len(),
+            "decider" | "needs" | "lib" => steps.len(),
             _ => steps.iter().position(|step| *step == module).unwrap_or(0),
         };
         for (position, step) in steps.iter().enumerate() {

@@ -33,7 +33,8 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 ];
 
 /// The modules of `router/decision` that are the steps of a decision, in their order.
-pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
+pub(crate) const DECISION_STEPS: [&str; 6] =
+    ["admit", "filter", "prefix", "hold", "choose", "commit"];
 
 /// Which packages of ours a package may import.
 pub(crate) struct Allowed {

@@ -6,8 +6,11 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use router_cost::{Candidate, Placement, Policy, PrefillEnd, SentRequest};
+use router_cost::{
+    Backlog, Candidate, Demand, Member, Newcomer, Placement, Policy, PrefillEnd, SentRequest,
+};
 
+use super::admission::HeldRequests;
 use super::engine::{Output, OutputKind};
 use super::router::{Arrival, EngineView, Moment, Release, Router};
 use super::setup::{ClientOptions, Setup};
@@ -20,7 +23,7 @@ const CPU_WEIGHT: f64 = 0.8;
 
 /// How often the queue of flow control is looked at, and the default of `epp.flow_control.timeout`.
 const PASS_SECONDS: f64 = 0.01;
-const QUEUE_TIMEOUT_SECONDS: f64 = 60.0;
+pub(super) const QUEUE_TIMEOUT_SECONDS: f64 = 60.0;
 
 pub(crate) struct Pickers {
     pub(super) policy: Policy,
@@ -43,6 +46,11 @@ pub(crate) struct Pickers {
     /// The waiting requests, each with the time of its arrival.
     queue: VecDeque<(usize, f64)>,
     next_pass_at: f64,
+    /// `None` without admission by cache.
+    held: Option<HeldRequests>,
+    /// The picker that routes the next request, if that one has waited there.
+    releasing: Option<usize>,
+    block_tokens: u32,
 }
 
 impl Pickers {
@@ -63,6 +71,9 @@ impl Pickers {
             has_flow_control: setup.pickers.flow_control,
             queue: VecDeque::new(),
             next_pass_at: 0.0,
+            held: setup.pickers.admit_by_cache.then(HeldRequests::default),
+            releasing: None,
+            block_tokens: trace.block_tokens,
         }
     }
 
@@ -81,6 +92,76 @@ impl Pickers {
         })
     }
 
+    /// The signal for autoscalers.
+    pub(super) fn engines_needed(&mut self, moment: Moment<'_>) -> f64 {
+        let held = self.held.as_ref().map(HeldRequests::backlog);
+        let backlog = Backlog {
+            queued: self.queue.len() as u32,
+            ..held.unwrap_or_default()
+        };
+        self.demand(0, moment).engines_needed(backlog)
+    }
+
+    fn demand(&mut self, picker: usize, moment: Moment<'_>) -> Demand {
+        let now = self.moment(moment.now);
+        let ledger = self.view.ledger(picker, now);
+
+        let mut members = Vec::new();
+        for (at, engine) in moment.engines.iter().enumerate() {
+            if !engine.is_absent {
+                members.push(Member {
+                    load: Some(engine.load),
+                    ranks: 1,
+                    usage: ledger.usage(at, now),
+                });
+            }
+        }
+        Demand::of(&self.policy, &members)
+    }
+
+    fn holds_for_cache(&mut self, arrival: &Arrival<'_>) -> bool {
+        let request = arrival.request;
+        let present = arrival.engines.iter().filter(|engine| !engine.is_absent);
+        let newcomer = Newcomer {
+            prompt_tokens: request.prompt_tokens,
+            cached_tokens: present
+                .map(|engine| engine.cached_tokens)
+                .max()
+                .unwrap_or(0),
+            priority: 0,
+        };
+
+        let now = self.moment(arrival.now);
+        let picker = self.routed % self.view.pickers();
+        let ledger = self.view.ledger(picker, now);
+        let engines = 0..arrival.engines.len();
+        if ledger.is_continued(engines.clone(), request.conversation, &newcomer, now) {
+            return false;
+        }
+        for placement in engines.map(Placement::whole) {
+            ledger.resume(placement, request.conversation, request.prompt_tokens, now);
+        }
+
+        let demand = self.demand(picker, arrival.moment());
+        let holds = |held: &mut HeldRequests| {
+            held.holds(arrival.number, picker, newcomer, &demand, arrival.now)
+        };
+        self.held.as_mut().is_some_and(holds)
+    }
+
+    /// A request that has waited for cache is not queued again for flow control.
+    fn release_for_cache(&mut self, moment: Moment<'_>) -> Option<Release> {
+        if self.held.as_ref()?.next_pass_at() > moment.now {
+            return None;
+        }
+
+        let pickers = 0..self.view.pickers();
+        let demands: Vec<_> = pickers.map(|picker| self.demand(picker, moment)).collect();
+        let (release, picker) = self.held.as_mut()?.release(&demands, moment.now)?;
+        self.releasing = matches!(release, Release::Admitted(_)).then_some(picker);
+        Some(release)
+    }
+
     /// Routes among the eligible engines, whose candidates `adjust` may change first.
     pub(super) fn route_among(
         &mut self,
@@ -90,7 +171,8 @@ impl Pickers {
     ) -> usize {
         let (now, sampled_at) = (self.moment(arrival.now), self.moment(arrival.scraped_at));
         let request = arrival.request;
-        let picker = self.routed % self.view.pickers();
+        let in_turn = self.routed % self.view.pickers();
+        let picker = self.releasing.take().unwrap_or(in_turn);
         self.routed += 1;
 
         let ledger = self.view.ledger(picker, now);
@@ -147,7 +229,13 @@ impl Pickers {
             prompt_tokens: request.prompt_tokens,
             ..SentRequest::default()
         };
-        let (sent, at) = (sent.to(at, &candidates), eligible[at]);
+        let last_block = |tokens: u32| {
+            let blocks = (tokens / self.block_tokens) as usize;
+            let mut blocks = request.blocks.iter().take(blocks);
+            blocks.next_back().map_or(0, |block| u64::from(*block))
+        };
+        let sent = sent.to(at, &candidates, last_block);
+        let at = eligible[at];
         self.source = source.filter(|_| sent.fetched_tokens > 0);
         self.ids[arrival.number] = Some((self.view.send(picker, at, sent, now), sent.is_streamed));
         at
@@ -166,6 +254,9 @@ impl Router for Pickers {
     }
 
     fn holds(&mut self, arrival: &Arrival<'_>) -> bool {
+        if self.held.is_some() && self.holds_for_cache(arrival) {
+            return true;
+        }
         if !self.has_flow_control {
             return false;
         }
@@ -181,13 +272,16 @@ impl Router for Pickers {
     }
 
     fn next_pass_at(&self) -> f64 {
-        match self.queue.is_empty() {
-            true => f64::INFINITY,
-            false => self.next_pass_at,
-        }
+        let queued = (!self.queue.is_empty()).then_some(self.next_pass_at);
+        let held = self.held.as_ref().map(HeldRequests::next_pass_at);
+        queued.into_iter().chain(held).fold(f64::INFINITY, f64::min)
     }
 
     fn release(&mut self, moment: Moment<'_>) -> Option<Release> {
+        if let Some(release) = self.release_for_cache(moment) {
+            return Some(release);
+        }
+
         self.next_pass_at = moment.now + PASS_SECONDS;
         let (number, since) = *self.queue.front()?;
 
@@ -204,6 +298,9 @@ impl Router for Pickers {
 
     fn withdraw(&mut self, number: usize) {
         self.queue.retain(|(waiting, _)| *waiting != number);
+        if let Some(held) = &mut self.held {
+            held.withdraw(number);
+        }
     }
 
     fn source(&self) -> Option<usize> {

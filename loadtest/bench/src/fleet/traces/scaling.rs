@@ -8,13 +8,13 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
-use router_cost::Load;
 
 use super::figures::{self, Figures};
 use super::pickers::Pickers;
 use super::replay::Replay;
+use super::router::Moment;
 use super::rows::EngineModel;
-use super::setup::Setup;
+use super::setup::{PickerOptions, Setup};
 use super::trace::{Request, Timing, Trace};
 use super::transfers::Transfers;
 use crate::Report;
@@ -22,6 +22,9 @@ use crate::Report;
 /// How often an autoscaler decides, and for how long it must want fewer engines before it stops any.
 const PERIOD_SECONDS: f64 = 15.0;
 const STABILIZATION_SECONDS: f64 = 300.0;
+
+/// The signal is the mean of so many periods, as by `avg_over_time` of a minute.
+const AVERAGED_PERIODS: usize = 4;
 
 /// An autoscaler does nothing while its signal is within this share of the target.
 const TOLERANCE: f64 = 0.1;
@@ -53,24 +56,39 @@ pub(crate) struct Args {
     /// The time that an engine takes to start.
     #[arg(long, default_value_t = 180)]
     start_seconds: u32,
+    #[command(flatten)]
+    pickers: PickerOptions,
     /// Each seed is a run.
     #[arg(long, value_delimiter = ',', default_values_t = [3, 4])]
     seed: Vec<u64>,
 }
 
-/// Keeps a signal's mean over the engines at a target.
+/// Wants as many engines as a signal divided by a target.
 #[derive(Clone, Copy)]
 struct Autoscaler {
     signal: Signal,
     target: f64,
 }
 
-type Signal = fn(&Load) -> f64;
+#[derive(Debug, Clone, Copy)]
+enum Signal {
+    /// The requests that wait at the engines.
+    Queue,
+    /// The sum of the engines' KV usage.
+    KvUsage,
+    /// `kvatlas_epp_engines_needed`
+    EnginesNeeded,
+}
 
 /// Each signal with the targets that are tried.
-const SIGNALS: [(&str, Signal, [f64; 4]); 2] = [
-    ("queue", |load| load.waiting.into(), [0.05, 0.2, 1.0, 5.0]),
-    ("KV usage", |load| load.kv_usage, [0.1, 0.2, 0.4, 0.7]),
+const SIGNALS: [(&str, Signal, &[f64]); 3] = [
+    ("queue", Signal::Queue, &[0.02, 0.05, 0.2, 1.0]),
+    (
+        "KV usage",
+        Signal::KvUsage,
+        &[0.15, 0.17, 0.2, 0.25, 0.4, 0.7],
+    ),
+    ("engines needed", Signal::EnginesNeeded, &[0.9, 1.0, 1.1]),
 ];
 
 /// The engines of one run. They are numbered in the order in which they were started.
@@ -97,6 +115,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     let setup = Setup {
         wave_seconds: Some(60.0 * f64::from(args.minutes)),
         requests_max: Some(usize::MAX),
+        pickers: args.pickers,
         ..Setup::new(engine, most, args.load)
     };
     setup.validate(&trace)?;
@@ -107,7 +126,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     trace.notes.iter().for_each(|note| report.note(note));
 
     for (name, signal, targets) in SIGNALS {
-        for target in targets {
+        for &target in targets {
             let run = |seed: &u64| {
                 let deployment = Deployment::new(first, args.start_seconds.into());
                 let autoscaler = Autoscaler { signal, target };
@@ -135,13 +154,15 @@ fn measure(
     let mut replay = Replay::new(trace, setup, Transfers::default());
     (deployment.serving..setup.engines).for_each(|at| replay.stop_engine(at));
 
+    let mut readings = VecDeque::new();
     let (mut now, mut engine_seconds) = (0.0, 0.0);
     while replay.run_until(now + PERIOD_SECONDS, &mut pickers) {
         now += PERIOD_SECONDS;
         engine_seconds += PERIOD_SECONDS * deployment.ready_at.len() as f64;
 
-        let serving = &replay.moment().engines[..deployment.serving];
-        let signal: f64 = serving.iter().map(|it| (autoscaler.signal)(&it.load)).sum();
+        readings.push_front(autoscaler.signal.read(replay.moment(), &mut pickers));
+        readings.truncate(AVERAGED_PERIODS);
+        let signal = readings.iter().sum::<f64>() / readings.len() as f64;
         let engines = deployment.decide(signal / autoscaler.target, now);
         deployment.resize(engines.min(setup.engines), now, &mut replay);
     }
@@ -164,6 +185,17 @@ fn measure(
         "the trace is used up before the load has fallen again: give a lower --load, or fewer --minutes"
     );
     Ok((Figures::of(&records), engine_seconds / 3_600.0))
+}
+
+impl Signal {
+    fn read(self, moment: Moment<'_>, pickers: &mut Pickers) -> f64 {
+        let serving = moment.engines.iter().filter(|engine| !engine.is_absent);
+        match self {
+            Self::Queue => serving.map(|engine| f64::from(engine.load.waiting)).sum(),
+            Self::KvUsage => serving.map(|engine| engine.load.kv_usage).sum(),
+            Self::EnginesNeeded => pickers.engines_needed(moment),
+        }
+    }
 }
 
 impl Deployment {
@@ -231,7 +263,7 @@ mod tests {
         setup.wave_seconds = Some(1_500.0);
 
         let with_target = |target| {
-            let signal = SIGNALS[1].1;
+            let signal = Signal::KvUsage;
             let deployment = Deployment::new(1, 60.0);
             measure(&trace, &setup, deployment, Autoscaler { signal, target }).unwrap()
         };

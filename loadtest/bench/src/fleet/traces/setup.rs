@@ -52,6 +52,9 @@ pub(super) struct PickerOptions {
     /// With a trace: requests wait in KVAtlas while all engines are saturated.
     #[arg(long)]
     pub(super) flow_control: bool,
+    /// With a trace: new and evicted conversations wait in KVAtlas while live contexts fill the caches.
+    #[arg(long)]
+    pub(super) admit_by_cache: bool,
 }
 
 impl Default for PickerOptions {
@@ -60,6 +63,7 @@ impl Default for PickerOptions {
             count: 1,
             news: NewsOptions::default(),
             flow_control: false,
+            admit_by_cache: false,
         }
     }
 }

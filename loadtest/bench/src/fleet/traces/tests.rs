@@ -161,6 +161,31 @@ fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
 }
 
 #[test]
+fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
+    let trace = agents(60, 40, 512, Timing::Sessions);
+    let figures = |users, pickers, admit_by_cache| {
+        let mut setup = setup(EngineModel::Base, 160_000, users);
+        setup.requests_max = Some(1_000);
+        setup.pause_max = 2.0;
+        setup.pickers.count = pickers;
+        setup.pickers.admit_by_cache = admit_by_cache;
+        ours(&trace, &setup, &[1])
+    };
+
+    assert_eq!(figures(4.0, 1, true), figures(4.0, 1, false));
+
+    let collapsed = figures(40.0, 1, false);
+    for pickers in [1, 4] {
+        let admitted = figures(40.0, pickers, true);
+        assert!(
+            admitted.turns_per_second > 1.5 * collapsed.turns_per_second,
+            "{admitted:?} {collapsed:?}"
+        );
+        assert!(admitted.ttft_max < 600.0, "{admitted:?}");
+    }
+}
+
+#[test]
 fn turns_a_second_are_the_load_of_a_fleet_that_keeps_up() {
     let mut setup = setup(EngineModel::Base, 160_000, 5.0);
     setup.clients.unstreamed = 0.5;

@@ -149,6 +149,14 @@ const FLAGS: &[Flag] = &[
         help: "The engines have vLLM's p2p tier: tell them where to fetch a prefix",
     },
     Flag {
+        commands: "standalone gateway epp",
+        name: "admit-by-cache",
+        value_name: "BOOL",
+        setting: "epp.flow_control.by_cache",
+        arity: Switch,
+        help: "New conversations wait while live ones fill the engines' caches",
+    },
+    Flag {
         commands: "standalone gateway epp ingestor",
         name: "pool-name",
         value_name: "NAME",

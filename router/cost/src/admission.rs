@@ -1,0 +1,131 @@
+//! Admission by cache: which requests wait while live contexts fill the caches, and for how long.
+//!
+//! Without it each turn evicts another conversation's context, until every prompt is computed whole.
+//! With it the cached conversations go on, and the others take turns at joining them. A newcomer passes if
+//! any of these holds:
+//!
+//! | | |
+//! |---|---|
+//! | there is room | live contexts and its own fit into the caches |
+//! | little is at stake | the engines would keep up without their caches |
+//! | there is time | few newcomers have been computed lately |
+//! | it has waited enough | longer for a prompt that costs more |
+//!
+//! The rule looks at one request at a time, so pickers need no common queue.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use crate::demand::Demand;
+
+/// No request waits longer, so every conversation has its next turn within ten minutes.
+pub const WAIT_MAX: Duration = Duration::from_secs(480);
+
+/// How often a picker looks at its waiting requests.
+pub const ADMISSION_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The share of the caches that live contexts may fill. They grow, and are not spread evenly.
+const LIVE_SHARE_MAX: f64 = 0.9;
+
+/// A context counts as evicted if less than this share of it is cached.
+const CACHED_SHARE_MIN: f64 = 0.8;
+
+/// Holding begins if computing the cached contexts would take this multiple of the engines' time. It goes
+/// on down to the second figure, because turns are few while a collapsed fleet recovers.
+const STAKE_TO_BEGIN: f64 = 1.25;
+const STAKE_TO_GO_ON: f64 = 0.3;
+
+/// So many requests wait at each engine of a fleet that has collapsed.
+const COLLAPSED_WAITING: f64 = 3.0;
+
+/// The share of the engines' time that newcomers may take although there is no room for them.
+const ENTERING_SHARE_MAX: f64 = 0.2;
+
+/// A newcomer waits at most this many times as long as its prompt takes to compute.
+const WAIT_FACTOR: f64 = 60.0;
+
+/// One with a positive priority waits this many times less.
+const PRIORITY_DIVISOR: u32 = 4;
+
+/// The first request of a conversation, or one whose context has been evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Newcomer {
+    pub prompt_tokens: u32,
+    /// The most of them that any engine holds.
+    pub cached_tokens: u32,
+    pub priority: i32,
+}
+
+/// The other newcomers that one picker has for the same engines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct OtherNewcomers {
+    /// The tokens of those that have passed, and that the demand does not have yet.
+    pub reserved_tokens: u64,
+    /// Some are waiting.
+    pub are_held: bool,
+}
+
+impl Newcomer {
+    /// Whether the request goes on with a cached context of `previous_tokens`, and so is no newcomer.
+    pub(crate) fn continues(&self, previous_tokens: u32) -> bool {
+        let continued = previous_tokens.min(self.prompt_tokens);
+        f64::from(self.cached_tokens) >= CACHED_SHARE_MIN * f64::from(continued)
+    }
+
+    /// The tokens that it adds to the caches.
+    pub fn tokens(&self) -> u64 {
+        u64::from(self.prompt_tokens.saturating_sub(self.cached_tokens))
+    }
+
+    /// A request that passes without room displaces the context that has paused longest.
+    pub fn may_pass(&self, demand: &Demand, others: OtherNewcomers, waited: Duration) -> bool {
+        // The work of reserved requests is not in the demand yet, so they take the time one by one.
+        let has_time = others.reserved_tokens == 0 && demand.entering_share() < ENTERING_SHARE_MAX;
+
+        demand.has_room(others.reserved_tokens + self.tokens())
+            || !demand.depends_on_caches(others.are_held)
+            || has_time
+            || waited >= self.longest_wait(demand)
+    }
+
+    fn longest_wait(&self, demand: &Demand) -> Duration {
+        let seconds = WAIT_FACTOR * demand.prefill_seconds(self.cached_tokens, self.prompt_tokens);
+        let usual = Duration::from_secs_f64(seconds.min(WAIT_MAX.as_secs_f64()));
+
+        match self.priority.cmp(&0) {
+            Ordering::Greater => usual / PRIORITY_DIVISOR,
+            Ordering::Equal => usual,
+            Ordering::Less => WAIT_MAX,
+        }
+    }
+}
+
+impl Demand {
+    /// Whether live contexts evict each other at a cost that admission by cache would save.
+    pub fn is_thrashing(&self) -> bool {
+        !self.has_room(0) && self.depends_on_caches(false) && self.lost_share() > ENTERING_SHARE_MAX
+    }
+
+    /// Caches of unknown size always have room.
+    fn has_room(&self, tokens: u64) -> bool {
+        self.cache_share(self.live_tokens + tokens as f64) <= LIVE_SHARE_MAX
+    }
+
+    /// Whether the engines would fall behind if they lost the live contexts, or have already.
+    fn depends_on_caches(&self, is_holding: bool) -> bool {
+        let stake_min = if is_holding {
+            STAKE_TO_GO_ON
+        } else {
+            STAKE_TO_BEGIN
+        };
+        let has_collapsed =
+            self.work.lost > self.work.new && self.waiting >= COLLAPSED_WAITING * self.engines;
+
+        has_collapsed || self.time_share(self.work.continued) >= stake_min
+    }
+
+    /// The share of the engines' time that goes into bringing conversations into the caches.
+    fn entering_share(&self) -> f64 {
+        self.time_share(self.work.first + self.work.lost)
+    }
+}

@@ -1,0 +1,177 @@
+//! What the traffic asks of a group of engines as a whole, and how many engines there should be for it.
+
+use std::iter::Sum;
+use std::ops::AddAssign;
+
+use crate::candidate::{Load, share};
+use crate::cost::mean;
+use crate::policy::Policy;
+use crate::sent::Usage;
+use crate::sent::work::WorkRates;
+use crate::speed::{PrefillSpeed, work};
+
+/// The shares of the caches and of the engines' time for prefill that the right number of engines uses. The
+/// rest is for the load that comes while further engines start.
+const LIVE_SHARE_TARGET: f64 = 0.7;
+const PREFILL_SHARE_TARGET: f64 = 0.5;
+
+/// One engine of a group.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Member {
+    /// `None` without a fresh sample.
+    pub load: Option<Load>,
+    /// Its data-parallel ranks, which compute prompts side by side.
+    pub ranks: u32,
+    pub usage: Usage,
+}
+
+/// Requests that wait in pickers, and that no engine shows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// Those that wait for an engine that is not saturated.
+    pub queued: u32,
+    /// Those that wait for room in the caches, and the tokens that they need.
+    pub held: u32,
+    pub held_tokens: u64,
+}
+
+/// Sums over the engines of a group. The default is a group without engines.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Demand {
+    pub(crate) engines: f64,
+    /// The tokens that caches and tiers hold; 0 if no engine reports its size.
+    capacity: f64,
+    pub(crate) live_tokens: f64,
+    pub(crate) work: WorkRates,
+    /// The time that one rank takes for a unit of work.
+    token_seconds: f64,
+    ranks: f64,
+    /// Engines that the running requests would just saturate.
+    occupied: f64,
+    pub(crate) waiting: f64,
+    /// The requests that an engine is taken to serve at a time.
+    batch: f64,
+}
+
+impl AddAssign for Backlog {
+    fn add_assign(&mut self, more: Self) {
+        self.queued = self.queued.saturating_add(more.queued);
+        self.held = self.held.saturating_add(more.held);
+        self.held_tokens = self.held_tokens.saturating_add(more.held_tokens);
+    }
+}
+
+impl Sum for Backlog {
+    fn sum<I: Iterator<Item = Self>>(backlogs: I) -> Self {
+        let mut sum = Self::default();
+        backlogs.for_each(|backlog| sum += backlog);
+        sum
+    }
+}
+
+impl Demand {
+    pub fn of(policy: &Policy, members: &[Member]) -> Self {
+        let usages = || members.iter().map(|member| &member.usage);
+        let loads = || members.iter().filter_map(|member| member.load.as_ref());
+        let engines = members.len() as f64;
+
+        let sizes = loads().filter(|load| load.kv_tokens > 0);
+        let sizes = sizes.map(|load| f64::from(load.kv_tokens.max(policy.tier_tokens)));
+
+        let waiting_max = f64::from(policy.saturated_waiting.max(1));
+        let occupation = |load: &Load| {
+            let by_cache = load.kv_usage / policy.saturated_kv_usage;
+            share(by_cache).max(share(f64::from(load.waiting) / waiting_max))
+        };
+        let running = mean(loads().map(|load| f64::from(load.running)));
+
+        Self {
+            engines,
+            capacity: engines * mean(sizes),
+            live_tokens: usages().map(|usage| usage.live_tokens).sum(),
+            work: usages().map(|usage| usage.work).sum(),
+            token_seconds: PrefillSpeed::mean(usages().map(|usage| usage.speed))
+                .token_seconds(policy),
+            ranks: members
+                .iter()
+                .map(|member| f64::from(member.ranks.max(1)))
+                .sum(),
+            occupied: loads().map(occupation).sum(),
+            waiting: loads().map(|load| f64::from(load.waiting)).sum(),
+            batch: running.max(waiting_max),
+        }
+    }
+
+    /// For decode engines that leave new prompts to prefill engines.
+    #[must_use]
+    pub fn without_new_prompts(mut self) -> Self {
+        self.work.new = 0.0;
+        self
+    }
+
+    /// Live contexts as a share of what caches and tiers hold; 0 if their size is unknown.
+    pub fn live_share(&self) -> f64 {
+        self.cache_share(self.live_tokens)
+    }
+
+    /// The share of the engines' time that goes into computing evicted contexts again.
+    pub fn lost_share(&self) -> f64 {
+        share(self.time_share(self.work.lost))
+    }
+
+    /// The requests that wait at the engines.
+    pub fn waiting(&self) -> u64 {
+        self.waiting as u64
+    }
+
+    /// The engines that the traffic needs, with headroom. At least 1 while anything waits.
+    pub fn engines_needed(&self, backlog: Backlog) -> f64 {
+        let at_least = f64::from(backlog.queued.max(backlog.held).min(1));
+        if self.engines == 0.0 {
+            return at_least;
+        }
+
+        self.engines_for_contexts(backlog)
+            .max(self.engines_for_requests(backlog))
+            .max(at_least)
+    }
+
+    /// Contexts are kept or computed again, whichever takes fewer engines.
+    fn engines_for_contexts(&self, backlog: Backlog) -> f64 {
+        let for_work = |work| self.engines * self.time_share(work) / PREFILL_SHARE_TARGET;
+        let tokens = self.live_tokens + backlog.held_tokens as f64;
+        let for_caches = self.engines * self.cache_share(tokens) / LIVE_SHARE_TARGET;
+        let keeping = for_caches.max(for_work(self.work.new));
+
+        // Held conversations send no turns, so the work of computing all contexts is unknown.
+        if backlog.held > 0 {
+            return keeping;
+        }
+        keeping.min(for_work(self.work.new + self.work.continued))
+    }
+
+    /// The engines that would run all requests at once.
+    fn engines_for_requests(&self, backlog: Backlog) -> f64 {
+        // Requests also queue behind a tenant's limit, or for the engines of another role.
+        let queued = f64::from(backlog.queued) * self.occupied / self.engines;
+        self.occupied + (self.waiting + queued) / self.batch
+    }
+
+    /// The time that an engine takes to compute a prompt between two positions.
+    pub(crate) fn prefill_seconds(&self, from: u32, to: u32) -> f64 {
+        work(from.min(to).into(), to.into()) * self.token_seconds
+    }
+
+    /// The share of caches and tiers that so many tokens take; 0 if their size is unknown.
+    pub(crate) fn cache_share(&self, tokens: f64) -> f64 {
+        if self.capacity == 0.0 {
+            return 0.0;
+        }
+        tokens / self.capacity
+    }
+
+    /// The share of the engines' time that a rate of work takes.
+    pub(crate) fn time_share(&self, work: f64) -> f64 {
+        work * self.token_seconds / self.ranks.max(1.0)
+    }
+}

@@ -1,0 +1,232 @@
+//! Admission by cache and the signal for autoscalers, on the ledger of two engines.
+
+use std::time::{Duration, Instant};
+
+use router_cost::{
+    Backlog, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement, Policy,
+    SentRequest, SharedPrefix, WAIT_MAX,
+};
+
+const ENGINES: usize = 2;
+
+/// The prompt of an agent, which takes 9.2 s to compute. Two of them fill a cache.
+const CONTEXT: u32 = 50_000;
+
+const NEWCOMER: Newcomer = Newcomer {
+    prompt_tokens: CONTEXT,
+    cached_tokens: 0,
+    priority: 0,
+};
+
+struct Fleet {
+    ledger: Ledger<usize>,
+    policy: Policy,
+    load: Load,
+    now: Instant,
+}
+
+impl Fleet {
+    #[expect(clippy::disallowed_methods, reason = "an instant has no other origin")]
+    fn new() -> Self {
+        let policy = Policy::default();
+        Self {
+            ledger: Ledger::new(policy),
+            policy,
+            load: Load {
+                kv_tokens: 2 * CONTEXT,
+                ..Load::default()
+            },
+            now: Instant::now(),
+        }
+    }
+
+    /// Four agents have filled the caches and taken turns for five minutes. Four more have just come.
+    fn crowded(pause_seconds: u64) -> Self {
+        let mut fleet = Self::new();
+        fleet.run(4, pause_seconds, CONTEXT);
+        (10..14).for_each(|conversation| fleet.answer(conversation, 0, SharedPrefix::default()));
+        fleet
+    }
+
+    fn run(&mut self, agents: u64, pause_seconds: u64, cached_tokens: u32) {
+        for _ in 0..300 / pause_seconds {
+            self.now += Duration::from_secs(pause_seconds);
+            for conversation in 0..agents {
+                self.answer(conversation, cached_tokens, SharedPrefix::default());
+            }
+        }
+    }
+
+    fn answer(&mut self, conversation: u64, cached_tokens: u32, shared: SharedPrefix) {
+        let placement = Placement::whole(conversation as usize % ENGINES);
+        let request = SentRequest {
+            prompt_tokens: CONTEXT,
+            cached_tokens,
+            conversation: Some(conversation),
+            shared,
+            ..SentRequest::default()
+        };
+
+        let ledger = &mut self.ledger;
+        ledger.resume(placement, conversation, CONTEXT, self.now);
+        let number = ledger.send(placement, request, self.now);
+        ledger.end(number, self.now);
+    }
+
+    fn demand(&mut self) -> Demand {
+        let member = |engine| Member {
+            load: Some(self.load),
+            ranks: 1,
+            usage: self.ledger.usage(engine, self.now),
+        };
+        let members: Vec<_> = (0..ENGINES).map(member).collect();
+        Demand::of(&self.policy, &members)
+    }
+
+    /// The whole seconds after which the newcomer passes, if nothing changes meanwhile.
+    fn wait_of(&mut self, newcomer: Newcomer) -> u64 {
+        let demand = self.demand();
+        let passes = |seconds: &u64| {
+            let waited = Duration::from_secs(*seconds);
+            newcomer.may_pass(&demand, OtherNewcomers::default(), waited)
+        };
+        (0..=WAIT_MAX.as_secs()).find(passes).expect("it passes")
+    }
+
+    fn engines_needed(&mut self) -> f64 {
+        self.demand().engines_needed(Backlog::default())
+    }
+}
+
+#[test]
+fn a_newcomer_waits_by_the_cost_of_its_prompt_and_by_its_priority() {
+    let mut fleet = Fleet::crowded(2);
+    let mut wait = |prompt_tokens, priority| {
+        fleet.wait_of(Newcomer {
+            prompt_tokens,
+            priority,
+            ..NEWCOMER
+        })
+    };
+
+    assert_eq!(wait(100, 0), 1);
+    assert_eq!(wait(10_000, 0), 70);
+    assert_eq!(wait(CONTEXT, 0), 480);
+    assert_eq!(wait(CONTEXT, 1), 120);
+    assert_eq!(wait(100, -1), 480);
+}
+
+#[test]
+fn nobody_waits_for_engines_that_would_keep_up_without_their_caches() {
+    assert_eq!(Fleet::crowded(30).wait_of(NEWCOMER), 0);
+}
+
+#[test]
+fn a_lone_newcomer_does_not_wait_for_room() {
+    let mut fleet = Fleet::new();
+    fleet.run(4, 2, CONTEXT);
+    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+
+    let one_before_it = OtherNewcomers {
+        reserved_tokens: CONTEXT.into(),
+        are_held: false,
+    };
+    assert!(!NEWCOMER.may_pass(&fleet.demand(), one_before_it, Duration::ZERO));
+}
+
+#[test]
+fn tiers_and_caches_of_unknown_size_have_room() {
+    let mut fleet = Fleet::crowded(2);
+    fleet.policy.tier_tokens = 6 * CONTEXT;
+    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+
+    fleet.load.kv_tokens = 0;
+    fleet.policy.tier_tokens = 0;
+    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+}
+
+#[test]
+fn idle_conversations_fade() {
+    let mut fleet = Fleet::crowded(2);
+    assert_eq!(fleet.demand().live_share(), 2.0);
+
+    fleet.now += Duration::from_secs(200);
+    assert_eq!(fleet.demand().live_share(), 0.0);
+    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+}
+
+#[test]
+fn a_shared_prefix_counts_once_at_each_engine() {
+    let mut fleet = Fleet::new();
+    let prefix = |hash, tokens| SharedPrefix { hash, tokens };
+    (0..8).for_each(|conversation| fleet.answer(conversation, 0, prefix(7, 45_000)));
+    assert_eq!(fleet.demand().live_share(), 130_000.0 / 200_000.0);
+
+    // All of a later turn is cached, and yet only the first turn's prefix is shared.
+    fleet.now += Duration::from_secs(5);
+    (0..8).for_each(|conversation| fleet.answer(conversation, CONTEXT, prefix(8, CONTEXT)));
+    assert_eq!(fleet.demand().live_share(), 130_000.0 / 200_000.0);
+}
+
+#[test]
+fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
+    let fleet = Fleet::crowded(2);
+    let is_continued = |conversation, cached_tokens| {
+        let turn = Newcomer {
+            prompt_tokens: 2 * CONTEXT,
+            cached_tokens,
+            ..NEWCOMER
+        };
+        let ledger = &fleet.ledger;
+        ledger.is_continued(0..ENGINES, conversation, &turn, fleet.now)
+    };
+
+    assert!(is_continued(1, CONTEXT - 100));
+    assert!(!is_continued(1, CONTEXT / 2));
+    assert!(!is_continued(99, CONTEXT));
+}
+
+#[test]
+fn conversations_that_evict_each_other_are_noticed() {
+    assert!(!Fleet::crowded(2).demand().is_thrashing());
+
+    let mut fleet = Fleet::new();
+    fleet.run(8, 40, 0);
+    fleet.load.waiting = 3;
+    assert!(fleet.demand().is_thrashing());
+}
+
+#[test]
+fn engines_are_needed_for_paused_contexts_unless_computing_them_is_cheaper() {
+    let mut busy = Fleet::new();
+    busy.run(4, 2, CONTEXT);
+    assert_eq!(busy.engines_needed(), 2.0 / 0.7);
+
+    let held = Backlog {
+        held: 2,
+        held_tokens: 2 * u64::from(CONTEXT),
+        ..Backlog::default()
+    };
+    assert_eq!(busy.demand().engines_needed(held), 3.0 / 0.7);
+
+    let mut slow = Fleet::new();
+    slow.run(4, 100, CONTEXT);
+    assert!(slow.engines_needed() < 2.0, "{}", slow.engines_needed());
+    assert_eq!(Fleet::new().engines_needed(), 0.0);
+}
+
+#[test]
+fn a_queue_asks_for_engines_only_where_they_are_the_cause() {
+    let queued = Backlog {
+        queued: 40,
+        ..Backlog::default()
+    };
+    assert_eq!(Demand::default().engines_needed(queued), 1.0);
+
+    let mut fleet = Fleet::new();
+    assert_eq!(fleet.demand().engines_needed(queued), 1.0);
+
+    fleet.load.running = 10;
+    fleet.load.waiting = 5;
+    assert_eq!(fleet.demand().engines_needed(queued), 2.0 + 50.0 / 10.0);
+}

@@ -1,0 +1,45 @@
+//! Tells the next turn of a cached conversation from a request that would add one to the caches.
+
+use std::sync::Arc;
+
+use router_cost::{Candidate, Newcomer};
+use router_monitor::Engine;
+
+use super::cached_prefix::CachedPrefixes;
+use super::ranks;
+use crate::admit::Admitted;
+use crate::history::History;
+use crate::prefix::ScoredPrompt;
+
+/// `None` if one of `engines` still has the conversation's context.
+pub(super) fn find(
+    history: &History,
+    request: &Admitted<'_>,
+    prompt: &ScoredPrompt,
+    engines: &[&Arc<Engine>],
+) -> Option<Newcomer> {
+    let conversation = request.hashes.conversation?;
+
+    let mut targets = Vec::new();
+    for engine in engines {
+        targets.extend(ranks::targets(engine, &prompt.holdings));
+    }
+    let mut candidates = vec![Candidate::default(); targets.len()];
+    let prefixes = CachedPrefixes::new(prompt, &request.hashes, &history.prefixes);
+    prefixes.apply(&targets, &mut candidates);
+
+    let cached = candidates.iter().map(|candidate| candidate.reusable_tokens);
+    let newcomer = Newcomer {
+        prompt_tokens: prompt.prompt_tokens,
+        cached_tokens: cached.max()?,
+        priority: request.parsed.model.priority,
+    };
+
+    let records = history.in_flight.lock();
+    let now = records.now;
+    let ids = engines.iter().map(|engine| engine.id);
+    let is_continued = records
+        .ledger
+        .is_continued(ids, conversation, &newcomer, now);
+    (!is_continued).then_some(newcomer)
+}

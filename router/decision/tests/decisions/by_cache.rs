@@ -1,0 +1,210 @@
+//! Admission by cache, and the signal for autoscalers. The queues run on virtual time, but contexts fade on
+//! real time, and so stay live here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_live::Hub;
+use futures::future::{join, join_all};
+use router_cost::Load;
+use router_decision::{
+    Decide, FlowControlSettings, ModelNeed, PickerSettings, RequestEvent, Role, RouteRequest,
+};
+use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_monitor::{EngineLoad, Outcome};
+use router_openai::{Refused, RefusedKind};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::eventually;
+use crate::live_view::{hear_each_other, joined};
+use crate::pool::{Picker, pool, post};
+
+const A: &str = "10.0.0.1:8000";
+const B: &str = "10.0.0.2:8000";
+
+/// A conversation has about 2,000 tokens, so two do not fit into this cache.
+const SMALL_CACHE: u32 = 3_000;
+const LARGE_CACHE: u32 = 100_000;
+
+fn by_cache() -> FlowControlSettings {
+    FlowControlSettings {
+        by_cache: true,
+        ..FlowControlSettings::default()
+    }
+}
+
+/// Pickers of one engine, which takes more than 8 s for a conversation's prompt.
+async fn pickers(count: usize, flow_control: FlowControlSettings) -> Vec<Picker> {
+    let hub = Hub::new(drop);
+    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A]);
+    let mut settings = PickerSettings {
+        flow_control,
+        ..PickerSettings::default()
+    };
+    settings.policy.prefill_rate = 100;
+
+    let picker = |_| joined(&hub, view.clone(), settings.clone());
+    let pickers: Vec<_> = (0..count).map(picker).collect();
+    hear_each_other(&pickers).await;
+    pickers
+}
+
+/// The same, with a cache that one busy conversation fills.
+async fn crowded(count: usize, flow_control: FlowControlSettings) -> Vec<Picker> {
+    let pickers = pickers(count, flow_control).await;
+    set_cache(&pickers, LARGE_CACHE);
+    for _ in 0..20 {
+        serve(&pickers[0], "resident").await.unwrap();
+    }
+
+    set_cache(&pickers, SMALL_CACHE);
+    sleep(Duration::from_secs(1)).await;
+    pickers
+}
+
+fn set_cache(pickers: &[Picker], kv_tokens: u32) {
+    for picker in pickers {
+        picker.sampled(&EngineLoad::of(Load {
+            kv_tokens,
+            ..Load::default()
+        }));
+    }
+}
+
+fn chat(model: &str, conversation: &str) -> RouteRequest {
+    let content = format!("{conversation:>10}").repeat(800);
+    let body = json!({"model": model, "messages": [{"role": "user", "content": content}]});
+    post("/v1/chat/completions", &body.to_string())
+}
+
+/// Returns the whole seconds until the request had an engine.
+async fn serve(picker: &Picker, conversation: &str) -> Result<u64, Refused> {
+    let began = Instant::now();
+    let mut routed = picker.decider.decide(chat("m", conversation)).await?;
+    routed.observer.on(RequestEvent::PrefixAssumed);
+    routed
+        .observer
+        .on(RequestEvent::Unobserved(Outcome::Abandoned));
+    Ok(began.elapsed().as_secs())
+}
+
+fn need(picker: &Picker, model: &str) -> Option<ModelNeed> {
+    let mut needs = picker.decider.needs().into_iter();
+    needs.find(|need| need.model == model && need.role == Role::Decode)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_conversation_waits_for_room_while_a_cached_one_goes_on() {
+    let pickers = crowded(1, by_cache()).await;
+    let meanwhile = async {
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(serve(&pickers[0], "resident").await.unwrap(), 0);
+
+        let queued = &pickers[0].decider.queued()[0];
+        assert_eq!((queued.requests, queued.held), (1, 1));
+        set_cache(&pickers, LARGE_CACHE);
+    };
+
+    let (waited, ()) = join(serve(&pickers[0], "new"), meanwhile).await;
+    assert_eq!(waited.unwrap(), 20);
+    assert_eq!(pickers[0].decider.stats().queue.waiting(), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_flag_no_request_waits_for_cache() {
+    let flow_control = FlowControlSettings {
+        enabled: true,
+        ..FlowControlSettings::default()
+    };
+    let pickers = crowded(1, flow_control).await;
+    assert_eq!(serve(&pickers[0], "new").await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_conversation_keeps_its_age_at_every_picker() {
+    let pickers = crowded(4, by_cache()).await;
+    let began = Instant::now();
+
+    let mut refusals = 0;
+    while let Err(refused) = serve(&pickers[refusals % pickers.len()], "new").await {
+        assert_eq!(refused.kind, RefusedKind::Saturated);
+        assert!(refused.to_string().contains("caches had no room"));
+        refusals += 1;
+        assert!(refusals < 10, "it has starved");
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!((refusals, began.elapsed().as_secs()), (7, 480));
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_for_one_admits_one_and_a_full_queue_refuses() {
+    let flow_control = FlowControlSettings {
+        requests: 2,
+        ..by_cache()
+    };
+    let pickers = crowded(1, flow_control).await;
+    let serving = ["first", "second", "third"].map(|name| serve(&pickers[0], name));
+    let growing = async {
+        sleep(Duration::from_secs(5)).await;
+        set_cache(&pickers, 2 * SMALL_CACHE);
+    };
+
+    let (outcomes, ()) = join(join_all(serving), growing).await;
+    let message = |at: usize| outcomes[at].as_ref().unwrap_err().to_string();
+    assert_eq!(outcomes[0].as_ref().ok(), Some(&5));
+    assert!(message(1).contains("no room for another conversation"));
+    assert!(message(2).contains("as many requests wait as may"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_picker_needs_engines_for_what_waits_at_any() {
+    let pickers = crowded(2, by_cache()).await;
+    let needed = |at: usize| need(&pickers[at], "").unwrap().engines_needed();
+    let before = needed(1);
+
+    let meanwhile = async {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(need(&pickers[1], "").unwrap().waiting_requests(), 1);
+        assert!(needed(1) > 1.9 * before, "{} {before}", needed(1));
+        assert!((needed(0) - needed(1)).abs() < 0.01);
+    };
+    let _ = join(serve(&pickers[0], "new"), meanwhile).await;
+
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(need(&pickers[1], "").unwrap().waiting_requests(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_configured_model_without_engines_is_waited_for() {
+    let flow_control = FlowControlSettings {
+        enabled: true,
+        models: vec!["rare".to_owned()],
+        ..FlowControlSettings::default()
+    };
+    let pickers = pickers(1, flow_control).await;
+    let picker = &pickers[0];
+    picker.lists(A, r#"{"id": "m"}"#);
+    set_cache(&pickers, LARGE_CACHE);
+
+    let needed = || need(picker, "rare").unwrap().engines_needed();
+    assert_eq!(needed(), 0.0);
+    let refused = picker.decider.decide(chat("rare", "early")).await.err();
+    assert_eq!(refused.unwrap().kind, RefusedKind::NoEndpoint);
+
+    let scaling = async {
+        eventually("the signal", || needed() == 1.0).await;
+        assert_eq!(need(picker, "m").unwrap().waiting_requests(), 0);
+        assert_eq!(serve(picker, "other").await.unwrap(), 0);
+
+        let grown = PoolView {
+            endpoints: pool(Strategy::LoadOnly, &[A, B]).endpoints,
+            ..PoolView::clone(&picker.view.borrow())
+        };
+        picker.view.send_replace(Arc::new(grown));
+        picker.lists(B, r#"{"id": "rare"}"#);
+        set_cache(&pickers, LARGE_CACHE);
+    };
+    let (routed, ()) = join(picker.decider.decide(chat("rare", "late")), scaling).await;
+    assert_eq!(routed.ok().unwrap().endpoints, [picker.engine(B)]);
+}
