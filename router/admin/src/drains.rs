@@ -68,3 +68,8 @@ impl PoolDrain {
         self.target.matches_id(id) || endpoints.iter().any(covers)
     }
 }
+
+/// What `pool add` says of a terminating pod.
+fn stays_drained(id: &str) -> String {
+    format!("{id} stays drained, because Kubernetes is ending its pod")
+}

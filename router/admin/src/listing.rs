@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::ops::Not;
 
 use common_engine::EngineKind;
 use common_server::diagnosis::Level;
@@ -45,6 +46,9 @@ pub struct EndpointListing {
     pub role: Option<String>,
     /// A drained endpoint gets no new requests.
     pub drained: bool,
+    /// The endpoint is drained because Kubernetes is ending its pod.
+    #[serde(default, rename = "terminating", skip_serializing_if = "Not::not")]
+    pub is_terminating: bool,
     /// In-flight requests from this process.
     pub requests: u32,
     /// Conversations that this process sent there last, and that are likely to go on.

@@ -97,6 +97,7 @@ impl PoolAdmin {
             pod_uid: endpoint.pod_uid.clone(),
             role: endpoint.role().map(str::to_owned),
             drained: listed.drained,
+            is_terminating: endpoint.is_terminating,
             requests: requests_at(&engine),
             conversations: engine_use.conversations,
             live_tokens: engine_use.live_tokens,

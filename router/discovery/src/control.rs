@@ -193,14 +193,6 @@ impl PoolControl {
         troubles
     }
 
-    /// Whether `wanted` is a pod that Kubernetes is ending. No command ends its drain.
-    #[must_use]
-    pub fn is_terminating(&self, wanted: &str) -> bool {
-        let state = self.shared.state();
-        let mut matching = state.matching(wanted).into_iter();
-        matching.any(|listed| state.pool.drained.contains(&listed.endpoint))
-    }
-
     /// Adds an endpoint, or ends this picker's drain of it. Returns none for a drained pod that is not ready.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         let existing = self.shared.change(|state| state.keep(wanted));
@@ -350,8 +342,6 @@ impl EndpointSources {
             .values()
             .map(|endpoint| (endpoint, ListedBy::Engine));
 
-        let terminating: BTreeSet<_> = self.pool.drained.iter().map(Arc::as_ptr).collect();
-
         let mut by_address = BTreeMap::<_, Vec<ListedEndpoint>>::new();
         for (endpoint, listed_by) in pool.chain(named).chain(announced) {
             let is_other_engine = |known: &ListedEndpoint| {
@@ -369,8 +359,7 @@ impl EndpointSources {
                 listed_by,
                 drained: false,
             };
-            let is_terminating = terminating.contains(&Arc::as_ptr(endpoint));
-            listed.drained = is_terminating || self.drains.covers(&listed);
+            listed.drained = endpoint.is_terminating || self.drains.covers(&listed);
             at_address.push(listed);
         }
         by_address.into_values().flatten().collect()

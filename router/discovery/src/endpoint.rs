@@ -32,6 +32,8 @@ pub struct PoolEndpoint {
     /// Kubernetes' UID of the pod, which tells it from a successor with the same name and address.
     /// Empty if there is none.
     pub pod_uid: String,
+    /// Kubernetes is ending the pod, which is still ready. It is drained, and no command ends that drain.
+    pub is_terminating: bool,
     /// Set if this is the gateway of another cluster.
     pub peer: Option<Arc<PeerSettings>>,
 }
@@ -48,6 +50,7 @@ impl PoolEndpoint {
             url: BaseUrl::of(address),
             labels: BTreeMap::new(),
             pod_uid: String::new(),
+            is_terminating: false,
             peer: None,
         }
     }
@@ -266,6 +269,7 @@ impl NamedEndpoint {
                 url: self.url.clone(),
                 labels: self.labels.clone(),
                 pod_uid: String::new(),
+                is_terminating: false,
                 peer: self.peer.clone(),
             })
         };

@@ -39,5 +39,6 @@ pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_c
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceStatus, Trouble};
 pub use view::{
-    Criticality, EstimatedRouting, ModelRule, PoolView, Strategy, TargetModel, TrackingRouting,
+    Criticality, EstimatedRouting, ModelRule, PoolMemberKey, PoolView, Strategy, TargetModel,
+    TrackingRouting,
 };

@@ -1,6 +1,7 @@
 //! What the picker needs to know of a pool, wherever it comes from.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::endpoint::PoolEndpoint;
@@ -104,9 +105,31 @@ impl PoolView {
     pub fn all_endpoints(&self) -> impl Iterator<Item = &Arc<PoolEndpoint>> {
         self.endpoints.iter().chain(&self.prefill_endpoints)
     }
+
+    /// The keys of the endpoints of all roles, and of the drained ones.
+    pub fn member_keys(&self) -> impl Iterator<Item = PoolMemberKey> {
+        let members = self.all_endpoints().chain(&self.drained);
+        members.map(|endpoint| endpoint.member_key())
+    }
+}
+
+/// Identifies an endpoint across several pools. Its address is not enough, because a new pod of
+/// another pool may already have the address of a terminating one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct PoolMemberKey {
+    address: SocketAddr,
+    is_terminating: bool,
 }
 
 impl PoolEndpoint {
+    #[must_use]
+    pub fn member_key(&self) -> PoolMemberKey {
+        PoolMemberKey {
+            address: self.address,
+            is_terminating: self.is_terminating,
+        }
+    }
+
     /// Its label `llm-d.ai/role`.
     pub fn role(&self) -> Option<&str> {
         self.labels.get(ROLE).map(String::as_str)

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use router_discovery::{DrainTarget, ListedEndpoint, PoolControlError};
 use router_monitor::Engine;
 
-use super::{PoolDrain, PoolName};
+use super::{PoolDrain, PoolName, stays_drained};
 use crate::listing::{DrainAnswer, DrainProgress, PoolListing};
 use crate::pool::PoolAdmin;
 
@@ -71,10 +71,8 @@ impl PoolAdmin {
             ));
         }
 
-        if self.control.is_terminating(id) {
-            troubles.push(format!(
-                "{id} stays drained, because Kubernetes is ending its pod"
-            ));
+        if added.iter().any(|listed| listed.endpoint.is_terminating) {
+            troubles.push(stays_drained(id));
         }
 
         let drains = self.stored_drains(id, &added);
@@ -150,12 +148,11 @@ impl PoolAdmin {
 
     /// The pools whose manifests list the endpoint. Any other endpoint is in all pools of this picker.
     fn pools_of(&self, listed: &ListedEndpoint) -> Vec<PoolName> {
+        let key = listed.endpoint.member_key();
+
         let mut names = Vec::new();
         for pool in &self.control.view().pools {
-            let mut endpoints = pool.all_endpoints();
-            if endpoints.any(|endpoint| endpoint.address == listed.endpoint.address)
-                || pool.drained.contains(&listed.endpoint)
-            {
+            if pool.member_keys().any(|member| member == key) {
                 names.push(pool.pool.clone());
             }
         }

@@ -18,7 +18,7 @@ use router_discovery::DrainTarget;
 use tower::ServiceExt;
 
 use super::cluster::ClusterDrains;
-use super::{PoolDrain, PoolName};
+use super::{PoolDrain, PoolName, stays_drained};
 use crate::listing::{DrainAnswer, EndpointListing, PoolListing};
 use crate::operators::{HttpError, authorize};
 use crate::pool::PoolEdit;
@@ -91,6 +91,11 @@ async fn change(
     if change == "add" {
         answer.drain = None;
         answer.pool.troubles.clear();
+
+        let mut endpoints = answer.pool.endpoints.iter();
+        if endpoints.any(|endpoint| endpoint.is_terminating) {
+            answer.pool.troubles.push(stays_drained(id));
+        }
     }
     Ok(Json(answer))
 }
@@ -137,8 +142,9 @@ impl WithoutPicker {
 
     async fn end(&self, id: &str, selected: &[Selected]) -> Result<(), HttpError> {
         let drains = self.stored_drains(id, selected);
-        let is_in_service = |endpoint: &Selected| !endpoint.listing.drained;
-        if drains.is_empty() && !selected.iter().any(is_in_service) {
+        let is_drained_at_pickers =
+            |endpoint: &Selected| endpoint.listing.drained && !endpoint.listing.is_terminating;
+        if drains.is_empty() && selected.iter().all(is_drained_at_pickers) {
             return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
         }
 
@@ -173,7 +179,7 @@ impl WithoutPicker {
             let pool = endpoint.pool();
             let covers =
                 |drain: &PoolDrain| drain.pool == pool && drain.target.covers(&endpoint.target);
-            let is_drained = drains.iter().any(covers);
+            let is_drained = endpoint.listing.is_terminating || drains.iter().any(covers);
 
             let listing = &mut endpoint.listing;
             listing.drained = is_drained;

@@ -64,6 +64,7 @@ impl EngineAddress {
         PoolEndpoint {
             labels: self.labels.clone(),
             pod_uid: self.pod_uid.clone(),
+            is_terminating: self.readiness == Readiness::Terminating,
             ..PoolEndpoint::new(name, address)
         }
     }

@@ -37,6 +37,7 @@ async fn a_terminating_pod_is_drained_for_as_long_as_it_is_ready() {
     let view = world.endpoints(&["llm/b 10.0.0.2:8000"]).await;
     let drained = Vec::from_iter(view.drained.iter().map(|pod| pod.name.as_str()));
     assert_eq!(drained, ["llm/a"]);
+    assert!(view.drained[0].is_terminating && !view.endpoints[0].is_terminating);
 
     leaving["status"] = pod("a", "10.0.0.1", false, "qwen")["status"].take();
     world.server.apply(leaving);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
-use router_discovery::{PoolEndpoint, PoolView};
+use router_discovery::{PoolEndpoint, PoolMemberKey, PoolView};
 
 use super::Shared;
 use crate::{Engine, EngineId};
@@ -104,36 +104,29 @@ impl Roster {
     /// Endpoints that operators have added belong to the first pool, and peers to all pools.
     fn split_by_pool(&self) -> Vec<Arc<Self>> {
         let pools = &self.view.pools;
-        let mut in_any_pool: HashSet<_> = pools.iter().flat_map(|pool| addresses(pool)).collect();
-        let terminating = pools.iter().flat_map(|pool| &pool.drained);
-        in_any_pool.extend(terminating.map(|pod| pod.address));
+        let in_any_pool: HashSet<_> = pools.iter().flat_map(|pool| pool.member_keys()).collect();
 
         let mut rosters = Vec::new();
         for (index, pool) in pools.iter().enumerate() {
-            let in_this_pool: HashSet<_> = addresses(pool).collect();
-            let is_member = |address: &SocketAddr| {
-                in_this_pool.contains(address) || (index == 0 && !in_any_pool.contains(address))
+            let in_this_pool: HashSet<_> = pool.member_keys().collect();
+            let is_member = |key: &PoolMemberKey| {
+                in_this_pool.contains(key) || (index == 0 && !in_any_pool.contains(key))
             };
             rosters.push(Arc::new(self.part(pool, is_member)));
         }
         rosters
     }
 
-    fn part(&self, pool: &PoolView, is_member: impl Fn(&SocketAddr) -> bool) -> Self {
-        let members = |all: &[Arc<Engine>]| -> Vec<_> {
-            let members = all.iter().filter(|engine| is_member(&engine.id.address));
-            members.cloned().collect()
+    fn part(&self, pool: &PoolView, is_member: impl Fn(&PoolMemberKey) -> bool) -> Self {
+        let members = |endpoints: &[Arc<PoolEndpoint>], records: &[Arc<Engine>]| -> Vec<_> {
+            let all = endpoints.iter().zip(records);
+            all.filter(|(endpoint, _)| is_member(&endpoint.member_key()))
+                .map(|(_, engine)| Arc::clone(engine))
+                .collect()
         };
-        let engines = members(&self.engines);
-        let prefill = members(&self.prefill);
-
-        // A terminating pod is known by more than its address, which another pool's pod may have already.
-        let is_terminating_here = |engine: &Engine| {
-            let mut pods = pool.drained.iter();
-            pods.any(|pod| pod.name == engine.endpoint.name)
-        };
-        let mut drained = self.drained.clone();
-        drained.retain(|engine| is_member(&engine.id.address) || is_terminating_here(engine));
+        let engines = members(&self.view.endpoints, &self.engines);
+        let prefill = members(&self.view.prefill_endpoints, &self.prefill);
+        let drained = members(&self.view.drained, &self.drained);
 
         let view = PoolView {
             endpoints: endpoints(&engines),
@@ -190,10 +183,6 @@ fn is_same_engine(old: &PoolEndpoint, new: &PoolEndpoint) -> bool {
         && old.url == new.url
         && old.role() == new.role()
         && old.bootstrap_port() == new.bootstrap_port()
-}
-
-fn addresses(pool: &PoolView) -> impl Iterator<Item = SocketAddr> {
-    pool.all_endpoints().map(|endpoint| endpoint.address)
 }
 
 fn endpoints(engines: &[Arc<Engine>]) -> Vec<Arc<PoolEndpoint>> {

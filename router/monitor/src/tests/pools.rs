@@ -51,8 +51,15 @@ async fn pools_share_engines_and_added_ones_belong_to_the_first() {
 
 #[tokio::test(start_paused = true)]
 async fn a_terminating_pod_is_drained_in_its_own_pool_and_leaves_its_address_to_a_new_pod() {
+    let terminating = |endpoint: Arc<PoolEndpoint>| {
+        Arc::new(PoolEndpoint {
+            is_terminating: true,
+            ..Arc::unwrap_or_clone(endpoint)
+        })
+    };
+    let pods = pool("", &[3, 4]).endpoints;
     let with_terminating = PoolView {
-        drained: pool("", &[3, 4]).endpoints,
+        drained: pods.into_iter().map(terminating).collect(),
         ..pool("b", &[2])
     };
     let (all, control) = joined([pool("a", &[1]), with_terminating, pool("c", &[4])]).await;
@@ -68,5 +75,13 @@ async fn a_terminating_pod_is_drained_in_its_own_pool_and_leaves_its_address_to_
     assert_eq!(members, [["19", ""], ["2", "3"], ["4", ""]]);
 
     let added = control.add("10.0.0.3:80").await.unwrap();
-    assert!(added[0].drained && control.is_terminating("10.0.0.3:80"));
+    assert!(added[0].drained && added[0].endpoint.is_terminating);
+
+    control.drain("10.0.0.4:80").unwrap();
+    let drained = [1, 2].map(|index| engines.of_pool(Some(index)).drained.len());
+    assert_eq!(
+        drained,
+        [1, 1],
+        "the new pod is drained only in its own pool"
+    );
 }

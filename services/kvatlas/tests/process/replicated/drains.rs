@@ -213,6 +213,35 @@ fn write_pods(file: &Path, pods: &[(&TestEngine, &str)]) {
 }
 
 #[test]
+fn a_terminating_pod_stays_drained_also_for_a_process_without_a_picker() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("pods.yaml");
+    let [terminating, other] = [(); 2].map(|()| TestEngine::start());
+    write_pods(&file, &[(&terminating, "old"), (&other, "new")]);
+    let pods = fs::read_to_string(&file).expect("readable");
+    let deleted = "uid: old, deletionTimestamp: '2026-01-01T00:00:00Z'";
+    fs::write(&file, pods.replace("uid: old", deleted)).expect("written");
+
+    let scorer = standalone(&[]);
+    let manifests = ["--manifests", file.to_str().expect("UTF-8")];
+    let gateway = gateway(&scorer_addresses(&[&scorer]), &manifests);
+
+    for process in [&gateway, &scorer] {
+        wait_for("the pickers' pool", || {
+            let listed = run(&["pool", "--http", &process.at("http")]).stdout;
+            text(&listed).contains(&terminating.address).then_some(())
+        });
+        let listed = &progress(process, &terminating)["endpoints"][0];
+        assert_eq!(listed["state"], "draining", "{listed}");
+        assert!(listed["drained"] == true && listed["terminating"] == true);
+
+        let said = pool(process, &["add", &terminating.address]);
+        assert!(said.contains("Kubernetes is ending its pod"), "{said}");
+    }
+    assert!(!is_used(&terminating, &gateway));
+}
+
+#[test]
 fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = ["first.yaml", "second.yaml"].map(|name| folder.path().join(name));
