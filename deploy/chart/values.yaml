@@ -43,8 +43,12 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Secrets for the front end `gateway`, which reads them again when they change.
+# For the front end `gateway`.
 gateway:
+  # Send prompts to the pods with the label llm-d.ai/role: prefill. With false, that is left to
+  # llm-d's sidecar in the decode pods (docs/install.md#prefill-and-decode-pools).
+  disaggregatedPrefill: false
+  # These Secrets are read again when they change.
   tlsSecret: ""               # of the type kubernetes.io/tls; the clients' port is then 443
   keysSecret: {name: "", key: keys}       # of clients and peers (docs/gateway.md#keys)
 

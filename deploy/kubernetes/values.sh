@@ -49,6 +49,9 @@ for group in a b; do
 done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
   'backend: redis' 'prefix: a'
+VALUES=../chart/examples/prefill-decode/values.yaml gives size=replicated --set=gateway.hand_over=true
+gives gateway.disaggregatedPrefill=true 'disaggregatedPrefill needs frontEnd=gateway'
+gives gateway.disaggregatedPrefill=true,frontEnd=gateway,discovery=dns "needs the pods' labels"
 fleet() { VALUES=../chart/examples/fleet.yaml gives "$@"; }
 fleet fleet.cluster=ohio 'cluster: ohio' 'region: us' 'key_file: /etc/kvatlas-secrets/peer-paris' 'port: 443' \
   '{"items":[{"key":"key","path":"peer-frankfurt"}],"name":"peers"}' 'keys: /etc/kvatlas-secrets/keys' \

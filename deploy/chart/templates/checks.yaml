@@ -32,6 +32,12 @@
 {{- if and (not $gateway) (or (.Values.gateway).tlsSecret ((.Values.gateway).keysSecret).name) }}
 {{- fail "gateway.tlsSecret and gateway.keysSecret need frontEnd=gateway; a picker's clients are the business of the gateway that asks it" }}
 {{- end }}
+{{- if and (.Values.gateway).disaggregatedPrefill (not $gateway) }}
+{{- fail "gateway.disaggregatedPrefill needs frontEnd=gateway; behind another gateway, run llm-d's sidecar in the decode pods (docs/install.md#prefill-and-decode-pools)" }}
+{{- end }}
+{{- if and (.Values.gateway).disaggregatedPrefill (eq .Values.discovery "dns") }}
+{{- fail "gateway.disaggregatedPrefill needs the pods' labels, which discovery=dns does not give; leave discovery empty" }}
+{{- end }}
 {{- if and (.Values.fleet).peers (not .Values.fleet.cluster) }}
 {{- fail "set fleet.cluster to this cluster's name; its entry in fleet.peers is then skipped" }}
 {{- end }}

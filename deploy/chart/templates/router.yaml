@@ -9,6 +9,9 @@
 {{- $ports := dict "http" (or $small $gateway | ternary 8090 9090) }}
 {{- if $gateway }}
 {{- $_ := set $ports "api" 8080 }}
+{{- if (.Values.gateway).disaggregatedPrefill }}
+{{- $args = append $args "--set=gateway.hand_over=true" }}
+{{- end }}
 {{- /* Tokens and the NetworkPolicy close the other ports. An argument, because old pods read the ConfigMap too. */}}
 {{- if and (include "kvatlas.configFile" . | fromYaml).gateway.keys .Values.networkPolicy.enabled .Values.access.enabled (not (hasKey (.Values.config.access | default dict) "private")) }}
 {{- $args = append $args "--set=access.private=false" }}

@@ -61,6 +61,9 @@ pub struct EndpointListing {
     /// The engine is drained, but other engines may still be told to fetch from it.
     #[serde(default, rename = "source")]
     pub is_p2p_source: bool,
+    /// Requests name this prefill engine in a header, and no sidecar sends it their prompts.
+    #[serde(default, rename = "bypassed", skip_serializing_if = "Not::not")]
+    pub is_bypassed: bool,
     /// `None` if the engine's metrics are missing or stale.
     pub load: Option<ListedLoad>,
     /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.

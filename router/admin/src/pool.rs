@@ -102,6 +102,7 @@ impl PoolAdmin {
             conversations: engine_use.conversations,
             live_tokens: engine_use.live_tokens,
             is_p2p_source: engine_use.is_source,
+            is_bypassed: engine.is_bypassed_for_prefill(),
             load: listed_load(&engine),
             state: state.to_owned(),
             cause,

@@ -98,6 +98,9 @@ impl Committer {
         } else {
             (None, prefill)
         };
+        if let Some(prefill) = &named_prefill {
+            prefill.engine.named_for_prefill();
+        }
         let transfers = transfers(&request, &changes, source, sent_prefill);
 
         let decode = choice.decode;

@@ -1,6 +1,7 @@
 //! The one record of an engine: what it is, how busy it is, and whether it works.
 
 mod drain;
+mod named_prefill;
 mod ranks;
 
 use std::fmt;
@@ -16,6 +17,7 @@ use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
 
 pub use self::drain::Drain;
+use self::named_prefill::NamedPrefill;
 use self::ranks::RankNumbering;
 use crate::engines::Shared;
 use crate::health::{Activity, Health};
@@ -51,6 +53,7 @@ pub struct Engine {
     pub(crate) sharing: Mutex<Sharing>,
     is_drained: AtomicBool,
     drain: Mutex<Option<Drain>>,
+    named_prefill: Mutex<NamedPrefill>,
     load: ArcSwapOption<EngineLoad>,
     /// The observations, and the cause that the last verdict found in them.
     health: Mutex<(Health, Option<Cause>)>,
@@ -96,6 +99,7 @@ impl Engine {
             has_worked: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             drain: Mutex::default(),
+            named_prefill: Mutex::default(),
             p2p_ports: P2pPorts::default(),
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
@@ -268,6 +272,9 @@ impl Engine {
 
         self.load.store(Some(Arc::new(sample.after(before))));
         self.scrape_failures.store(0, Relaxed);
+        if has_worked {
+            *self.named_prefill.lock() = NamedPrefill::default();
+        }
 
         if has_restarted {
             self.restarted();

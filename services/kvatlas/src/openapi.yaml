@@ -649,7 +649,7 @@ components:
           type: array
           items:
             type: object
-            properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, terminating: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, state: *text, kind: *text, version: *textOrNull,
+            properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, terminating: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, bypassed: *flag, state: *text, kind: *text, version: *textOrNull,
               ranks: {type: array, items: *count}, models: *texts, base_models: *texts, pool: *text, cluster: *text, disagreement: *text,
               load: {type: [object, "null"], properties: {waiting: *count, running: *count, kv_usage: *number}},
               peer: {type: object, properties: {region: *textOrNull, round_trip_ms: {type: [number, "null"]}, ranks: *count}},

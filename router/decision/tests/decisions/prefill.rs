@@ -1,9 +1,12 @@
 //! Prompts that a prefill endpoint computes.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_monitor::EngineLoad;
 use router_openai::{Headers, Immediate};
 
 use crate::eventually;
@@ -75,6 +78,44 @@ async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (1, 0));
     observer.finished(End::Complete, None);
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (0, 0));
+}
+
+#[tokio::test]
+async fn a_prefill_endpoint_that_is_named_and_stays_idle_is_bypassed() {
+    for transfers_kv in [false, true] {
+        let settings = PickerSettings {
+            transfers_kv,
+            ..patient()
+        };
+        let (picker, _scorer) = with_ranks(&[], settings).await;
+        let engines = PREFILL.map(|address| picker.engine(address));
+        let is_bypassed_after = |load: Load| {
+            for engine in &engines {
+                let mut sample = EngineLoad::of(load);
+                sample.sampled_at = Instant::now() + Duration::from_secs(60);
+                engine.sampled(sample);
+            }
+            engines
+                .iter()
+                .any(|engine| engine.is_bypassed_for_prefill())
+        };
+        let idle = Load::default();
+
+        routed(&picker).await;
+        assert!(!is_bypassed_after(idle), "one request proves nothing");
+
+        for _ in 0..5 {
+            routed(&picker).await;
+        }
+        assert_eq!(is_bypassed_after(idle), !transfers_kv);
+        assert!(!is_bypassed_after(Load { waiting: 1, ..idle }));
+
+        let working = Load {
+            kv_usage: 0.1,
+            ..idle
+        };
+        assert!(!is_bypassed_after(working) && !is_bypassed_after(idle));
+    }
 }
 
 #[tokio::test]

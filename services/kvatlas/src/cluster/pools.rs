@@ -173,6 +173,7 @@ impl Merger<'_> {
             merged.live_tokens = merged.live_tokens.max(live_tokens);
             merged.drained &= opinion.endpoint.drained;
             merged.is_terminating &= opinion.endpoint.is_terminating;
+            merged.is_bypassed |= opinion.endpoint.is_bypassed;
             merged.is_p2p_source |= opinion.endpoint.is_p2p_source;
         }
         Some(merged)

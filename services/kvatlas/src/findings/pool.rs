@@ -3,6 +3,7 @@
 use common_server::diagnosis::{Diagnosis, Level};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
+use super::some_names;
 use crate::compat;
 
 /// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
@@ -20,7 +21,33 @@ pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
     }
 
     found.extend(pool.endpoints.iter().filter_map(disagreement));
+    found.extend(bypassed_prefill_engines(pool));
     found
+}
+
+fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
+    let names: Vec<_> = pool
+        .distinct_endpoints()
+        .filter(|endpoint| endpoint.is_bypassed && !endpoint.drained)
+        .map(|endpoint| endpoint.name.as_str())
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "prefill engines".to_owned(),
+        seen: format!(
+            "chosen for prompts, but idle: {}. The decode engines compute these prompts themselves",
+            some_names(&names)
+        ),
+        expected: "a gateway or a sidecar that sends each prompt to its prefill engine".to_owned(),
+        advice: "for kvatlas gateway, set gateway.hand_over (in the chart, \
+                 gateway.disaggregatedPrefill); otherwise run llm-d's sidecar in the decode pods, and \
+                 route to its port"
+            .to_owned(),
+    })
 }
 
 /// The problems of a pool's source and of host name lookups.
@@ -139,4 +166,29 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
                  epp.scrape.key_file names the key that engines want"
             .to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn bypassed_prefill_engines_are_one_finding_with_the_remedy() {
+        let endpoint = |port: u16, is_bypassed: bool| {
+            json!({
+                "name": format!("prefill-{port}"), "address": format!("127.0.0.1:{port}"), "url": "",
+                "listed_by": "pool", "drained": false, "requests": 0, "state": "up",
+                "load": {"waiting": 0, "running": 0, "kv_usage": 0.0}, "bypassed": is_bypassed,
+            })
+        };
+        let endpoints = [endpoint(1, true), endpoint(2, false), endpoint(3, true)];
+        let pool = serde_json::from_value(json!({"endpoints": endpoints, "troubles": []}));
+
+        let found = diagnose(&pool.unwrap());
+        assert_eq!(found.len(), 1);
+        assert!(found[0].seen.contains("prefill-1, prefill-3."));
+        assert!(found[0].advice.contains("gateway.hand_over"));
+    }
 }
