@@ -23,6 +23,9 @@ provider: none
 modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
+  # Annotate them, so that a scale-down removes the pod whose conversations lose least. This lets
+  # KVAtlas patch the namespace's pods (docs/autoscaling.md#which-pod-goes).
+  deletionCost: false
   # These two are for engines that cannot be asked where they publish: vLLM before 0.31.
   # The port of their replay_endpoint, which all of them must then serve.
   replayPort: null

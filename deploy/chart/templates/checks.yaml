@@ -13,6 +13,9 @@
 {{- if and $selects (not .Values.modelServers.matchLabels) }}
 {{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
 {{- end }}
+{{- if and .Values.modelServers.deletionCost (eq $discovery "dns") }}
+{{- fail "modelServers.deletionCost needs discovery=pods or discovery=kubernetes; DNS and lists of endpoints name no pods" }}
+{{- end }}
 {{- if regexMatch ":[^/]*$" .Values.image.repository }}
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}

@@ -27,7 +27,7 @@ metadata:
 rules:
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch]
+  verbs: [get, list, watch{{ if .Values.modelServers.deletionCost }}, patch{{ end }}]
 {{- if eq $discovery "kubernetes" }}
 - apiGroups: [inference.networking.k8s.io]
   resources: [inferencepools]

@@ -6,6 +6,9 @@
 {{- $claim := and $small .Values.small.persistence.enabled | ternary (printf "%s-data" $name) "" }}
 {{- $args := include "kvatlas.poolArgs" . | fromJsonArray }}
 {{- $args = prepend $args ($gateway | ternary "gateway" ($small | ternary "standalone" "epp")) }}
+{{- if .Values.modelServers.deletionCost }}
+{{- $args = append $args "--set=epp.pool.deletion_cost=true" }}
+{{- end }}
 {{- $ports := dict "http" (or $small $gateway | ternary 8090 9090) }}
 {{- if $gateway }}
 {{- $_ := set $ports "api" 8080 }}

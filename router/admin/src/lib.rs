@@ -1,7 +1,9 @@
-//! What operators see and change of a picker: the routes below `/v1/pool`, and the metrics that are
-//! read from the pool at each scrape. No request of a client passes through this crate.
+//! What operators see and change of a picker: the routes below `/v1/pool`, the metrics that are read
+//! from the pool at each scrape, and the deletion costs of pods. No request of a client passes through
+//! this crate.
 
 mod administer;
+mod deletion_costs;
 mod drains;
 mod listing;
 mod metrics;

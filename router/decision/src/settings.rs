@@ -167,6 +167,9 @@ pub struct PoolSettings {
     pub selector: BTreeMap<String, String>,
     /// The ports at which the pods of `selector` take requests. Default: `[8000]`.
     pub ports: Vec<u16>,
+    /// Annotate the engines' pods, so that a scale-down removes [the one that loses
+    /// least](autoscaling.md#which-pod-goes). Needs the verb `patch` on pods.
+    pub deletion_cost: bool,
 }
 
 impl Default for PickerSettings {
@@ -345,6 +348,11 @@ impl PickerSettings {
                             epp.pool.name, without epp.pool.selector";
                 mistakes.push("pools", further, want);
             }
+        }
+
+        if self.pool.deletion_cost && self.is_used() && !self.is_in_kubernetes() {
+            let want = "a pool in Kubernetes (--pool-name NAME, or epp.pool.selector)";
+            mistakes.push("pool.deletion_cost", "true, without pods to annotate", want);
         }
 
         if self.kubernetes && self.is_listed() {

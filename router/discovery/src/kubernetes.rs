@@ -2,12 +2,14 @@
 //!
 //! ```text
 //!  API server ══list, watch══▶ Follower (one per kind) ──Change──▶ Driver ─▶ Cluster ─▶ PoolView
-//!             ◀── get pod ──── departures: is it really gone? ◀──────┘
+//!             ◀── get pod ──── departures: is it really gone? ◀──────┤
+//!             ◀── patch pod ── deletion costs ◀───────────────────┘
 //! ```
 //!
 //! While a kind is unreadable, its last objects stay in use.
 
 mod cluster;
+mod deletion_costs;
 mod driver;
 mod follow;
 mod pod_checks;
@@ -19,8 +21,9 @@ use std::time::Duration;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::InferConfigError;
 use kube::{Client, Config};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
+pub use deletion_costs::{DeletionCost, DeletionCosts};
 pub use token_review::TokenReviewer;
 
 use crate::departures::Departure;
@@ -59,6 +62,8 @@ pub struct KubernetesSettings {
     pub longest_pause: Duration,
     /// How long an endpoint must be absent to count as departed.
     pub departure_grace: Duration,
+    /// The deletion costs that pods are to be annotated with. That needs the verb `patch` on pods.
+    pub deletion_costs: Option<watch::Receiver<DeletionCosts>>,
 }
 
 impl KubernetesSettings {
@@ -76,6 +81,7 @@ impl KubernetesSettings {
             absent_retry: Duration::from_secs(60),
             longest_pause: Duration::from_secs(15),
             departure_grace: Duration::from_secs(30),
+            deletion_costs: None,
         }
     }
 }

@@ -30,7 +30,8 @@ pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
 pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
-    AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,
+    AccessError, DeletionCost, DeletionCosts, KubernetesSettings, TokenReviewer, follow_kubernetes,
+    watched_resources,
 };
 pub use manifest::{
     ManifestMistake, ManifestMistakes, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,

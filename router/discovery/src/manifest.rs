@@ -24,6 +24,7 @@ mod resource;
 mod routing;
 
 pub(crate) use document::{Document, documents};
+pub(crate) use endpoints::{DELETION_COST, Readiness};
 pub use mistake::{ManifestMistake, ManifestMistakes, ManifestOrigin};
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;

@@ -16,10 +16,10 @@ use router_discovery::{ListedEndpoint, PoolControl, SightedDrain};
 use router_monitor::{Engine, Engines, Roster};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PoolDrain;
 use super::cluster::ClusterDrains;
 use super::ending::{DrainEnding, OtherPickers};
 use super::pickers::Pickers;
+use super::{PoolDrain, PoolName};
 
 /// How often the drained engines are looked at, besides when the pool or the scorers' news change.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -138,6 +138,26 @@ impl DrainFollower {
             return vec![view.pool.clone()];
         }
         view.pools.iter().map(|pool| pool.pool.clone()).collect()
+    }
+
+    /// The id of this picker, and those of the pool's other pickers that a scorer hears. `None` if this
+    /// picker has scorers, and none of them knows all pickers.
+    pub(crate) fn pickers_of(&self, pool: &str) -> Option<(u64, Vec<u64>)> {
+        let news = self.cluster.news();
+        let pickers = Pickers::of(&news);
+        if self.has_scorers && !pickers.is_complete {
+            return None;
+        }
+
+        let own_id = self.cluster.member.id();
+        let pool = PoolName {
+            cluster: self.cluster_name.clone(),
+            name: pool.to_owned(),
+        };
+        let others = pickers
+            .of_pool(&pool, None)
+            .filter(|picker| picker.is_joined() && picker.id != own_id);
+        Some((own_id, others.map(|picker| picker.id).collect()))
     }
 
     /// The store's drains of this picker's pools; `None` until any scorer has been heard.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::KubernetesSettings;
 use super::follow::Object;
 use crate::manifest::{
-    InferencePool, Kind, ManifestMistake, ManifestMistakes, PoolGroup, PoolRules, Resolved,
-    ResolvedEndpoint, Resource, ResourceName, Spec, endpoints_of, rules_of,
+    InferencePool, Kind, ManifestMistake, ManifestMistakes, PoolGroup, PoolRules, Readiness,
+    Resolved, ResolvedEndpoint, Resource, ResourceName, Spec, endpoints_of, rules_of,
 };
 
 /// The objects of the cluster that concern one pool.
@@ -238,6 +238,17 @@ impl Cluster {
             }
         }
         endpoints
+    }
+
+    /// The pods that are ready and not terminating, each with its annotated deletion cost.
+    pub(super) fn deletion_costs(&self) -> impl Iterator<Item = (&ResourceName, i32)> {
+        self.valid_resources()
+            .filter_map(|resource| match &resource.spec {
+                Spec::Pod(Some(pod)) if pod.readiness == Readiness::Ready => {
+                    Some((&resource.name, pod.deletion_cost))
+                }
+                _ => None,
+            })
     }
 
     fn valid_resources(&self) -> impl Iterator<Item = &Resource> {

@@ -1,4 +1,5 @@
-//! Owns the cluster state, publishes views, and verifies departures before it sends them.
+//! Owns the cluster state, publishes views, verifies departures before it sends them, and starts the
+//! patches of deletion costs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::KubernetesSettings;
 use super::cluster::Cluster;
+use super::deletion_costs::{CostEvent, CostWriter};
 use super::follow::{KindChange, KindFollower, Progress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
@@ -44,6 +46,7 @@ pub(super) fn start(
         cluster: Cluster::new(pool.clone(), &settings),
         resolved: Resolved::default(),
         tracker: DepartureTracker::new(settings.departure_grace),
+        costs: CostWriter::new(settings.deletion_costs.clone()),
         settings,
         client,
         pool,
@@ -98,6 +101,7 @@ struct ClusterDriver {
     started: u64,
     troubles: Troubles,
     checks: PodChecks,
+    costs: CostWriter,
 }
 
 struct RunningFollower {
@@ -126,6 +130,10 @@ impl ClusterDriver {
                 }
                 _ = ticks.tick() => self.check_departures(),
                 (gone, verdict) = self.checks.next() => self.on_verdict(gone, &verdict),
+                event = self.costs.next() => match event {
+                    CostEvent::RoundDue => self.patch_deletion_costs(),
+                    CostEvent::RoundEnded => self.publish_troubles(),
+                },
             }
         }
     }
@@ -244,12 +252,32 @@ impl ClusterDriver {
         set_pool_trouble(&mut self.troubles.missing_pool, self.cluster.missing_pool());
         self.publisher.status(|status| {
             status.stale = self.troubles.stale();
-            status.troubles = self.troubles.others();
+            status.troubles = self.other_troubles();
             status.last_error = self.mistakes.clone();
             if has_new_mistakes {
                 status.refused = status.refused.saturating_add(1);
             }
         });
+    }
+
+    fn publish_troubles(&self) {
+        self.publisher
+            .status(|status| status.troubles = self.other_troubles());
+    }
+
+    /// The problems that do not make the list of endpoints stale.
+    fn other_troubles(&self) -> Vec<Trouble> {
+        let mut troubles = self.troubles.others();
+        troubles.extend(self.costs.trouble.clone());
+        troubles
+    }
+
+    /// A stale watch would not show the patches, and every round would repeat them.
+    fn patch_deletion_costs(&mut self) {
+        if self.is_up_to_date() {
+            let pods = self.api(Kind::Pod);
+            self.costs.start_round(pods, self.cluster.deletion_costs());
+        }
     }
 
     /// Passes the present endpoints to the tracker. If they are unknown, restarts its grace periods
@@ -360,7 +388,6 @@ impl Troubles {
             .cloned()
     }
 
-    /// The problems that do not make the list of endpoints stale.
     fn others(&self) -> Vec<Trouble> {
         self.by_kind
             .iter()

@@ -72,7 +72,7 @@ pub(super) struct Object {
 }
 
 /// Why a list or a watch failed.
-enum Fault {
+pub(super) enum Fault {
     /// 404: the API server does not know the kind.
     Absent,
     /// 410: the resource version is too old to watch from.
@@ -369,7 +369,7 @@ pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> Read 
     read_object(&value, origin, namespace)
 }
 
-async fn with_timeout<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, Fault> {

@@ -18,6 +18,8 @@ const ACTIVE_PORTS: [&str; 2] = [
     "llm-d.ai/active-ports",
     "inference.networking.k8s.io/active-ports",
 ];
+/// The annotation by which a ReplicaSet chooses the pods that it removes.
+pub(crate) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// An engine that a manifest names.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,6 +35,8 @@ pub(crate) struct EngineAddress {
     /// Empty unless a pod has one.
     pub(crate) pod_uid: String,
     pub(crate) readiness: Readiness,
+    /// The pod's [`DELETION_COST`]. Endpoints lack it, so that a patch of it changes no view.
+    pub(crate) deletion_cost: i32,
 }
 
 /// Of two pods at one address, the one with the greater readiness counts.
@@ -88,6 +92,7 @@ fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
             labels,
             pod_uid: String::new(),
             readiness: Readiness::Ready,
+            deletion_cost: 0,
         })
     })
 }
@@ -121,7 +126,9 @@ pub(super) fn pod(
     let labels = metadata.optional("labels").labels();
     let uid = metadata.optional("uid").value().and_then(Value::as_str);
     let pod_uid = uid.unwrap_or_default().to_owned();
-    let active_ports = active_ports(&metadata.optional("annotations"));
+    let annotations = metadata.optional("annotations");
+    let active_ports = active_ports(&annotations);
+    let deletion_cost = deletion_cost(&annotations).unwrap_or(0);
 
     pod.optional("status").fields(|status| {
         status.allow_others();
@@ -151,6 +158,7 @@ pub(super) fn pod(
             labels,
             pod_uid,
             readiness,
+            deletion_cost,
         })
     })
 }
@@ -166,6 +174,10 @@ fn is_ready(conditions: &ManifestNode<'_>, origin: &ManifestOrigin) -> bool {
         // A pod in a file may omit the condition and then counts as ready.
         None => !matches!(origin, ManifestOrigin::Object { .. }),
     }
+}
+
+fn deletion_cost(annotations: &ManifestNode<'_>) -> Option<i32> {
+    annotations.value()?[DELETION_COST].as_str()?.parse().ok()
 }
 
 fn active_ports(annotations: &ManifestNode<'_>) -> Option<Vec<u16>> {

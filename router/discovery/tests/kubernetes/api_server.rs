@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Value, json};
@@ -52,6 +52,9 @@ pub(crate) struct Store {
     pub(crate) watched: Vec<(String, u64)>,
     /// The last bookmark that was sent, by resource.
     pub(crate) bookmarks: BTreeMap<String, u64>,
+    /// The patches that were asked for, refused ones too, each with its object's name.
+    pub(crate) patches: Vec<(String, Value)>,
+    pub(crate) forbids_patches: bool,
 }
 
 /// What requests share.
@@ -122,7 +125,7 @@ impl ApiServer {
             .route("/api/v1/namespaces/{namespace}/{plural}", get(core_list))
             .route(
                 "/api/v1/namespaces/{namespace}/{plural}/{name}",
-                get(core_get),
+                get(core_get).patch(core_patch),
             )
             .route(
                 "/apis/{group}/{version}/namespaces/{namespace}/{plural}",
@@ -290,6 +293,35 @@ async fn core_get(
             &format!("{name:?} not found"),
         ),
     }
+}
+
+/// Takes only merge patches of annotations.
+async fn core_patch(
+    State(shared): State<Shared>,
+    Path((namespace, plural, name)): Path<(String, String, String)>,
+    headers: HeaderMap,
+    axum::Json(patch): axum::Json<Value>,
+) -> Response {
+    assert_eq!(headers["content-type"], "application/merge-patch+json");
+    let mut store = shared.store();
+    store.patches.push((name.clone(), patch.clone()));
+    if store.forbids_patches {
+        let message =
+            format!("{plural} {name:?} is forbidden: User \"picker\" cannot patch resource");
+        return status(StatusCode::FORBIDDEN, "Forbidden", &message);
+    }
+
+    let mut object = store.objects[&(plural, namespace, name)].clone();
+    let annotations = patch["metadata"]["annotations"].as_object();
+    for (key, value) in annotations.expect("annotations") {
+        object["metadata"]["annotations"][key] = value.clone();
+    }
+    store.apply(object.clone());
+
+    let version = store.version;
+    drop(store);
+    shared.changed.send_replace(version);
+    axum::Json(object).into_response()
 }
 
 async fn collection(

@@ -98,6 +98,17 @@ impl World {
         }
     }
 
+    /// Waits until the server has been asked for at least `count` patches, and returns all.
+    pub(crate) async fn patches(&self, count: usize) -> Vec<(String, Value)> {
+        let asked = async {
+            while self.server.read(|store| store.patches.len()) < count {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let _ = tokio::time::timeout(PATIENCE, asked).await;
+        self.server.read(|store| store.patches.clone())
+    }
+
     pub(crate) async fn departure(&mut self) -> Departure {
         let next = tokio::time::timeout(PATIENCE, self.departures.recv()).await;
         next.expect("a departure").expect("the source runs")

@@ -34,6 +34,15 @@ impl Roster {
         self.by_id.values()
     }
 
+    /// The rosters of `pools`, or this one if there is only one pool.
+    pub fn each_pool(self: &Arc<Self>) -> &[Arc<Self>] {
+        if self.pools.is_empty() {
+            std::slice::from_ref(self)
+        } else {
+            &self.pools
+        }
+    }
+
     /// Where a client's request may be sent: this cluster's engines, then its peers.
     pub fn destinations(&self) -> impl Iterator<Item = &Arc<Engine>> {
         self.engines.iter().chain(&self.peers)

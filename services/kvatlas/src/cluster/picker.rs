@@ -73,7 +73,7 @@ impl PoolParts {
     fn saturated_models(&self, roster: &Arc<Roster>) -> Vec<SaturatedModel> {
         let mut saturated = Vec::new();
 
-        for pool in rosters_of_pools(roster) {
+        for pool in roster.each_pool() {
             // A request may need an engine of each role.
             for engines in [&pool.engines, &pool.prefill] {
                 let models = self.saturated_among(engines).into_iter();
@@ -149,19 +149,11 @@ impl ListedPools {
     }
 }
 
-fn rosters_of_pools(roster: &Arc<Roster>) -> &[Arc<Roster>] {
-    if roster.pools.is_empty() {
-        std::slice::from_ref(roster)
-    } else {
-        &roster.pools
-    }
-}
-
 /// An engine is listed in each of its pools. Peers are listed once, in the first pool.
 fn split_by_pool(endpoints: Vec<EndpointListing>, roster: &Arc<Roster>) -> Vec<PickerPool> {
     let mut pools = Vec::new();
     let mut members = Vec::new();
-    for pool in rosters_of_pools(roster) {
+    for pool in roster.each_pool() {
         let engines = pool
             .engines
             .iter()

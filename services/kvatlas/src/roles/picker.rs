@@ -186,6 +186,13 @@ impl Picker {
             );
         }
 
+        if let Some(costs) = pool.deletion_costs {
+            let draining = process.draining.clone();
+            let is_stopping = move || draining.is_cancelled();
+            let sending = Arc::clone(&self.admin).send_deletion_costs(costs, is_stopping);
+            process.spawn_until_stop("deletion costs", sending);
+        }
+
         let (ready, readiness) = watch::channel(false);
         process.spawn_until_stop("readiness of the pool", async move {
             // The pool gets updates for as long as this task owns these two.

@@ -159,6 +159,7 @@ epp:
     group: null
     selector: {}
     ports: []
+    deletion_cost: false
   pools: {}
   cluster: null
   region: null

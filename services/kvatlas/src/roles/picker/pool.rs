@@ -9,12 +9,12 @@ use common_engine::Descriptions;
 use indexer_ingest::Monitor;
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    Departure, Discovery, EndpointLists, EstimatedRouting, FileSettings, KubernetesSettings,
-    PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting, follow_files,
-    follow_kubernetes, follow_several,
+    DeletionCosts, Departure, Discovery, EndpointLists, EstimatedRouting, FileSettings,
+    KubernetesSettings, PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting,
+    follow_files, follow_kubernetes, follow_several,
 };
 use router_monitor::Engines;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::Config;
@@ -34,6 +34,8 @@ pub(crate) struct Pool {
     pub(crate) discovery: Discovery,
     /// Endpoints that have left permanently; `None` if the source reports no departures.
     pub(crate) departures: Option<mpsc::Receiver<Departure>>,
+    /// Takes the costs that pods are annotated with; `None` without `epp.pool.deletion_cost`.
+    pub(crate) deletion_costs: Option<watch::Sender<DeletionCosts>>,
     /// What is known about each endpoint's engine.
     pub(crate) engines: Arc<Engines>,
     /// Keeps `engines` current until it is dropped.
@@ -67,7 +69,9 @@ impl Pool {
             named.push(peer.endpoint().context("epp.peers")?);
         }
 
-        let (discovery, departures) = follow_source(section, manifests).await?;
+        let deletion_costs = section.pool.deletion_cost.then(watch::Sender::default);
+        let (discovery, departures) =
+            follow_source(section, manifests, deletion_costs.as_ref()).await?;
         let resolver = Arc::new(SystemResolver);
         let (mut discovery, control) = PoolControl::start(discovery, named, resolver).await;
         lists.follow(control.clone(), &mut discovery);
@@ -79,6 +83,7 @@ impl Pool {
             engines,
             discovery,
             departures,
+            deletion_costs,
             control,
             ingestor: None,
             prompts_file: None,
@@ -122,9 +127,12 @@ impl Pool {
 async fn follow_source(
     section: &PickerSettings,
     manifests: Vec<PathBuf>,
+    deletion_costs: Option<&watch::Sender<DeletionCosts>>,
 ) -> Result<(Discovery, Option<mpsc::Receiver<Departure>>)> {
     let (discovery, departures) = if section.is_in_kubernetes() {
-        follow_cluster(section).await.context("epp.kubernetes")?
+        follow_cluster(section, deletion_costs)
+            .await
+            .context("epp.kubernetes")?
     } else if !manifests.is_empty() {
         follow_manifests(section, manifests)
             .await
@@ -148,10 +156,16 @@ fn pool_names(section: &PickerSettings) -> Vec<Option<&str>> {
     names
 }
 
-async fn follow_cluster(section: &PickerSettings) -> Result<FollowedSource> {
+async fn follow_cluster(
+    section: &PickerSettings,
+    deletion_costs: Option<&watch::Sender<DeletionCosts>>,
+) -> Result<FollowedSource> {
     let mut pools = Vec::new();
     for name in pool_names(section) {
-        let settings = kubernetes_settings(section, name.unwrap_or("pods"));
+        let settings = KubernetesSettings {
+            deletion_costs: deletion_costs.map(watch::Sender::subscribe),
+            ..kubernetes_settings(section, name.unwrap_or("pods"))
+        };
         pools.push(follow_kubernetes(settings).await?);
     }
     Ok(follow_several(pools))
