@@ -29,6 +29,10 @@ gives monitoring.enabled=true,size=replicated 'absent(up{namespace=\"' 'service=
 gives frontEnd=gateway 'epp.pool.selector={"app":"engine"}' 'resources: [pods]' tcp://q-events.
 gives frontEnd=gateway,discovery=dns q-engines:8000 'automountServiceAccountToken: false'
 gives 'frontEnd=gateway,config.epp.endpoints={a:1}' 'automountServiceAccountToken: false'
+gives frontEnd=gateway $'resources: [pods]\n  verbs: [get, list, watch]\n'
+gives modelServers.deletionCost=true $'resources: [pods]\n  verbs: [get, list, watch, patch]' \
+  --set=epp.pool.deletion_cost=true
+gives modelServers.deletionCost=true,discovery=dns 'deletionCost needs discovery=pods'
 gives size=replicated,router.replicas=0 'replicas: 0'
 gives size=replicated,router.replicas=null $'spec:\n  strategy:'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'
@@ -49,6 +53,8 @@ for group in a b; do
 done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
   'backend: redis' 'prefix: a'
+VALUES=../chart/examples/autoscaling/values.yaml gives size=replicated --set=epp.pool.deletion_cost=true \
+  'timeout: 10m' 'kind: ServiceMonitor' 'metadata.name":"monitoring"'
 VALUES=../chart/examples/prefill-decode/values.yaml gives size=replicated --set=gateway.hand_over=true
 gives gateway.disaggregatedPrefill=true 'disaggregatedPrefill needs frontEnd=gateway'
 gives gateway.disaggregatedPrefill=true,frontEnd=gateway,discovery=dns "needs the pods' labels"
