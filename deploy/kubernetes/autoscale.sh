@@ -90,6 +90,7 @@ simulated_engines() {
 }
 
 # NUMBER: has one conversation for as long as the file `users` has at least that number.
+# Answers are streamed, because the gateways learn the engines' speed from first tokens.
 user() {
   local messages body status
   messages="$(jq --null-input --compact-output --arg text "$1 $RANDOM $(seq -s ' ' "$first_prompt_words")" \
@@ -97,9 +98,10 @@ user() {
   messages="${messages%]}"
 
   while (($1 <= $(<"$work/users"))); do
-    body="{\"model\": \"$model\", \"max_tokens\": 16, \"messages\": $messages]}"
+    body="{\"model\": \"$model\", \"max_tokens\": 16, \"stream\": true, \"messages\": $messages]}"
     status="$(api services/q-epp:api/proxy/v1/chat/completions --header content-type:application/json \
       --data "$body" --output "$work/answer-$1" --write-out '%{http_code}')" || status=broken
+    [[ "$status" != 200 ]] || grep -qF '[DONE]' "$work/answer-$1" || status=incomplete
     echo "$status" >>"$work/statuses"
     [[ "$status" == 200 ]] || say "user $1: $status $(head -c 300 "$work/answer-$1")"
 

@@ -78,7 +78,7 @@ fn the_manifests_are_what_the_chart_gives() {
 }
 
 #[test]
-fn panels_and_alerts_ask_for_metrics_that_exist() {
+fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     let engine = engine();
     let peer = format!("ohio=http://127.0.0.1:{}", free_port());
     let gateway = Role::start(&[
@@ -130,13 +130,19 @@ fn panels_and_alerts_ask_for_metrics_that_exist() {
             rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
         })
     };
-    for file in ["panels.yaml", "alerts.yaml"] {
-        let text = fs::read_to_string(format!("{DEPLOY}/chart/files/{file}")).expect("readable");
+    for (file, names_min) in [
+        ("files/panels.yaml", 6),
+        ("files/alerts.yaml", 6),
+        ("examples/autoscaling/keda.yaml", 1),
+        ("examples/autoscaling/prometheus-adapter.yaml", 1),
+        ("examples/prefill-decode/keda.yaml", 2),
+    ] {
+        let text = fs::read_to_string(format!("{DEPLOY}/chart/{file}")).expect("readable");
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let is_metric =
             |word: &&str| word.starts_with("kvatlas_") || word.starts_with("inference_");
         let names: Vec<_> = words.filter(is_metric).collect();
-        assert!(names.len() > 5, "{file}");
+        assert!(names.len() >= names_min, "{file}");
         let missing: Vec<_> = names.into_iter().filter(|name| !is_there(name)).collect();
         assert!(missing.is_empty(), "{file}: no process has {missing:?}");
     }
