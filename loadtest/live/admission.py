@@ -30,13 +30,18 @@ class AgentTurn:
     cached_share: float
 
 
-def send_turn(prompt: str) -> AgentTurn:
+def send_turn(session: str, prompt: str) -> AgentTurn:
     began, refusals = time.monotonic(), 0
     while True:
         try:
             options: openai.types.chat.ChatCompletionStreamOptionsParam = {"include_usage": True}
             chunks = OPENAI.completions.create(
-                model=MODEL, prompt=prompt, max_tokens=REPLY_TOKENS, stream=True, stream_options=options
+                model=MODEL,
+                prompt=prompt,
+                max_tokens=REPLY_TOKENS,
+                stream=True,
+                stream_options=options,
+                extra_headers={"x-session-id": session},
             )
             usage = [chunk.usage for chunk in chunks if chunk.usage][-1]
         except openai.RateLimitError as refusal:
@@ -51,12 +56,13 @@ def send_turn(prompt: str) -> AgentTurn:
 
 def agent(until: float) -> list[AgentTurn]:
     turns: list[AgentTurn] = []
-    prompt = ""
+    session = prompt = ""
     while time.monotonic() < until:
         if len(turns) % TURNS_OF_A_SESSION == 0:
-            prompt = f"{uuid.uuid4().hex} {text(FIRST_WORDS)}"
+            session = uuid.uuid4().hex
+            prompt = f"{session} {text(FIRST_WORDS)}"
         prompt += f" {text(WORDS_OF_A_TURN)}"
-        turns.append(send_turn(prompt))
+        turns.append(send_turn(session, prompt))
     return turns
 
 

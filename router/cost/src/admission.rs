@@ -7,7 +7,7 @@
 //! | | |
 //! |---|---|
 //! | there is room | live contexts and its own fit into the caches |
-//! | little is at stake | the engines would keep up without their caches |
+//! | evictions are affordable | the engines would keep up without their caches |
 //! | there is time | few newcomers have been computed lately |
 //! | it has waited enough | longer for a prompt that costs more |
 //!
@@ -32,8 +32,8 @@ const CACHED_SHARE_MIN: f64 = 0.8;
 
 /// Holding begins if computing the cached contexts would take this multiple of the engines' time. It goes
 /// on down to the second figure, because turns are few while a collapsed fleet recovers.
-const STAKE_TO_BEGIN: f64 = 1.25;
-const STAKE_TO_GO_ON: f64 = 0.3;
+const SAVED_SHARE_TO_BEGIN: f64 = 1.25;
+const SAVED_SHARE_TO_GO_ON: f64 = 0.3;
 
 /// So many requests wait at each engine of a fleet that has collapsed.
 const COLLAPSED_WAITING: f64 = 3.0;
@@ -44,8 +44,8 @@ const ENTERING_SHARE_MAX: f64 = 0.2;
 /// A newcomer waits at most this many times as long as its prompt takes to compute.
 const WAIT_FACTOR: f64 = 60.0;
 
-/// One with a positive priority waits this many times less.
-const PRIORITY_DIVISOR: u32 = 4;
+/// One with a positive priority waits this many times less, and one with a negative priority more.
+const PRIORITY_FACTOR: u32 = 4;
 
 /// The first request of a conversation, or one whose context has been evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,9 +93,9 @@ impl Newcomer {
         let usual = Duration::from_secs_f64(seconds.min(WAIT_MAX.as_secs_f64()));
 
         match self.priority.cmp(&0) {
-            Ordering::Greater => usual / PRIORITY_DIVISOR,
+            Ordering::Greater => usual / PRIORITY_FACTOR,
             Ordering::Equal => usual,
-            Ordering::Less => WAIT_MAX,
+            Ordering::Less => WAIT_MAX.min(usual * PRIORITY_FACTOR),
         }
     }
 }
@@ -113,15 +113,15 @@ impl Demand {
 
     /// Whether the engines would fall behind if they lost the live contexts, or have already.
     fn depends_on_caches(&self, is_holding: bool) -> bool {
-        let stake_min = if is_holding {
-            STAKE_TO_GO_ON
+        let saved_share_min = if is_holding {
+            SAVED_SHARE_TO_GO_ON
         } else {
-            STAKE_TO_BEGIN
+            SAVED_SHARE_TO_BEGIN
         };
         let has_collapsed =
             self.work.lost > self.work.new && self.waiting >= COLLAPSED_WAITING * self.engines;
 
-        has_collapsed || self.time_share(self.work.continued) >= stake_min
+        has_collapsed || self.time_share(self.work.continued) >= saved_share_min
     }
 
     /// The share of the engines' time that goes into bringing conversations into the caches.

@@ -8,7 +8,7 @@ use crate::cost::mean;
 use crate::policy::Policy;
 use crate::sent::Usage;
 use crate::sent::work::WorkRates;
-use crate::speed::{PrefillSpeed, work};
+use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
 /// The shares of the caches and of the engines' time for prefill that the right number of engines uses. The
 /// rest is for the load that comes while further engines start.
@@ -80,18 +80,22 @@ impl Demand {
 
         let waiting_max = f64::from(policy.saturated_waiting.max(1));
         let occupation = |load: &Load| {
-            let by_cache = load.kv_usage / policy.saturated_kv_usage;
+            // Some engines count a reserved block as used.
+            let kv_usage = load.kv_usage.min(load.running.into());
+            let by_cache = kv_usage / policy.saturated_kv_usage;
             share(by_cache).max(share(f64::from(load.waiting) / waiting_max))
         };
         let running = mean(loads().map(|load| f64::from(load.running)));
+
+        let speed = PrefillSpeed::mean(usages().map(|usage| usage.speed));
+        let measured = PrefillThroughput::token_seconds(usages().map(|usage| usage.throughput));
 
         Self {
             engines,
             capacity: engines * mean(sizes),
             live_tokens: usages().map(|usage| usage.live_tokens).sum(),
             work: usages().map(|usage| usage.work).sum(),
-            token_seconds: PrefillSpeed::mean(usages().map(|usage| usage.speed))
-                .token_seconds(policy),
+            token_seconds: speed.token_seconds(policy).max(measured),
             ranks: members
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
@@ -107,6 +111,22 @@ impl Demand {
     pub fn without_new_prompts(mut self) -> Self {
         self.work.new = 0.0;
         self
+    }
+
+    /// What prefill engines would get, if there were any beside these.
+    #[must_use]
+    pub fn only_new_prompts(self) -> Self {
+        Self {
+            engines: self.engines,
+            ranks: self.ranks,
+            work: WorkRates {
+                new: self.work.new,
+                ..WorkRates::default()
+            },
+            token_seconds: self.token_seconds,
+            batch: self.batch,
+            ..Self::default()
+        }
     }
 
     /// Live contexts as a share of what caches and tiers hold; 0 if their size is unknown.

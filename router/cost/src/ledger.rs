@@ -155,12 +155,22 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         engines: impl Iterator<Item = E>,
         conversation: u64,
         request: &Newcomer,
-        now: Instant,
     ) -> bool {
         engines
             .filter_map(|engine| self.records.by_placement.get(&Placement::whole(engine)))
-            .filter_map(|record| record.previous_turn(conversation, request.prompt_tokens, now))
-            .any(|previous| request.continues(previous.tokens))
+            .filter_map(|record| record.context_tokens(conversation, request.prompt_tokens))
+            .any(|previous_tokens| request.continues(previous_tokens))
+    }
+
+    /// The context that a turn would continue stops counting everywhere, because it has been evicted. Returns
+    /// whether there was one.
+    pub fn forget_context(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> bool {
+        let mut had_context = false;
+        for record in self.records.by_placement.values_mut() {
+            let resumed = record.resume(conversation, prompt_tokens, now);
+            had_context |= resumed.replaced.is_some();
+        }
+        had_context
     }
 
     /// Whether an adapter is on the GPU there, by the engine's report and the requests since.

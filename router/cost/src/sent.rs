@@ -12,7 +12,7 @@ use crate::candidate::{Candidate, InFlight};
 use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, Conversations};
 use crate::sent::work::{RecentWork, WorkRates};
-use crate::speed::{PrefillSpeed, work};
+use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
 /// Limits of the timestamps. No usable load sample is older.
 const TIMESTAMPS_MAX: usize = 1024;
@@ -65,6 +65,7 @@ pub struct Usage {
     pub(crate) live_tokens: f64,
     pub(crate) work: WorkRates,
     pub(crate) speed: PrefillSpeed,
+    pub(crate) throughput: PrefillThroughput,
 }
 
 impl SentRequest {
@@ -138,6 +139,7 @@ pub struct SentRequests {
     /// When the endpoint began the oldest of `prefills`.
     computes_since: Option<Instant>,
     speed: PrefillSpeed,
+    throughput: PrefillThroughput,
     conversations: Conversations,
     work: RecentWork,
     adapters: SentAdapters,
@@ -186,15 +188,11 @@ impl SentRequests {
         (self.conversations.likely(), self.conversations.live_tokens)
     }
 
-    /// The context that [`resume`](Self::resume) would replace.
-    pub fn previous_turn(
-        &self,
-        conversation: u64,
-        prompt_tokens: u32,
-        now: Instant,
-    ) -> Option<PreviousTurn> {
+    /// The size of the context that a prompt most likely continues. Its request may still count as running,
+    /// as when its end is reported late.
+    pub(crate) fn context_tokens(&self, conversation: u64, prompt_tokens: u32) -> Option<u32> {
         self.conversations
-            .previous_turn(conversation, prompt_tokens, now)
+            .context_tokens(conversation, prompt_tokens)
     }
 
     pub fn usage(&mut self, now: Instant) -> Usage {
@@ -203,6 +201,7 @@ impl SentRequests {
             live_tokens: self.conversations.live_tokens,
             work: self.work.at(now),
             speed: self.speed,
+            throughput: self.throughput,
         }
     }
 
@@ -271,12 +270,17 @@ impl SentRequests {
     /// speed.
     pub fn first_token(&mut self, id: SentId, now: Instant) {
         let since = self.computes_since;
-        if let Some(prefill) = self.remove_prefill(id, now)
-            && id.deadline.is_none()
-            && !prefill.fetches
-            && since.is_none_or(|since| since <= prefill.sent_at)
-        {
-            let seconds = now.duration_since(prefill.sent_at).as_secs_f64();
+        let Some(prefill) = self.remove_prefill(id, now) else {
+            return;
+        };
+        if id.deadline.is_some() || prefill.fetches {
+            return;
+        }
+
+        let begun_at = since.map_or(prefill.sent_at, |since| since.max(prefill.sent_at));
+        let seconds = now.duration_since(begun_at).as_secs_f64();
+        self.throughput = self.throughput.after(prefill.work as f64, seconds);
+        if begun_at == prefill.sent_at {
             self.speed = self.speed.after(prefill.work as f64, seconds);
         }
     }

@@ -72,6 +72,37 @@ impl PrefillSpeed {
     }
 }
 
+/// The work that an engine gets through while it has prompts. Unlike [`PrefillSpeed`] it is also learnt
+/// from an engine that always has a queue, but only sums over many prompts mean anything.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct PrefillThroughput {
+    work: f64,
+    seconds: f64,
+}
+
+impl PrefillThroughput {
+    /// `seconds` have passed since the first token before, or since the prompt came.
+    #[must_use]
+    pub(crate) fn after(self, work: f64, seconds: f64) -> Self {
+        if work < PrefillSpeed::WORK_MIN {
+            return self;
+        }
+
+        let kept = 1.0 - 1.0 / PrefillSpeed::SAMPLES_MAX;
+        Self {
+            work: kept * self.work + work,
+            seconds: kept * self.seconds + seconds,
+        }
+    }
+
+    /// The time per token of [`work`] at several engines; 0 if nothing is known.
+    pub(crate) fn token_seconds(engines: impl Iterator<Item = Self> + Clone) -> f64 {
+        let work: f64 = engines.clone().map(|engine| engine.work).sum();
+        let seconds: f64 = engines.map(|engine| engine.seconds).sum();
+        seconds / work.max(1.0)
+    }
+}
+
 /// How fast an engine has decoded lately.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct DecodeSpeed {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    Backlog, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement, Policy,
+    Backlog, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement, Policy, PrefillEnd,
     SentRequest, SharedPrefix, WAIT_MAX,
 };
 
@@ -113,7 +113,8 @@ fn a_newcomer_waits_by_the_cost_of_its_prompt_and_by_its_priority() {
     assert_eq!(wait(10_000, 0), 70);
     assert_eq!(wait(CONTEXT, 0), 480);
     assert_eq!(wait(CONTEXT, 1), 120);
-    assert_eq!(wait(100, -1), 480);
+    assert_eq!(wait(10_000, -1), 280);
+    assert_eq!(wait(CONTEXT, -1), 480);
 }
 
 #[test]
@@ -153,6 +154,35 @@ fn idle_conversations_fade() {
     fleet.now += Duration::from_secs(200);
     assert_eq!(fleet.demand().live_share(), 0.0);
     assert_eq!(fleet.wait_of(NEWCOMER), 0);
+
+    fleet.now += Duration::from_secs(101);
+    fleet.load.kv_usage = 0.001;
+    assert_eq!(fleet.engines_needed(), 0.0);
+}
+
+#[test]
+fn the_speed_of_an_engine_that_always_has_a_queue_is_learnt() {
+    let mut fleet = Fleet::crowded(2);
+    let request = SentRequest {
+        prompt_tokens: 600,
+        is_streamed: true,
+        ..SentRequest::default()
+    };
+    let send = |_| fleet.ledger.send(Placement::whole(0), request, fleet.now);
+    let numbers: Vec<_> = (0..4).map(send).collect();
+
+    // Both prompts of a step get their first token at its end.
+    for (number, seconds) in numbers.into_iter().zip([2, 0, 2, 0]) {
+        fleet.now += Duration::from_secs(seconds);
+        let ledger = &mut fleet.ledger;
+        ledger.end_prefill(number, PrefillEnd::FirstToken, fleet.now);
+    }
+
+    let same_prompt = Newcomer {
+        prompt_tokens: 600,
+        ..NEWCOMER
+    };
+    assert_eq!(fleet.wait_of(same_prompt), 60);
 }
 
 #[test]
@@ -177,8 +207,7 @@ fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
             cached_tokens,
             ..NEWCOMER
         };
-        let ledger = &fleet.ledger;
-        ledger.is_continued(0..ENGINES, conversation, &turn, fleet.now)
+        fleet.ledger.is_continued(0..ENGINES, conversation, &turn)
     };
 
     assert!(is_continued(1, CONTEXT - 100));

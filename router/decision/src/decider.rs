@@ -13,16 +13,15 @@ use router_openai::{Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admit::{Admitter, WaitingCounts};
+use crate::admit::{Admitted, Admitter, WaitingCounts};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
 use crate::history::{History, Placement, saved_prompts};
-use crate::hold::{Hold, Holder};
+use crate::hold::{CacheGate, Reservation, WithoutRoom};
 use crate::live::{self, Backlogs, LiveParts, OtherPickers};
-use crate::needs::{self, ModelNeed};
-use crate::prefix::PrefixMatcher;
-use crate::request::Requirements;
+use crate::needs::{ModelNeed, Needs};
+use crate::prefix::{Matched, PrefixMatcher};
 use crate::{
     Decide, DecisionStats, EngineUse, KnownClient, PickerSettings, QueuedModel, RouteRequest,
     Routed, ScoreError, Scorers,
@@ -35,7 +34,7 @@ pub struct Decider {
     filter: Filter,
     matcher: PrefixMatcher,
     /// `None` without admission by cache.
-    holder: Option<Arc<Holder>>,
+    cache_gate: Option<Arc<CacheGate>>,
     chooser: Chooser,
     committer: Committer,
 
@@ -53,67 +52,111 @@ impl Decider {
     async fn run_steps(
         &self,
         pool: Option<usize>,
-        mut route: RouteRequest,
+        route: RouteRequest,
+        without_room: WithoutRoom,
         summary: &mut RequestSummary,
     ) -> Result<Routed, Refused> {
-        let demand_of = |needs: &Requirements| self.filter.demand(needs);
-        let mut hold: Option<Hold<'_>> = None;
-        let mut queued = Duration::ZERO;
+        let scoring = self.run_until_scored(pool, route, Duration::ZERO, summary);
+        let (mut request, mut matched) = scoring.await?;
 
-        loop {
-            // Parse the request, and queue it while its engines are saturated.
-            let parsing = self.matcher.parsing();
-            let admitting = self
-                .admitter
-                .admit(pool, route, parsing, queued, &self.filter);
-            let request = admitting.await?;
-            summary.note_admitted(&request);
+        // Hold a new or evicted conversation back while the caches are full.
+        let mut reservation = self.reserve_room(&request, &mut matched, without_room)?;
+        if let Some(reservation) = reservation.as_mut().filter(|room| room.is_waiting()) {
+            let queued = request.queue_time().unwrap_or_default();
+            let mut route = request.into_route();
+            drop(matched);
 
-            // Find the engines and peers that may serve it.
-            let shortlist = self.filter.shortlist(&request)?;
+            let waited = reservation.wait(queued, &self.filter).await?;
+            route.deadline += waited;
 
-            // Ask a scorer how much of the prompt each of them has cached.
-            let mut matched = self.matcher.match_prefix(&request, shortlist).await?;
-
-            // Hold a new or evicted conversation back while the caches are full. What is known of the
-            // engines is out of date after that, so the request begins again, once.
-            if hold.is_none()
-                && let Some(holder) = &self.holder
-                && let Some(newcomer) = self.chooser.newcomer(&request, &matched)
-            {
-                hold = holder.enter(&request, &mut matched, newcomer, &demand_of)?;
-            }
-            if let Some(hold) = hold.as_mut().filter(|hold| hold.is_waiting()) {
-                queued = request.queue_time().unwrap_or_default();
-                route = request.into_route();
-                drop(matched);
-
-                let waited = hold.wait(queued, &demand_of).await?;
-                queued += waited;
-                route.deadline += waited;
-                continue;
-            }
-
-            // Take the one with the least cost, with its rank, P2P source and prefill engine.
-            let choice = self.chooser.choose(&request, &matched)?;
-            if let Some(hold) = hold {
-                hold.end();
-            }
-
-            // Record and report the choice, and tell the front end what to send.
-            let requester = summary.take_requester();
-            return Ok(self.committer.commit(request, requester, matched, choice));
+            // What was known of the engines is out of date. The box keeps this rare future from enlarging
+            // that of every request.
+            let scoring = self.run_until_scored(pool, route, queued + waited, summary);
+            (request, matched) = Box::pin(scoring).await?;
         }
+
+        // Take the engine with the least cost, with its rank, P2P source and prefill engine.
+        let choice = self.chooser.choose(&request, &matched)?;
+        if let Some(reservation) = reservation {
+            reservation.end();
+        }
+
+        // Record and report the choice, and tell the front end what to send.
+        let requester = summary.take_requester();
+        Ok(self.committer.commit(request, requester, matched, choice))
+    }
+
+    /// The first three steps, for a request that has been `queued` for so long.
+    async fn run_until_scored(
+        &self,
+        pool: Option<usize>,
+        route: RouteRequest,
+        queued: Duration,
+        summary: &mut RequestSummary,
+    ) -> Result<(Admitted<'_>, Matched), Refused> {
+        // Parse the request, and queue it while its engines are saturated.
+        let parsing = self.matcher.parsing();
+        let admitting = self
+            .admitter
+            .admit(pool, route, parsing, queued, &self.filter);
+        let request = admitting.await?;
+        summary.note_admitted(&request);
+
+        // Find the engines and peers that may serve it.
+        let shortlist = self.filter.shortlist(&request)?;
+
+        // Ask a scorer how much of the prompt each of them has cached.
+        let matched = self.matcher.match_prefix(&request, shortlist).await?;
+        Ok((request, matched))
+    }
+
+    /// `None` if the request needs no room in this cluster's caches. If it must leave for want of room, only
+    /// peers stay eligible.
+    fn reserve_room(
+        &self,
+        request: &Admitted<'_>,
+        matched: &mut Matched,
+        mut without_room: WithoutRoom,
+    ) -> Result<Option<Reservation<'_>>, Refused> {
+        let Some(gate) = &self.cache_gate else {
+            return Ok(None);
+        };
+        let Some(newcomer) = self.chooser.newcomer(request, matched) else {
+            return Ok(None);
+        };
+
+        let is_peer = |engine: &Arc<Engine>| engine.peer().is_some();
+        let destinations = &mut matched.eligible.decode;
+        if destinations.iter().any(is_peer) {
+            without_room = WithoutRoom::GoToPeer;
+        }
+
+        let reservation = gate.enter(request, newcomer, without_room, &self.filter)?;
+        if reservation.is_none() {
+            destinations.retain(is_peer);
+        }
+        Ok(reservation)
+    }
+
+    /// As [`Decide::decide`], but a request that would wait for room in the caches is refused. Its time until
+    /// the next try counts as a wait.
+    pub async fn decide_unheld(&self, route: RouteRequest) -> Result<Routed, Refused> {
+        self.decide_in(None, route, WithoutRoom::BeRefused).await
     }
 
     /// Runs the steps in a span, and reports a refusal. Without a `pool`, all engines count.
-    async fn decide_in(&self, pool: Option<usize>, route: RouteRequest) -> Result<Routed, Refused> {
+    async fn decide_in(
+        &self,
+        pool: Option<usize>,
+        route: RouteRequest,
+        without_room: WithoutRoom,
+    ) -> Result<Routed, Refused> {
         let span = info_span!(target: SPANS, "pick");
         adopt_parent(&span, |name| route.headers.get(name));
 
         let requester = Requester::of_route(&route);
         let mut summary = RequestSummary::new(&route.request_id, requester, route.arrived);
-        let steps = self.run_steps(pool, route, &mut summary);
+        let steps = self.run_steps(pool, route, without_room, &mut summary);
         let decision = steps.instrument(span).await;
 
         if let Err(refused) = &decision {
@@ -130,11 +173,11 @@ impl Decider {
         let admitter = Admitter::new(&settings, &engines, &stats, scorers.member().id(), &bell);
 
         let admitter = Arc::new(admitter);
-        let holder = Holder::new(&settings.flow_control, &history.in_flight, &stats).map(Arc::new);
-        let backlogs = own_backlogs(&engines, &admitter, holder.clone());
+        let cache_gate = CacheGate::new(&settings.flow_control, &history, &stats).map(Arc::new);
+        let backlogs = own_backlogs(&engines, &admitter, cache_gate.clone());
 
         let mut queues = Vec::from_iter(admitter.queue_topic());
-        queues.extend(holder.as_deref().map(Holder::waits_topic));
+        queues.extend(cache_gate.iter().flat_map(|gate| gate.topics()));
         let parts = LiveParts {
             engines: &engines,
             in_flight: &history.in_flight,
@@ -146,7 +189,7 @@ impl Decider {
 
         Self {
             admitter,
-            holder,
+            cache_gate,
             others,
             backlogs,
             filter: Filter::new(&settings, &engines, &history),
@@ -200,13 +243,18 @@ impl Decider {
     /// The requests that wait at this picker, by model.
     #[must_use]
     pub fn queued(&self) -> Vec<QueuedModel> {
-        count_waiting(&self.admitter, self.holder.as_deref()).by_model()
+        count_waiting(&self.admitter, self.cache_gate.as_deref()).by_model()
     }
 
     /// What the traffic of all pickers asks of the engines, by pool, model and role.
     #[must_use]
     pub fn needs(&self) -> Vec<ModelNeed> {
-        needs::of_all_pools(&self.engines.current(), &self.filter, &self.backlogs)
+        let needs = Needs {
+            filter: &self.filter,
+            backlogs: &self.backlogs,
+            expects_prefill: self.settings.transfers_kv || self.settings.always_prefill,
+        };
+        needs.of_all_pools(&self.engines.current())
     }
 
     /// The in-flight requests of this picker alone at an engine.
@@ -236,11 +284,11 @@ impl Decider {
     }
 }
 
-fn count_waiting(admitter: &Admitter, holder: Option<&Holder>) -> WaitingCounts {
+fn count_waiting(admitter: &Admitter, cache_gate: Option<&CacheGate>) -> WaitingCounts {
     let mut counts = WaitingCounts::default();
     admitter.visit_waiting(&mut |request| counts.add(&request));
-    if let Some(holder) = holder {
-        holder.visit_waiting(&mut |request| counts.add(&request));
+    if let Some(cache_gate) = cache_gate {
+        cache_gate.visit_waiting(&mut |request| counts.add(&request));
     }
     counts
 }
@@ -249,17 +297,16 @@ fn count_waiting(admitter: &Admitter, holder: Option<&Holder>) -> WaitingCounts 
 fn own_backlogs(
     engines: &Arc<Engines>,
     admitter: &Arc<Admitter>,
-    holder: Option<Arc<Holder>>,
+    cache_gate: Option<Arc<CacheGate>>,
 ) -> Backlogs {
     let engines = Arc::clone(engines);
     let admitter = Arc::clone(admitter);
 
     Backlogs::new(move || {
         let mut backlogs = Vec::new();
-        for (model, pool, backlog) in count_waiting(&admitter, holder.as_deref()).backlogs() {
+        for (model, pool, backlog) in count_waiting(&admitter, cache_gate.as_deref()).backlogs() {
             backlogs.push(ModelBacklog {
-                // A request that may go to any of several pools counts for the first.
-                pool: engines.of_pool(pool.or(Some(0))).view.pool.clone(),
+                pool: pool_name(&engines, pool, model),
                 model: model.to_owned(),
                 queued: backlog.queued,
                 held: backlog.held,
@@ -270,10 +317,23 @@ fn own_backlogs(
     })
 }
 
+/// A request that may go to any of several pools counts for the first that has its model.
+fn pool_name(engines: &Engines, pool: Option<usize>, model: &str) -> String {
+    let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
+    let with_model = || {
+        let roster = engines.current();
+        let mut pools = roster.pools.iter();
+        pools.position(|pool| pool.engines.iter().any(lists_model))
+    };
+
+    let index = pool.or_else(with_model).unwrap_or(0);
+    engines.of_pool(Some(index)).view.pool.clone()
+}
+
 #[async_trait]
 impl Decide for Decider {
     async fn decide(&self, route: RouteRequest) -> Result<Routed, Refused> {
-        self.decide_in(None, route).await
+        self.decide_in(None, route, WithoutRoom::Wait).await
     }
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {
@@ -299,7 +359,8 @@ struct PoolDecider {
 #[async_trait]
 impl Decide for PoolDecider {
     async fn decide(&self, route: RouteRequest) -> Result<Routed, Refused> {
-        self.decider.decide_in(Some(self.pool), route).await
+        let pool = Some(self.pool);
+        self.decider.decide_in(pool, route, WithoutRoom::Wait).await
     }
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {

@@ -7,6 +7,7 @@
 //! ```
 //! `rules.rs` says how to add a filter.
 
+mod absent_models;
 mod capacity;
 mod clusters;
 mod demand;
@@ -21,6 +22,7 @@ use router_cost::Policy;
 use router_monitor::{Engine, Engines};
 use router_openai::{Refused, RefusedKind};
 
+use self::absent_models::AbsentModels;
 use self::capacity::CapacityCounter;
 use self::clusters::ClusterFilter;
 use self::eligible_set::EligibleSets;
@@ -31,6 +33,7 @@ use crate::history::History;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
+pub(crate) use demand::Caches;
 pub use p2p_sources::EngineUse;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use shortlist::{Eligible, Shortlist};
@@ -43,8 +46,7 @@ pub(crate) struct Filter {
     drained_sources: DrainedSources,
     policy: Policy,
     always_prefill: bool,
-    /// `epp.flow_control.models`
-    configured_models: Vec<String>,
+    pub(crate) absent_models: AbsentModels,
 }
 
 impl Filter {
@@ -61,7 +63,7 @@ impl Filter {
             drained_sources: DrainedSources::new(&settings.fetch, Arc::clone(&history.in_flight)),
             policy: settings.policy,
             always_prefill: settings.always_prefill,
-            configured_models: settings.flow_control.models.clone(),
+            absent_models: AbsentModels::new(Arc::clone(engines), settings.model_names.clone()),
         }
     }
 
@@ -97,13 +99,18 @@ impl Supply for Filter {
         let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
 
         match Shortlist::new(self, &roster, requirements, None) {
-            Ok(list) if list.destinations.iter().all(lacks_model) && self.is_awaited(model) => {
+            Ok(list)
+                if list.destinations.iter().all(lacks_model)
+                    && self.absent_models.contains(model) =>
+            {
                 Capacity::NONE
             }
             Ok(shortlist) => counter.count(&shortlist, model),
             Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
             // The request waits, because an endpoint may still become ready.
-            Err(_) if roster.engines.is_empty() || self.is_awaited(model) => Capacity::NONE,
+            Err(_) if roster.engines.is_empty() || self.absent_models.contains(model) => {
+                Capacity::NONE
+            }
             // The request need not wait to be refused.
             Err(_) => Capacity::UNLIMITED,
         }
@@ -116,7 +123,7 @@ impl Supply for Filter {
 
         if roster.destinations().next().is_none() {
             Some(no_endpoint(&roster.view))
-        } else if roster.destinations().all(lacks_model) && self.is_awaited(model) {
+        } else if roster.destinations().all(lacks_model) && self.absent_models.contains(model) {
             Some(model_away(model))
         } else {
             None

@@ -3,56 +3,63 @@
 //!
 //! ```text
 //!  newcomer ── room, or a peer ──────────────▶ goes on
-//!     └──▶ queue ── room, or waited enough ──▶ begins again at step 1, and passes this step
-//!            └── full, or too late ──▶ 429; the next try keeps the time that it has waited
+//!     └──▶ queue ── room, or waited enough ──▶ steps 1 to 3 again, and goes on
+//!            └── full, or too late ──▶ 429; the next try keeps its age
 //! ```
 //! `router/cost` has the rule. Only the scorer knows whether a context is still cached, so this step
 //! cannot be part of flow control, which comes before any scoring.
 
+mod ages;
+mod evictions;
 mod queue;
-mod waits;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use router_cost::{ADMISSION_INTERVAL, Demand, Newcomer};
+use router_cost::Newcomer;
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
+use self::ages::Ages;
+use self::evictions::Evictions;
 use self::queue::{HeldQueue, HeldRequest};
-use self::waits::Waits;
 use crate::admit::{Admitted, Waiting};
-use crate::history::in_flight::InFlightTracker;
+use crate::filter::Filter;
+use crate::history::History;
 use crate::live::Topic;
-use crate::prefix::Matched;
-use crate::request::Requirements;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome};
 
-/// Sums up the engines that meet some requirements.
-pub(crate) type DemandOf<'a> = dyn Fn(&Requirements) -> Demand + Sync + 'a;
-
-pub(crate) struct Holder {
+pub(crate) struct CacheGate {
     settings: FlowControlSettings,
-    in_flight: Arc<InFlightTracker>,
     queue: Mutex<HeldQueue>,
-    waits: Waits,
-    /// The waiting request that holds this permit runs the loop for the whole queue.
+    ages: Ages,
+    evictions: Evictions,
+    /// The waiting request that has this permit runs the loop for the whole queue.
     dispatching: Semaphore,
     stats: Arc<DecisionStats>,
 }
 
-/// A newcomer's place in the queue, and then its room in the caches. Keep it until the request is in flight.
-pub(crate) struct Hold<'a> {
-    holder: &'a Holder,
+/// What a newcomer does if there is no room for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WithoutRoom {
+    Wait,
+    GoToPeer,
+    BeRefused,
+}
+
+/// A newcomer's position in the queue, and then its room in the caches. Keep it until the request is in
+/// flight.
+pub(crate) struct Reservation<'a> {
+    gate: &'a CacheGate,
     number: u64,
-    conversation: u64,
-    /// The first of the conversation's tries that has waited.
+    request_hash: u64,
+    /// When the first of the request's tries came.
     first_held_at: Instant,
     wait: Option<Wait>,
-    is_sent: bool,
+    is_used: bool,
 }
 
 struct Wait {
@@ -61,102 +68,101 @@ struct Wait {
     bytes: usize,
 }
 
-impl Holder {
+impl CacheGate {
     /// `None` without admission by cache.
     pub(crate) fn new(
         settings: &FlowControlSettings,
-        in_flight: &Arc<InFlightTracker>,
+        history: &History,
         stats: &Arc<DecisionStats>,
     ) -> Option<Self> {
         settings.by_cache.then(|| Self {
             settings: settings.clone(),
-            in_flight: Arc::clone(in_flight),
-            queue: Mutex::default(),
-            waits: Waits::default(),
+            queue: Mutex::new(HeldQueue::new()),
+            ages: Ages::default(),
+            evictions: Evictions::new(Arc::clone(&history.in_flight)),
             dispatching: Semaphore::new(1),
             stats: Arc::clone(stats),
         })
     }
 
-    pub(crate) fn waits_topic(&self) -> Box<dyn Topic> {
-        Box::new(self.waits.clone())
+    pub(crate) fn topics(&self) -> [Box<dyn Topic>; 2] {
+        [
+            Box::new(self.ages.clone()),
+            Box::new(self.evictions.clone()),
+        ]
     }
 
     pub(crate) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
         self.queue.lock().waiting().for_each(visit);
     }
 
-    /// Lets a newcomer pass, queues it, or refuses it because the queue is full. `None` if it needs no
-    /// room here, as when only peers are left in `matched`.
+    /// Reserves room for a newcomer, or does as `without_room` says. `None` if it is to go to a peer.
     pub(crate) fn enter(
         &self,
         request: &Admitted<'_>,
-        matched: &mut Matched,
         newcomer: Newcomer,
-        demand_of: &DemandOf<'_>,
-    ) -> Result<Option<Hold<'_>>, Refused> {
-        let Some(conversation) = request.hashes.conversation else {
-            return Ok(None);
-        };
+        without_room: WithoutRoom,
+        filter: &Filter,
+    ) -> Result<Option<Reservation<'_>>, Refused> {
         let now = Instant::now();
-        let first_held_at = self.waits.first_held_at(conversation).unwrap_or(now);
-        let bytes = request.route.body.as_ref().map_or(0, |body| body.len());
-        let (held, released) = HeldRequest::new(request, newcomer, first_held_at, bytes);
+        let request_hash = request.hashes.of_request();
+        let first_held_at = self.ages.first_held_at(request_hash).unwrap_or(now);
+        let reservation = |number, wait| Reservation {
+            gate: self,
+            number,
+            request_hash,
+            first_held_at,
+            wait,
+            is_used: false,
+        };
+
+        let caches = filter.caches(&request.requirements);
+        let (held, released) = HeldRequest::new(request, newcomer, &caches, first_held_at);
 
         // The demand is read under the lock, so that it has every request whose reservation has ended.
         let mut queue = self.queue.lock();
-        let demand = demand_of(&request.requirements);
-        let (number, wait) = if queue.may_pass(&held, &demand, now) {
-            (queue.reserve(&held), None)
-        } else if matched.eligible.keep_only_peers() {
+        if queue.may_pass(&held, &caches.demand(), now) {
+            return Ok(Some(reservation(queue.reserve(&held), None)));
+        }
+        if without_room == WithoutRoom::GoToPeer {
             return Ok(None);
-        } else {
-            self.forget_context(matched, conversation);
-            self.stats.queue.entered(bytes);
-            let Some(number) = queue.push(held, &self.settings) else {
-                let stats = &self.stats.queue;
-                stats.left(QueueOutcome::Full, bytes, Duration::ZERO);
-                self.waits.note_refused(conversation, first_held_at);
-                return Err(full());
-            };
+        }
+
+        if let Some(conversation) = request.hashes.conversation {
+            self.evictions.note(conversation, newcomer.prompt_tokens);
+        }
+
+        let bytes = held.bytes;
+        self.stats.queue.entered(bytes);
+        if without_room == WithoutRoom::Wait
+            && let Some(number) = queue.push(held, &self.settings)
+        {
             let wait = Wait {
                 released,
                 since: now,
                 bytes,
             };
-            (number, Some(wait))
-        };
-
-        Ok(Some(Hold {
-            holder: self,
-            number,
-            conversation,
-            first_held_at,
-            wait,
-            is_sent: false,
-        }))
-    }
-
-    /// An evicted context takes no room, and the wait that begins now is no part of its pause.
-    fn forget_context(&self, matched: &Matched, conversation: u64) {
-        let eligible = &matched.eligible;
-        let mut records = self.in_flight.lock();
-        for engine in eligible.decode.iter().chain(&eligible.prefill) {
-            records.resume(engine, conversation, matched.prompt.prompt_tokens);
+            return Ok(Some(reservation(number, Some(wait))));
         }
+
+        let stats = &self.stats.queue;
+        stats.left(QueueOutcome::Full, bytes, Duration::ZERO);
+        self.ages.note_refused(request_hash, first_held_at);
+        Err(full())
     }
 
     /// Releases waiting requests for as long as it is polled.
-    async fn dispatch(&self, demand_of: &DemandOf<'_>) -> Infallible {
+    async fn dispatch(&self, filter: &Filter) -> Infallible {
         let _permit = self.dispatching.acquire().await;
         loop {
-            sleep(ADMISSION_INTERVAL).await;
-            self.queue.lock().release(demand_of, Instant::now());
+            let next_pass_at = self.queue.lock().next_pass_at;
+            sleep_until(next_pass_at).await;
+            self.queue.lock().release(filter, Instant::now());
         }
     }
 }
 
-impl Hold<'_> {
+impl Reservation<'_> {
     pub(crate) fn is_waiting(&self) -> bool {
         self.wait.is_some()
     }
@@ -166,7 +172,7 @@ impl Hold<'_> {
     pub(crate) async fn wait(
         &mut self,
         queued: Duration,
-        demand_of: &DemandOf<'_>,
+        filter: &Filter,
     ) -> Result<Duration, Refused> {
         let Some(wait) = &mut self.wait else {
             return Ok(Duration::ZERO);
@@ -177,11 +183,11 @@ impl Hold<'_> {
             tokio::select! {
                 biased;
                 released = &mut wait.released => released,
-                never = self.holder.dispatch(demand_of) => match never {},
+                never = self.gate.dispatch(filter) => match never {},
             }
         };
 
-        let limit = self.holder.settings.timeout;
+        let limit = self.gate.settings.timeout;
         let (outcome, answer) = match timeout(limit.saturating_sub(queued), released).await {
             Ok(Ok(())) => (QueueOutcome::Admitted, Ok(wait.since.elapsed())),
             Ok(Err(_)) => (QueueOutcome::Full, Err(full())),
@@ -192,43 +198,43 @@ impl Hold<'_> {
         answer
     }
 
-    /// The request is in flight, so the conversation's wait is over.
+    /// The request is in flight, and takes its room itself.
     pub(crate) fn end(mut self) {
-        self.is_sent = true;
+        self.is_used = true;
     }
 
     fn leave(&mut self, outcome: QueueOutcome) {
         if let Some(wait) = self.wait.take() {
-            let stats = &self.holder.stats.queue;
+            let stats = &self.gate.stats.queue;
             stats.left(outcome, wait.bytes, wait.since.elapsed());
         }
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.holder.queue.lock().forget(self.number);
+        self.gate.queue.lock().forget(self.number);
         self.leave(QueueOutcome::ClientLeft);
 
-        let waits = &self.holder.waits;
-        if self.is_sent {
-            waits.note_admitted(self.conversation);
+        let ages = &self.gate.ages;
+        if self.is_used {
+            ages.note_admitted(self.request_hash);
         } else {
-            waits.note_refused(self.conversation, self.first_held_at);
+            ages.note_refused(self.request_hash, self.first_held_at);
         }
     }
 }
 
 fn full() -> Refused {
-    let message = "the engines' caches are full of other conversations, and as many requests wait as \
-                   may: try again, which keeps this conversation's place";
+    let message = "the engines' caches are full of other conversations, and this request cannot wait \
+                   here: try again, and its time so far will count";
     Refused::new(RefusedKind::Saturated, message)
 }
 
 fn expired(limit: Duration) -> Refused {
     let message = format!(
-        "the engines' caches had no room for another conversation for {limit:?}: try again, which \
-         keeps this conversation's place"
+        "the engines' caches had no room for another conversation for {limit:?}: try again, and \
+         this time will count"
     );
     Refused::new(RefusedKind::Saturated, message)
 }

@@ -8,7 +8,8 @@
 //! | samples | `live/samples.rs` | the metrics of the engines that this picker reads |
 //! | queue | `admit/flow_control.rs` | what waits here, and how many requests each tenant has |
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
-//! | waits | `hold/waits.rs` | for how long refused conversations have waited |
+//! | ages | `hold/ages.rs` | for how long refused requests have waited for room |
+//! | evictions | `hold/evictions.rs` | which contexts were found evicted |
 //!
 //! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
 

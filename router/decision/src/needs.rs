@@ -62,69 +62,104 @@ impl ModelNeed {
 /// The engines of each base model.
 type Groups = BTreeMap<String, Vec<Arc<Engine>>>;
 
-pub(crate) fn of_all_pools(
-    roster: &Arc<Roster>,
-    filter: &Filter,
-    backlogs: &Backlogs,
-) -> Vec<ModelNeed> {
-    let mut needs = Vec::new();
-    let mut awaited = filter.awaited_models();
-
-    let pools = match roster.pools.as_slice() {
-        [] => std::slice::from_ref(roster),
-        several => several,
-    };
-    for pool in pools {
-        // Nothing says in which pool a model without engines will appear, so it is listed with the first.
-        needs.extend(of_pool(
-            pool,
-            std::mem::take(&mut awaited),
-            filter,
-            backlogs,
-        ));
-    }
-    needs
+/// What the needs are computed from.
+pub(crate) struct Needs<'a> {
+    pub(crate) filter: &'a Filter,
+    pub(crate) backlogs: &'a Backlogs,
+    /// The settings provide for prefill engines, so that role has a need even without any.
+    pub(crate) expects_prefill: bool,
 }
 
-fn of_pool(
-    pool: &Roster,
-    awaited: Vec<String>,
-    filter: &Filter,
-    backlogs: &Backlogs,
-) -> Vec<ModelNeed> {
-    let prefill = pool.prefill.iter();
-    let prefill = by_model(prefill.filter(|engine| engine.endpoint.only_prefills()));
-    let mut decode = by_model(pool.engines.iter());
+impl Needs<'_> {
+    pub(crate) fn of_all_pools(&self, roster: &Arc<Roster>) -> Vec<ModelNeed> {
+        // A picker that has yet to read its pool must not say that no engine is needed.
+        if !roster.view.synced {
+            return Vec::new();
+        }
 
-    let waiting = backlogs.of_pool(&pool.view.pool);
-    let has_no_engine = |name: &&String| pool.engines.is_empty() || filter.is_awaited(name);
-    for name in awaited.iter().chain(waiting.keys().filter(has_no_engine)) {
-        decode.entry(name.clone()).or_default();
+        let mut needs = Vec::new();
+        for (index, pool) in roster.each_pool().iter().enumerate() {
+            let mut decode = by_model(pool.engines.iter());
+            let waiting = self.backlogs.of_pool(&pool.view.pool);
+
+            // Nothing says to which pool an absent model belongs, until requests wait for it there.
+            let absent_models = &self.filter.absent_models;
+            for model in absent_models.all() {
+                let is_asked = |name: &String| absent_models.own_name(name) == model;
+                if index == 0 || waiting.keys().any(is_asked) {
+                    decode.entry(model).or_default();
+                }
+            }
+            if decode.is_empty() {
+                decode.insert(String::new(), Vec::new());
+            }
+
+            needs.extend(self.of_pool(pool, &decode, &waiting));
+        }
+        needs
     }
 
-    let mut needs = Vec::new();
-    for (model, engines) in &decode {
-        let is_served = |name: &str| name == model || serves(engines, name, &decode);
-        let served = waiting.iter().filter(|(name, _)| is_served(name));
-        let backlog: Backlog = served.map(|(_, backlog)| *backlog).sum();
-
-        let need = |role, demand| ModelNeed {
-            pool: pool.view.pool.clone(),
-            model: model.clone(),
-            role,
-            demand,
-            backlog,
-        };
-        let demand = filter.demand_at(engines);
-        match prefill.get(model) {
-            None => needs.push(need(Role::Decode, demand)),
-            Some(prefill) => {
-                needs.push(need(Role::Decode, demand.without_new_prompts()));
-                needs.push(need(Role::Prefill, filter.demand_at(prefill)));
+    fn of_pool(
+        &self,
+        pool: &Roster,
+        decode: &Groups,
+        waiting: &BTreeMap<String, Backlog>,
+    ) -> Vec<ModelNeed> {
+        let mut backlogs = BTreeMap::<&str, Backlog>::new();
+        for (name, backlog) in waiting {
+            for model in self.models_serving(name, decode) {
+                *backlogs.entry(model).or_default() += *backlog;
             }
         }
+
+        let prefill = pool.prefill.iter();
+        let prefill = by_model(prefill.filter(|engine| engine.endpoint.only_prefills()));
+
+        let mut needs = Vec::new();
+        for (model, engines) in decode {
+            let mut add = |role, demand| {
+                needs.push(ModelNeed {
+                    pool: pool.view.pool.clone(),
+                    model: model.clone(),
+                    role,
+                    demand,
+                    backlog: backlogs.get(model.as_str()).copied().unwrap_or_default(),
+                });
+            };
+
+            let demand = self.filter.demand_at(engines);
+            if let Some(prefill) = prefill.get(model) {
+                add(Role::Decode, demand.without_new_prompts());
+                add(Role::Prefill, self.filter.demand_at(prefill));
+            } else {
+                add(Role::Decode, demand);
+                if self.expects_prefill {
+                    add(Role::Prefill, demand.only_new_prompts());
+                }
+            }
+        }
+        needs
     }
-    needs
+
+    /// The base models whose engines get the requests under a name, such as an adapter's.
+    fn models_serving<'g>(&self, name: &str, groups: &'g Groups) -> Vec<&'g str> {
+        let models_where = |holds: &dyn Fn(&str, &[Arc<Engine>]) -> bool| -> Vec<&str> {
+            let found = groups
+                .iter()
+                .filter(|(model, engines)| holds(model, engines));
+            found.map(|(model, _)| model.as_str()).collect()
+        };
+
+        let own_name = self.filter.absent_models.own_name(name);
+        let lists = |engine: &Arc<Engine>| engine.lists(name) == Some(true);
+        let named = models_where(&|model, engines| model == own_name || engines.iter().any(lists));
+        if !named.is_empty() {
+            return named;
+        }
+
+        // A name that nobody knows goes to any engine. It starts an absent model only if there is no other.
+        models_where(&|_, engines| !engines.is_empty() || groups.len() == 1)
+    }
 }
 
 fn by_model<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Groups {
@@ -142,12 +177,4 @@ fn by_model<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Groups {
         }
     }
     groups
-}
-
-/// Whether requests under this name go to `engines`. An adapter's go to the engines that list it, and
-/// those under a name that nobody knows go to any.
-fn serves(engines: &[Arc<Engine>], name: &str, all: &Groups) -> bool {
-    let lists = |engine: &Arc<Engine>| engine.lists(name) == Some(true);
-    let is_known = all.contains_key(name) || all.values().flatten().any(lists);
-    engines.iter().any(|engine| !is_known || lists(engine))
 }

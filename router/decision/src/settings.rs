@@ -127,6 +127,9 @@ pub struct PickerSettings {
     /// The front end sends the request to the prefill endpoint itself.
     #[serde(skip)]
     pub transfers_kv: bool,
+    /// From each name and alias of the section `models` to its model's name.
+    #[serde(skip)]
+    pub model_names: BTreeMap<String, String>,
     /// TLS towards scorers.
     #[serde(skip)]
     pub scorer_tls: ClientTls,
@@ -213,6 +216,7 @@ impl Default for PickerSettings {
             engine_kind: None,
             scrape: MonitorSettings::default(),
             serve: ServeSettings::default(),
+            model_names: BTreeMap::new(),
             scorer_tls: ClientTls::default(),
             scorer_token_file: None,
             name: String::new(),

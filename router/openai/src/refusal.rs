@@ -10,6 +10,8 @@
 //!   in a form or a query;
 //! - a scorer's errors refuse no request, because the picker then decides without scores.
 
+use std::time::Duration;
+
 use proto_api::{Failure, FailureKind};
 use serde_json::json;
 
@@ -19,8 +21,7 @@ const DROP_REASON: &str = "x-llm-d-request-dropped-reason";
 /// The preference by which llm-d's coordinator asks where a request would go.
 pub const RESERVE: &str = "reserve-endpoint";
 
-/// In seconds.
-const RETRY_AFTER: &str = "1";
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Why a request is not routed. Becomes an immediate response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -180,7 +181,7 @@ impl Immediate {
 
         let mut headers = vec![("content-type", "application/json".to_owned())];
         if refused.kind.is_transient() {
-            headers.push(("retry-after", RETRY_AFTER.to_owned()));
+            headers.push(("retry-after", RETRY_AFTER.as_secs().to_string()));
         }
         headers.extend(drop_reason.map(|reason| (DROP_REASON, reason.to_owned())));
 
@@ -222,7 +223,10 @@ impl From<Refused> for Failure {
             RefusedKind::BadRequest => {
                 return Self::of_field(FailureKind::InvalidArgument, "input", refused.message);
             }
-            RefusedKind::Saturated => FailureKind::Busy,
+            RefusedKind::Saturated => {
+                let busy = Self::new(FailureKind::Busy, refused.message);
+                return busy.with_retry_after(RETRY_AFTER);
+            }
             RefusedKind::Deadline => FailureKind::DeadlineExceeded,
             RefusedKind::Internal => FailureKind::Internal,
             _ => FailureKind::Unavailable,

@@ -99,7 +99,10 @@ impl Picks {
             let mut leader = None;
             for index in run {
                 let BatchItem { prompt, candidates } = &items[index];
-                results[index] = self.place(prompt, candidates, leader.as_deref()).await;
+                // A request that waited for room would keep the rest of the batch waiting.
+                let may_be_held = false;
+                let placing = self.place(prompt, candidates, leader.as_deref(), may_be_held);
+                results[index] = placing.await;
 
                 if leader.is_none()
                     && let Ok(placed) = &results[index]

@@ -21,6 +21,7 @@ use common_server::metrics::Registry;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::Decider;
 use router_discovery::{PoolControl, UnknownCandidates};
+use tokio::sync::Semaphore;
 
 use crate::candidates::{NamedCandidates, Resolved};
 use crate::prompt::Prompt;
@@ -46,6 +47,8 @@ pub struct Picks {
     named: NamedCandidates,
     tickets: Arc<Tickets>,
     takes_candidates: bool,
+    /// Picks that may wait for room in the caches. The remaining calls are for the turns that need none.
+    patient_picks: Semaphore,
 }
 
 impl Picks {
@@ -64,6 +67,7 @@ impl Picks {
         Self {
             named: NamedCandidates::new(pool, Arc::clone(decider.engines())),
             tickets,
+            patient_picks: Semaphore::new(PickService::CALLS_MAX * 3 / 4),
             takes_candidates: decider.settings().takes_candidates(),
             decider,
         }
@@ -93,7 +97,9 @@ impl Picks {
         let prompt = Prompt::read(request, rights.writes).await?;
         let resolved = self.resolve(candidates, rights).await?;
 
-        let placed = self.place(&prompt, &resolved, None).await?;
+        let permit = self.patient_picks.try_acquire();
+        let may_be_held = permit.is_ok();
+        let placed = self.place(&prompt, &resolved, None, may_be_held).await?;
         Ok(self.issue(placed))
     }
 

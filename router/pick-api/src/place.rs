@@ -25,18 +25,20 @@ struct Decided<'a> {
 }
 
 impl Picks {
-    /// A request with a `leader` goes to the leader's first endpoint, if that still takes it.
+    /// A request with a `leader` goes to the leader's first endpoint, if that still takes it. One that finds
+    /// no room in the caches is refused, unless it `may_be_held`.
     pub(crate) async fn place(
         &self,
         prompt: &Prompt,
         candidates: &Resolved,
         leader: Option<&[TicketEndpoint]>,
+        may_be_held: bool,
     ) -> Result<Placed, Failure> {
         let permit = self.tickets.permit(prompt.is_trusted)?;
         let request_id = prompt.request_id();
 
         if let Some([first, fallbacks @ ..]) = leader
-            && let Ok(routed) = self.decide(prompt, &request_id, only(first)).await
+            && let Ok(routed) = self.decide(prompt, &request_id, only(first), false).await
         {
             let decided = Decided {
                 request_id,
@@ -47,7 +49,7 @@ impl Picks {
         }
 
         let routed = self
-            .decide(prompt, &request_id, candidates.subset.clone())
+            .decide(prompt, &request_id, candidates.subset.clone(), may_be_held)
             .await?;
         let decided = Decided {
             request_id,
@@ -68,11 +70,16 @@ impl Picks {
         prompt: &Prompt,
         request_id: &str,
         subset: Subset,
+        may_be_held: bool,
     ) -> Result<Routed, Refused> {
         let roster = self.decider.engines().current();
         let timeout = self.decider.settings().serve.decision_timeout;
         let route = prompt.route(request_id.to_owned(), subset, &roster, timeout);
-        self.decider.decide(route).await
+        if may_be_held {
+            self.decider.decide(route).await
+        } else {
+            self.decider.decide_unheld(route).await
+        }
     }
 }
 

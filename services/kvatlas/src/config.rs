@@ -129,6 +129,14 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Section `epp`, with what a picker needs to know of the section `models`.
+    pub(crate) fn picker(&self) -> PickerSettings {
+        PickerSettings {
+            model_names: models::names(&self.models),
+            ..self.epp.clone()
+        }
+    }
+
     /// `epp.peers` without this cluster.
     pub(crate) fn peers(&self) -> impl Iterator<Item = &PeerSettings> {
         self.epp

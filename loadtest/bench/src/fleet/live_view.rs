@@ -118,6 +118,14 @@ impl LiveView {
         self.pickers.len()
     }
 
+    /// A turn is held back, so its evicted context stops counting. All pickers learn of that at once.
+    pub(crate) fn forget_context(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) {
+        for picker in 0..self.pickers() {
+            let ledger = self.ledger(picker, now);
+            ledger.forget_context(conversation, prompt_tokens, now);
+        }
+    }
+
     /// What a picker knows at `now`.
     pub(crate) fn ledger(&mut self, picker: usize, now: Instant) -> &mut Ledger<usize> {
         while let Some(next) = self.events.first_entry()

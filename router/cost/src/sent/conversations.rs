@@ -59,13 +59,6 @@ impl Context {
     fn own_tokens(&self) -> f64 {
         self.chance * f64::from(self.tokens - self.shared.tokens)
     }
-
-    fn as_previous_turn(&self) -> PreviousTurn {
-        PreviousTurn {
-            tokens: self.tokens,
-            shared: self.shared,
-        }
-    }
 }
 
 fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
@@ -130,18 +123,19 @@ impl Conversations {
         self.remove(id);
         Resumed {
             is_running,
-            replaced: Some(context.as_previous_turn()),
+            replaced: Some(PreviousTurn {
+                tokens: context.tokens,
+                shared: context.shared,
+            }),
         }
     }
 
-    pub(crate) fn previous_turn(
-        &self,
-        conversation: u64,
-        prompt_tokens: u32,
-        now: Instant,
-    ) -> Option<PreviousTurn> {
-        let (_, context) = self.replaced_by(conversation, prompt_tokens, now)?;
-        Some(context.as_previous_turn())
+    pub(crate) fn context_tokens(&self, conversation: u64, prompt_tokens: u32) -> Option<u32> {
+        self.contexts
+            .range(ids_of(conversation))
+            .filter(|(_, context)| context.may_grow_into(prompt_tokens))
+            .map(|(_, context)| context.tokens)
+            .min_by_key(|tokens| tokens.abs_diff(prompt_tokens))
     }
 
     fn replaced_by(

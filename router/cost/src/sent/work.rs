@@ -9,6 +9,9 @@ use crate::speed::work;
 /// The window of the moving average.
 const WINDOW_SECONDS: f64 = 60.0;
 
+/// After so many windows without a request the rates are 0, so that an idle fleet needs no engine.
+const WINDOWS_MAX: f64 = 5.0;
+
 /// Work in a second, in the unit of [`work`].
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct WorkRates {
@@ -33,7 +36,6 @@ impl RecentWork {
         let prompt = f64::from(request.prompt_tokens);
         let cached = f64::from(request.cached_tokens).min(prompt);
         let continued = f64::from(request.continued_tokens).min(prompt);
-        let shared = f64::from(request.shared.tokens).min(continued);
         let rate = |from: f64, to: f64| work(from.min(to), to) / WINDOW_SECONDS;
 
         self.rates = self.at(now);
@@ -41,14 +43,19 @@ impl RecentWork {
         if request.continued_tokens == 0 {
             self.rates.first += rate(cached, prompt);
         }
-        self.rates.continued += rate(shared, continued);
+        self.rates.continued += rate(0.0, continued);
         self.rates.lost += rate(cached, continued);
         self.noted_at = self.noted_at.max(Some(now));
     }
 
     pub(super) fn at(&self, now: Instant) -> WorkRates {
         let age = now.duration_since(self.noted_at.unwrap_or(now));
-        let kept = (-age.as_secs_f64() / WINDOW_SECONDS).exp();
+        let windows = age.as_secs_f64() / WINDOW_SECONDS;
+        if windows > WINDOWS_MAX {
+            return WorkRates::default();
+        }
+
+        let kept = (-windows).exp();
         WorkRates {
             new: kept * self.rates.new,
             first: kept * self.rates.first,

@@ -35,11 +35,15 @@ pub(super) fn find(
         priority: request.parsed.model.priority,
     };
 
+    // Without a scorer's answer, nothing shows that a context has been evicted.
+    let is_unscored = prompt.fallback.is_some() && prompt.scoring.is_none();
+    let mut turn = newcomer;
+    if is_unscored {
+        turn.cached_tokens = turn.prompt_tokens;
+    }
+
     let records = history.in_flight.lock();
-    let now = records.now;
     let ids = engines.iter().map(|engine| engine.id);
-    let is_continued = records
-        .ledger
-        .is_continued(ids, conversation, &newcomer, now);
+    let is_continued = records.ledger.is_continued(ids, conversation, &turn);
     (!is_continued).then_some(newcomer)
 }

@@ -1,4 +1,4 @@
-//! What the traffic asks of the eligible engines, and which models are waited for.
+//! What the traffic asks of a group of engines.
 
 use std::sync::Arc;
 
@@ -6,55 +6,61 @@ use router_cost::{Demand, Member};
 use router_monitor::Engine;
 
 use super::Filter;
+use super::eligible_set::{EligibleSet, Group};
 use crate::request::Requirements;
 
-impl Filter {
-    /// The demand at those engines of this cluster whose caches keep the request's conversation.
-    pub(crate) fn demand(&self, requirements: &Requirements) -> Demand {
-        let roster = self.engines.of_pool(requirements.pool);
-        let set = self.sets.get(&roster, requirements);
+/// Engines that are read under one lock, which every pick needs.
+const READ_AT_ONCE: usize = 32;
 
-        if self.always_prefill && !set.prefill.engines.is_empty() {
-            self.demand_at(&set.prefill.engines)
+/// The engines of this cluster in whose caches a request's conversation would stay.
+pub(crate) struct Caches<'a> {
+    filter: &'a Filter,
+    set: Arc<EligibleSet>,
+}
+
+impl Caches<'_> {
+    /// Equal for the same engines.
+    pub(crate) fn hash(&self) -> u64 {
+        self.group().hash()
+    }
+
+    pub(crate) fn demand(&self) -> Demand {
+        self.filter.demand_at(&self.group().engines)
+    }
+
+    fn group(&self) -> &Group {
+        if self.filter.always_prefill && !self.set.prefill.engines.is_empty() {
+            &self.set.prefill
         } else {
-            self.demand_at(&set.decode.engines)
+            &self.set.decode
+        }
+    }
+}
+
+impl Filter {
+    pub(crate) fn caches(&self, requirements: &Requirements) -> Caches<'_> {
+        let roster = self.engines.of_pool(requirements.pool);
+        Caches {
+            filter: self,
+            set: self.sets.get(&roster, requirements),
         }
     }
 
     pub(crate) fn demand_at(&self, engines: &[Arc<Engine>]) -> Demand {
-        let mut records = self.history.in_flight.lock();
-        let now = records.now;
-
         let mut members = Vec::with_capacity(engines.len());
-        for engine in engines {
-            let sample = engine.load();
-            members.push(Member {
-                load: sample.as_ref().map(|sample| sample.load),
-                ranks: sample.map_or(1, |sample| sample.ranks.len() as u32),
-                usage: records.ledger.usage(engine.id, now),
-            });
-        }
-        drop(records);
+        for some_engines in engines.chunks(READ_AT_ONCE) {
+            let mut records = self.history.in_flight.lock();
+            let now = records.now;
 
+            for engine in some_engines {
+                let sample = engine.load();
+                members.push(Member {
+                    load: sample.as_ref().map(|sample| sample.load),
+                    ranks: sample.map_or(1, |sample| sample.ranks.len() as u32),
+                    usage: records.ledger.usage(engine.id, now),
+                });
+            }
+        }
         Demand::of(&self.policy, &members)
-    }
-
-    /// The base models that no engine lists, although they are configured or have lately had engines.
-    pub(crate) fn awaited_models(&self) -> Vec<String> {
-        let mut names = self.engines.base_models_away();
-        names.extend(self.configured_models.iter().cloned());
-        names.retain(|name| self.is_awaited(name));
-        names
-    }
-
-    /// Whether the model is one of the [`awaited_models`](Self::awaited_models).
-    pub(crate) fn is_awaited(&self, model: &str) -> bool {
-        if !self.configured_models.iter().any(|name| name == model) {
-            return self.engines.away(model) == Some(true);
-        }
-
-        let roster = self.engines.current();
-        let mut engines = roster.engines.iter();
-        engines.all(|engine| engine.lists(model) != Some(true))
     }
 }

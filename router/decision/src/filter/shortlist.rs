@@ -260,16 +260,6 @@ impl<'a> Shortlist<'a> {
 }
 
 impl Eligible {
-    /// Leaves this cluster's engines out if a peer is eligible, and returns whether one is.
-    pub(crate) fn keep_only_peers(&mut self) -> bool {
-        let is_peer = |engine: &Arc<Engine>| engine.peer().is_some();
-        let has_peer = self.decode.iter().any(is_peer);
-        if has_peer {
-            self.decode.retain(is_peer);
-        }
-        has_peer
-    }
-
     /// The prefill engines to try if none of [`Self::prefill`] suits a decode engine that needs one.
     pub(crate) fn last_resort_prefill(&self, requirements: &Requirements) -> Vec<Arc<Engine>> {
         owned(rules::last_resort_prefill_engines(

@@ -3,36 +3,39 @@
 use std::cmp::Reverse;
 
 use hashbrown::HashMap;
-use router_cost::{Demand, Newcomer, OtherNewcomers};
+use router_cost::{ADMISSION_INTERVAL, Demand, Newcomer, OtherNewcomers};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::DemandOf;
 use crate::admit::{Admitted, Waiting};
+use crate::filter::{Caches, Filter};
 use crate::request::Requirements;
 use crate::{FlowControlSettings, stable_hash};
 
 pub(super) struct HeldRequest {
     requirements: Requirements,
     requirements_hash: u64,
+    /// [`Caches::hash`] at the last pass. Requests for different adapters compete for the same caches.
+    caches: u64,
     newcomer: Newcomer,
     first_held_at: Instant,
     /// The size of the body.
-    bytes: usize,
+    pub(super) bytes: usize,
     release: oneshot::Sender<()>,
 }
 
-#[derive(Default)]
 pub(super) struct HeldQueue {
     last_number: u64,
     /// In their order, each with its number.
     waiting: Vec<(u64, HeldRequest)>,
     /// By number: requests that may pass, and are not in flight yet.
-    reserved: HashMap<u64, Reservation>,
+    reserved: HashMap<u64, ReservedRoom>,
+    /// Kept here, because the request that runs the passes may leave before each of them.
+    pub(super) next_pass_at: Instant,
 }
 
-struct Reservation {
-    requirements_hash: u64,
+struct ReservedRoom {
+    caches: u64,
     tokens: u64,
 }
 
@@ -41,16 +44,17 @@ impl HeldRequest {
     pub(super) fn new(
         request: &Admitted<'_>,
         newcomer: Newcomer,
+        caches: &Caches<'_>,
         first_held_at: Instant,
-        bytes: usize,
     ) -> (Self, oneshot::Receiver<()>) {
         let (release, released) = oneshot::channel();
         let held = Self {
             requirements: request.requirements.clone(),
             requirements_hash: stable_hash(&request.requirements),
+            caches: caches.hash(),
             newcomer,
             first_held_at,
-            bytes,
+            bytes: request.route.body.as_ref().map_or(0, |body| body.len()),
             release,
         };
         (held, released)
@@ -61,21 +65,35 @@ impl HeldRequest {
         (Reverse(self.newcomer.priority), self.first_held_at)
     }
 
-    fn reservation(&self) -> Reservation {
-        Reservation {
-            requirements_hash: self.requirements_hash,
+    fn room(&self) -> ReservedRoom {
+        ReservedRoom {
+            caches: self.caches,
             tokens: self.newcomer.tokens(),
         }
     }
 }
 
 impl HeldQueue {
+    pub(super) fn new() -> Self {
+        Self {
+            last_number: 0,
+            waiting: Vec::new(),
+            reserved: HashMap::new(),
+            next_pass_at: Instant::now(),
+        }
+    }
+
+    /// Whether a request that has just come may pass. It does not overtake a higher priority.
     pub(super) fn may_pass(&self, request: &HeldRequest, demand: &Demand, now: Instant) -> bool {
-        let hash = request.requirements_hash;
-        let mut waiting = self.waiting.iter();
+        let mut waiting = self.waiting.iter().map(|(_, other)| other);
+        let first = waiting.find(|other| other.caches == request.caches);
+        if first.is_some_and(|first| first.newcomer.priority > request.newcomer.priority) {
+            return false;
+        }
+
         let others = OtherNewcomers {
-            reserved_tokens: self.reserved_tokens(hash),
-            are_held: waiting.any(|(_, other)| other.requirements_hash == hash),
+            reserved_tokens: self.reserved_tokens(request.caches),
+            are_held: first.is_some(),
         };
         let waited = now - request.first_held_at;
         request.newcomer.may_pass(demand, others, waited)
@@ -84,8 +102,7 @@ impl HeldQueue {
     /// Keeps room for a request that has not waited, and returns its number.
     pub(super) fn reserve(&mut self, request: &HeldRequest) -> u64 {
         self.last_number += 1;
-        self.reserved
-            .insert(self.last_number, request.reservation());
+        self.reserved.insert(self.last_number, request.room());
         self.last_number
     }
 
@@ -117,24 +134,29 @@ impl HeldQueue {
 
     /// Releases every request that may pass. A small one overtakes those that do not fit, whose wait is
     /// bounded anyway.
-    pub(super) fn release(&mut self, demand_of: &DemandOf<'_>, now: Instant) {
-        // By the hash of the requirements.
-        let mut groups: HashMap<u64, (Demand, OtherNewcomers)> = HashMap::new();
+    pub(super) fn release(&mut self, filter: &Filter, now: Instant) {
+        self.next_pass_at = now + ADMISSION_INTERVAL;
+        let mut by_requirements: HashMap<u64, Caches<'_>> = HashMap::new();
+        let mut by_caches: HashMap<u64, (Demand, OtherNewcomers)> = HashMap::new();
 
-        for (number, request) in std::mem::take(&mut self.waiting) {
-            let hash = request.requirements_hash;
-            let (demand, others) = groups.entry(hash).or_insert_with(|| {
+        for (number, mut request) in std::mem::take(&mut self.waiting) {
+            let caches = by_requirements
+                .entry(request.requirements_hash)
+                .or_insert_with(|| filter.caches(&request.requirements));
+            request.caches = caches.hash();
+
+            let (demand, others) = by_caches.entry(request.caches).or_insert_with(|| {
                 let others = OtherNewcomers {
-                    reserved_tokens: self.reserved_tokens(hash),
+                    reserved_tokens: self.reserved_tokens(request.caches),
                     are_held: true,
                 };
-                (demand_of(&request.requirements), others)
+                (caches.demand(), others)
             });
 
             let waited = now - request.first_held_at;
             if request.newcomer.may_pass(demand, *others, waited) {
                 others.reserved_tokens += request.newcomer.tokens();
-                self.reserved.insert(number, request.reservation());
+                self.reserved.insert(number, request.room());
                 // This fails if the client has just left. Its reservation is dropped next.
                 let _ = request.release.send(());
             } else {
@@ -158,11 +180,11 @@ impl HeldQueue {
         })
     }
 
-    fn reserved_tokens(&self, requirements_hash: u64) -> u64 {
+    fn reserved_tokens(&self, caches: u64) -> u64 {
         self.reserved
             .values()
-            .filter(|reserved| reserved.requirements_hash == requirements_hash)
-            .map(|reserved| reserved.tokens)
+            .filter(|room| room.caches == caches)
+            .map(|room| room.tokens)
             .sum()
     }
 }

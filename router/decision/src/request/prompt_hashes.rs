@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::ParsedRequest;
 use super::checkpoints::{Checkpoints, Part};
-use crate::RouteRequest;
+use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
 use router_openai::{Member, Turn};
 
@@ -97,6 +97,12 @@ impl PromptHashes {
     pub(crate) fn to_remember(&self) -> Vec<u64> {
         let prefixes = self.prefixes.iter().map(|prefix| prefix.hash);
         prefixes.chain(self.conversation).collect()
+    }
+
+    /// The same for all tries of one request, on every picker.
+    pub(crate) fn of_request(&self) -> u64 {
+        let whole = self.prefixes.last().map(|prefix| prefix.hash);
+        stable_hash(&(self.conversation, whole))
     }
 
     /// The hash of the longest prefix that covers at most this share of the prompt; 0 if there is none.

@@ -14,9 +14,6 @@ pub struct FlowControlSettings {
     /// Whether new and evicted conversations [wait](picking.md#admission-by-cache) while live ones fill the
     /// caches. It does not need `enabled`.
     pub by_cache: bool,
-    /// Models whose requests wait while they have no engine, so that they can
-    /// [scale from zero](autoscaling.md#from-zero).
-    pub models: Vec<String>,
     /// Requests of one tenant that this picker has at engines at a time; more wait.
     pub tenant_requests: Option<NonZeroU32>,
     /// Requests of one tenant that all pickers of the pool have at engines at a time; more wait.
@@ -36,7 +33,6 @@ impl Default for FlowControlSettings {
         Self {
             enabled: false,
             by_cache: false,
-            models: Vec::new(),
             tenant_requests: None,
             cluster_tenant_requests: None,
             requests: 5_000,
@@ -58,11 +54,6 @@ impl FlowControlSettings {
             {
                 mistakes.push(name, limit, "epp.flow_control.enabled: true beside it");
             }
-        }
-
-        if !self.models.is_empty() && !self.enabled {
-            let models = self.models.join(", ");
-            mistakes.push("models", models, "epp.flow_control.enabled: true beside it");
         }
 
         mistakes.at_least_one(&[("requests", self.requests)]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::Hub;
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
     Decide, FlowControlSettings, ModelNeed, PickerSettings, RequestEvent, Role, RouteRequest,
@@ -14,7 +14,7 @@ use router_discovery::{PoolView, Strategy, TrackingRouting};
 use router_monitor::{EngineLoad, Outcome};
 use router_openai::{Refused, RefusedKind};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::eventually;
 use crate::live_view::{hear_each_other, joined};
@@ -43,6 +43,9 @@ async fn pickers(count: usize, flow_control: FlowControlSettings) -> Vec<Picker>
         ..PickerSettings::default()
     };
     settings.policy.prefill_rate = 100;
+    for model in ["m", "rare"] {
+        settings.model_names.insert(model.into(), model.into());
+    }
 
     let picker = |_| joined(&hub, view.clone(), settings.clone());
     let pickers: Vec<_> = (0..count).map(picker).collect();
@@ -154,7 +157,46 @@ async fn room_for_one_admits_one_and_a_full_queue_refuses() {
     let message = |at: usize| outcomes[at].as_ref().unwrap_err().to_string();
     assert_eq!(outcomes[0].as_ref().ok(), Some(&5));
     assert!(message(1).contains("no room for another conversation"));
-    assert!(message(2).contains("as many requests wait as may"));
+    assert!(message(2).contains("cannot wait here"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_is_noticed_while_waiting_clients_keep_leaving() {
+    let pickers = crowded(1, by_cache()).await;
+    let impatient = |number: u32| {
+        let serving = serve(&pickers[0], "impatient");
+        timeout(Duration::from_millis(50) * number, serving)
+    };
+    let growing = async {
+        sleep(Duration::from_secs(1)).await;
+        set_cache(&pickers, 100 * LARGE_CACHE);
+    };
+
+    let leaving = join_all((1..100).map(impatient));
+    let (_, waited, ()) = join3(leaving, serve(&pickers[0], "patient"), growing).await;
+    assert_eq!(waited.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_may_not_be_held_is_refused_and_ages_between_its_tries() {
+    let pickers = crowded(1, by_cache()).await;
+    let began = Instant::now();
+
+    let decider = &pickers[0].decider;
+    while decider.decide_unheld(chat("m", "new")).await.is_err() {
+        assert!(began.elapsed().as_secs() < 600, "it has starved");
+        sleep(Duration::from_secs(100)).await;
+    }
+    assert_eq!(began.elapsed().as_secs(), 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_passes_while_the_one_before_it_is_still_in_flight() {
+    let pickers = crowded(1, by_cache()).await;
+    let decider = &pickers[0].decider;
+
+    let _running = decider.decide(chat("m", "resident")).await.ok().unwrap();
+    assert!(decider.decide_unheld(chat("m", "resident")).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,7 +221,6 @@ async fn every_picker_needs_engines_for_what_waits_at_any() {
 async fn a_configured_model_without_engines_is_waited_for() {
     let flow_control = FlowControlSettings {
         enabled: true,
-        models: vec!["rare".to_owned()],
         ..FlowControlSettings::default()
     };
     let pickers = pickers(1, flow_control).await;

@@ -5,7 +5,7 @@ use std::fmt;
 use axum::body::Bytes;
 use axum::extract::Query;
 use axum::extract::rejection::{BytesRejection, QueryRejection};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
@@ -161,7 +161,13 @@ impl IntoResponse for HttpFailure {
         let Self(failure) = self;
         let status = StatusCode::from_u16(failure.kind.http_status())
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        error_response(status, &failure.message, failure.field.as_deref())
+        let mut response = error_response(status, &failure.message, failure.field.as_deref());
+
+        if let Some(after) = failure.retry_after {
+            let seconds = after.as_secs_f64().ceil() as u64;
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        }
+        response
     }
 }
 

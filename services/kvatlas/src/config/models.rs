@@ -187,6 +187,17 @@ impl HubSection {
     }
 }
 
+/// From each name and alias to its model's name.
+pub(super) fn names(models: &[ModelSection]) -> BTreeMap<String, String> {
+    let mut names = BTreeMap::new();
+    for model in models {
+        for name in std::iter::once(&model.name).chain(&model.aliases) {
+            names.insert(name.clone(), model.name.clone());
+        }
+    }
+    names
+}
+
 pub(super) fn check(models: &[ModelSection], mistakes: &mut Mistakes) {
     let mut names = BTreeSet::new();
     for (index, model) in models.iter().enumerate() {

@@ -58,7 +58,7 @@ impl EppRole {
         scorers: Scorers,
         process: &Process,
     ) -> Result<Self> {
-        let section = &config.epp;
+        let section = &config.picker();
         let streams = Arc::new(StreamStats::default());
         let picker = Picker::build(section, pool, scorers, Some(&streams), process)?;
 

@@ -89,7 +89,7 @@ impl GatewayRole {
         let epp = PickerSettings {
             choices: CHOICES,
             transfers_kv: section.hand_over || !config.epp.prefill_endpoints.is_empty(),
-            ..config.epp.clone()
+            ..config.picker()
         };
         let engines = Arc::clone(&pool.engines);
         let picker = Picker::build(&epp, pool, scorers, None, process)?;

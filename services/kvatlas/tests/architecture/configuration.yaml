@@ -187,7 +187,6 @@ epp:
   flow_control:
     enabled: false
     by_cache: false
-    models: []
     tenant_requests: null
     cluster_tenant_requests: null
     requests: 5000

@@ -135,18 +135,20 @@ impl Pickers {
         let picker = self.routed % self.view.pickers();
         let ledger = self.view.ledger(picker, now);
         let engines = 0..arrival.engines.len();
-        if ledger.is_continued(engines.clone(), request.conversation, &newcomer, now) {
+        if ledger.is_continued(engines, request.conversation, &newcomer) {
             return false;
-        }
-        for placement in engines.map(Placement::whole) {
-            ledger.resume(placement, request.conversation, request.prompt_tokens, now);
         }
 
         let demand = self.demand(picker, arrival.moment());
         let holds = |held: &mut HeldRequests| {
             held.holds(arrival.number, picker, newcomer, &demand, arrival.now)
         };
-        self.held.as_mut().is_some_and(holds)
+        let is_held = self.held.as_mut().is_some_and(holds);
+        if is_held {
+            let view = &mut self.view;
+            view.forget_context(request.conversation, request.prompt_tokens, now);
+        }
+        is_held
     }
 
     /// A request that has waited for cache is not queued again for flow control.
