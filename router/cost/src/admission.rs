@@ -32,8 +32,8 @@ const CACHED_SHARE_MIN: f64 = 0.8;
 
 /// Holding begins if computing the cached contexts would take this multiple of the engines' time. It goes
 /// on down to the second figure, because turns are few while a collapsed fleet recovers.
-const SAVED_SHARE_TO_BEGIN: f64 = 1.25;
-const SAVED_SHARE_TO_GO_ON: f64 = 0.3;
+const SAVED_SHARE_TO_BEGIN: f64 = 2.0;
+const SAVED_SHARE_TO_GO_ON: f64 = 0.6;
 
 /// So many requests wait at each engine of a fleet that has collapsed.
 const COLLAPSED_WAITING: f64 = 3.0;
@@ -118,8 +118,8 @@ impl Demand {
         } else {
             SAVED_SHARE_TO_BEGIN
         };
-        let has_collapsed =
-            self.work.lost > self.work.new && self.waiting >= COLLAPSED_WAITING * self.engines;
+        let is_behind = self.is_overfilled || self.waiting >= COLLAPSED_WAITING * self.engines;
+        let has_collapsed = is_behind && self.work.lost > self.work.new;
 
         has_collapsed || self.time_share(self.work.continued) >= saved_share_min
     }

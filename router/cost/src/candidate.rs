@@ -19,6 +19,8 @@ pub struct Candidate {
     pub reusable_tokens: u32,
     /// The same as a share of the prompt, weighted by medium: 0 to 1.
     pub prefix: f64,
+    /// The endpoint has computed most of that prefix already, and has done so for another conversation.
+    pub has_shared_prefix: bool,
     /// Tokens after `reusable_tokens` that it would fetch from another engine: see
     /// [`offer_source`](Self::offer_source).
     pub fetched_tokens: u32,

@@ -216,7 +216,8 @@ impl Terms<'_> {
     /// every reply there stalls meanwhile. Prompts that share a step all get their first token at its end,
     /// so each pending prompt waits too.
     fn prefill_seconds(&self) -> f64 {
-        let seconds = self.model.seconds(self.model.new_tokens) + COPY_WEIGHT * self.copy_seconds
+        let seconds = self.model.seconds(self.model.new_tokens)
+            + self.model.copy_weight * self.copy_seconds
             - self.fetch_saving.compute_seconds;
         let pending_prompts = f64::from(self.candidate.in_flight.prefills);
         let delayed = 1.0 + pending_prompts + self.policy.others_share * self.requests;
@@ -286,6 +287,8 @@ pub(crate) struct CostModel<'a> {
     has_p2p_source: bool,
     /// The least of `missing`: tokens that no endpoint holds.
     new_tokens: f64,
+    /// What a copy costs, as a multiple of the time to compute it.
+    copy_weight: f64,
     pool: PoolMeans,
 }
 
@@ -317,14 +320,29 @@ impl<'a> CostModel<'a> {
         };
         let missing: Vec<f64> = candidates.iter().map(missing_at).collect();
 
+        let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
+        let pool = PoolMeans::of(policy, candidates, prompt_tokens);
+
+        // A copy of a shared prefix serves later requests too, which makes up for what it evicts until the
+        // caches are full of running requests.
+        let mut longest = candidates.iter().zip(&missing);
+        let is_shared = longest
+            .any(|(candidate, missing)| candidate.has_shared_prefix && *missing == new_tokens);
+        let copy_weight = if is_shared {
+            1.0 + (COPY_WEIGHT - 1.0) * pool.kv_usage
+        } else {
+            COPY_WEIGHT
+        };
+
         Self {
             policy,
             candidates,
             prompt_tokens,
-            new_tokens: missing.iter().copied().fold(f64::INFINITY, f64::min),
+            new_tokens,
             missing,
             has_p2p_source,
-            pool: PoolMeans::of(policy, candidates, prompt_tokens),
+            copy_weight,
+            pool,
         }
     }
 
@@ -423,7 +441,8 @@ impl<'a> CostModel<'a> {
         let harmless = (1.0 - FETCHED_DISPLACES_MIN) * share(1.0 / (1.0 + odds));
 
         FetchSaving {
-            compute_seconds: saved_of_new + saved_of_copy * (1.0 + (COPY_WEIGHT - 1.0) * harmless),
+            compute_seconds: saved_of_new
+                + saved_of_copy * (1.0 + (self.copy_weight - 1.0) * harmless),
             harmless_seconds: harmless * (without_fetch - with_fetch),
         }
     }

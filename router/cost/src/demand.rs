@@ -41,10 +41,13 @@ pub struct Demand {
     pub(crate) engines: f64,
     /// The tokens that caches and tiers hold; 0 if no engine reports its size.
     capacity: f64,
+    /// The requests in flight alone need more.
+    pub(crate) is_overfilled: bool,
     pub(crate) live_tokens: f64,
     pub(crate) work: WorkRates,
     /// The time that one rank takes for a unit of work.
     token_seconds: f64,
+    is_speed_measured: bool,
     ranks: f64,
     /// Engines that the running requests would just saturate.
     occupied: f64,
@@ -75,8 +78,17 @@ impl Demand {
         let loads = || members.iter().filter_map(|member| member.load.as_ref());
         let engines = members.len() as f64;
 
-        let sizes = loads().filter(|load| load.kv_tokens > 0);
-        let sizes = sizes.map(|load| f64::from(load.kv_tokens.max(policy.tier_tokens)));
+        let sizes = loads().filter_map(|load| policy.cache_tokens(load));
+        let capacity = engines * mean(sizes.map(f64::from));
+
+        // Requests that overfill the caches evict each other's contexts while they wait, so it means nothing
+        // that a context was cached when its turn was sent.
+        let running_tokens: u64 = usages().map(|usage| usage.running_tokens).sum();
+        let is_overfilled = capacity > 0.0 && running_tokens as f64 > capacity;
+        let mut work: WorkRates = usages().map(|usage| usage.work).sum();
+        if is_overfilled {
+            work.lost = work.continued;
+        }
 
         let waiting_max = f64::from(policy.saturated_waiting.max(1));
         let occupation = |load: &Load| {
@@ -92,10 +104,12 @@ impl Demand {
 
         Self {
             engines,
-            capacity: engines * mean(sizes),
+            capacity,
+            is_overfilled,
             live_tokens: usages().map(|usage| usage.live_tokens).sum(),
-            work: usages().map(|usage| usage.work).sum(),
+            work,
             token_seconds: speed.token_seconds(policy).max(measured),
+            is_speed_measured: measured > 0.0,
             ranks: members
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
@@ -163,8 +177,10 @@ impl Demand {
         let for_caches = self.engines * self.cache_share(tokens) / LIVE_SHARE_TARGET;
         let keeping = for_caches.max(for_work(self.work.new));
 
-        // Held conversations send no turns, so the work of computing all contexts is unknown.
-        if backlog.held > 0 {
+        // The cost of computing them is unknown while held conversations send no turns, and while no first
+        // token has shown the engines' speed. It matters only if most prompts continue a context.
+        let is_cost_unknown = !self.is_speed_measured && self.work.continued > self.work.new;
+        if backlog.held > 0 || is_cost_unknown {
             return keeping;
         }
         keeping.min(for_work(self.work.new + self.work.continued))

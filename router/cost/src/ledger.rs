@@ -19,7 +19,7 @@ use hashbrown::HashMap;
 use self::other_parts::OtherPart;
 use self::own_part::OwnPart;
 use crate::{
-    AdapterId, AdapterState, Adapters, InFlight, Newcomer, Policy, PreviousTurn, SentId,
+    AdapterId, AdapterState, Adapters, InFlight, Load, Newcomer, Policy, PreviousTurn, SentId,
     SentRequest, SentRequests, Usage,
 };
 
@@ -149,17 +149,35 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         record.map(|record| record.usage(now)).unwrap_or_default()
     }
 
-    /// Whether a request is the next turn of a conversation whose context one of `engines` still has.
-    pub fn is_continued(
+    /// `None` if a request is the next turn of a conversation, and will find its context at one of `engines`.
+    /// Each comes with its load.
+    pub fn newcomer(
         &self,
-        engines: impl Iterator<Item = E>,
+        engines: impl Iterator<Item = (E, Option<Load>)>,
         conversation: u64,
-        request: &Newcomer,
-    ) -> bool {
-        engines
-            .filter_map(|engine| self.records.by_placement.get(&Placement::whole(engine)))
-            .filter_map(|record| record.context_tokens(conversation, request.prompt_tokens))
-            .any(|previous_tokens| request.continues(previous_tokens))
+        request: Newcomer,
+    ) -> Option<Newcomer> {
+        let mut newcomer = request;
+        for (engine, load) in engines {
+            let Some(record) = self.records.by_placement.get(&Placement::whole(engine)) else {
+                continue;
+            };
+            let previous = record.previous_turn(conversation, request.prompt_tokens);
+            let Some(previous) = previous.filter(|previous| request.continues(previous.tokens))
+            else {
+                continue;
+            };
+
+            let capacity = load.and_then(|load| self.records.policy.cache_tokens(&load));
+            let own_tokens = u64::from(previous.tokens - previous.shared.tokens);
+            if capacity.is_none_or(|tokens| record.running_tokens() + own_tokens <= tokens.into()) {
+                return None;
+            }
+
+            // The context is cached now, but the requests before this one will evict it.
+            newcomer.cached_tokens = request.cached_tokens.min(previous.shared.tokens);
+        }
+        Some(newcomer)
     }
 
     /// The context that a turn would continue stops counting everywhere, because it has been evicted. Returns
@@ -184,6 +202,12 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
             Some(record) => record.adapter(adapter, reported),
             None => SentRequests::default().adapter(adapter, reported),
         }
+    }
+
+    /// Whether [`resume`](Self::resume) has just found a previous turn of the conversation.
+    pub fn has_resumed(&self, conversation: u64) -> bool {
+        let last = self.resumed.as_ref();
+        last.is_some_and(|last| last.conversation == conversation)
     }
 
     /// See [`SentRequests::resume`]. Returns whether the conversation has a request in flight there.

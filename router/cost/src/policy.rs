@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::candidate::share;
+use crate::candidate::{Load, share};
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -116,6 +116,12 @@ impl Policy {
                 wrong(key, value, "a number from 0 to 1");
             }
         }
+    }
+
+    /// The tokens that an engine can keep. Its tier has a copy of what is in its KV cache. `None` if it does
+    /// not report its size.
+    pub(crate) fn cache_tokens(&self, load: &Load) -> Option<u32> {
+        (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens))
     }
 
     /// Clamps every number to its range.

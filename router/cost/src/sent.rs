@@ -63,6 +63,7 @@ pub struct PreviousTurn {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
     pub(crate) live_tokens: f64,
+    pub(crate) running_tokens: u64,
     pub(crate) work: WorkRates,
     pub(crate) speed: PrefillSpeed,
     pub(crate) throughput: PrefillThroughput,
@@ -188,17 +189,27 @@ impl SentRequests {
         (self.conversations.likely(), self.conversations.live_tokens)
     }
 
-    /// The size of the context that a prompt most likely continues. Its request may still count as running,
+    /// The context that a prompt most likely continues. Its request may still count as running,
     /// as when its end is reported late.
-    pub(crate) fn context_tokens(&self, conversation: u64, prompt_tokens: u32) -> Option<u32> {
+    pub(crate) fn previous_turn(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+    ) -> Option<PreviousTurn> {
         self.conversations
-            .context_tokens(conversation, prompt_tokens)
+            .previous_turn(conversation, prompt_tokens)
+    }
+
+    /// The contexts of the requests in flight, without their shared prefixes.
+    pub(crate) fn running_tokens(&self) -> u64 {
+        self.conversations.running_tokens
     }
 
     pub fn usage(&mut self, now: Instant) -> Usage {
         self.conversations.weigh(now);
         Usage {
             live_tokens: self.conversations.live_tokens,
+            running_tokens: self.running_tokens(),
             work: self.work.at(now),
             speed: self.speed,
             throughput: self.throughput,

@@ -58,6 +58,11 @@ impl Fleet {
     }
 
     fn answer(&mut self, conversation: u64, cached_tokens: u32, shared: SharedPrefix) {
+        let number = self.send(conversation, cached_tokens, shared);
+        self.ledger.end(number, self.now);
+    }
+
+    fn send(&mut self, conversation: u64, cached_tokens: u32, shared: SharedPrefix) -> u64 {
         let placement = Placement::whole(conversation as usize % ENGINES);
         let request = SentRequest {
             prompt_tokens: CONTEXT,
@@ -69,8 +74,29 @@ impl Fleet {
 
         let ledger = &mut self.ledger;
         ledger.resume(placement, conversation, CONTEXT, self.now);
-        let number = ledger.send(placement, request, self.now);
-        ledger.end(number, self.now);
+        ledger.send(placement, request, self.now)
+    }
+
+    /// Sends prompts of 600 tokens at once. Each has its first token so many milliseconds after the one before.
+    fn stream(&mut self, gaps_ms: &[u64]) {
+        let request = SentRequest {
+            prompt_tokens: 600,
+            is_streamed: true,
+            ..SentRequest::default()
+        };
+        let send = |_| self.ledger.send(Placement::whole(0), request, self.now);
+        let numbers: Vec<_> = gaps_ms.iter().map(send).collect();
+
+        for (number, gap_ms) in numbers.into_iter().zip(gaps_ms) {
+            self.now += Duration::from_millis(*gap_ms);
+            let ledger = &mut self.ledger;
+            ledger.end_prefill(number, PrefillEnd::FirstToken, self.now);
+        }
+    }
+
+    fn newcomer(&self, conversation: u64, request: Newcomer) -> Option<Newcomer> {
+        let engines = (0..ENGINES).map(|engine| (engine, Some(self.load)));
+        self.ledger.newcomer(engines, conversation, request)
     }
 
     fn demand(&mut self) -> Demand {
@@ -163,20 +189,9 @@ fn idle_conversations_fade() {
 #[test]
 fn the_speed_of_an_engine_that_always_has_a_queue_is_learnt() {
     let mut fleet = Fleet::crowded(2);
-    let request = SentRequest {
-        prompt_tokens: 600,
-        is_streamed: true,
-        ..SentRequest::default()
-    };
-    let send = |_| fleet.ledger.send(Placement::whole(0), request, fleet.now);
-    let numbers: Vec<_> = (0..4).map(send).collect();
 
     // Both prompts of a step get their first token at its end.
-    for (number, seconds) in numbers.into_iter().zip([2, 0, 2, 0]) {
-        fleet.now += Duration::from_secs(seconds);
-        let ledger = &mut fleet.ledger;
-        ledger.end_prefill(number, PrefillEnd::FirstToken, fleet.now);
-    }
+    fleet.stream(&[2_000, 0, 2_000, 0]);
 
     let same_prompt = Newcomer {
         prompt_tokens: 600,
@@ -207,12 +222,32 @@ fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
             cached_tokens,
             ..NEWCOMER
         };
-        fleet.ledger.is_continued(0..ENGINES, conversation, &turn)
+        fleet.newcomer(conversation, turn).is_none()
     };
 
     assert!(is_continued(1, CONTEXT - 100));
     assert!(!is_continued(1, CONTEXT / 2));
     assert!(!is_continued(99, CONTEXT));
+}
+
+#[test]
+fn a_cached_context_is_as_good_as_lost_behind_requests_that_overfill_its_cache() {
+    // Without pauses, each context is still cached when its next turn comes.
+    let mut fleet = Fleet::new();
+    fleet.run(8, 40, CONTEXT);
+    let turn = Newcomer {
+        cached_tokens: CONTEXT,
+        ..NEWCOMER
+    };
+
+    fleet.send(2, CONTEXT, SharedPrefix::default());
+    assert_eq!(fleet.newcomer(0, turn), None);
+    assert!(!fleet.demand().is_thrashing());
+
+    (3..8).for_each(|other| _ = fleet.send(other, CONTEXT, SharedPrefix::default()));
+    assert_eq!(fleet.newcomer(0, turn), Some(NEWCOMER));
+    assert!(fleet.demand().is_thrashing());
+    assert_eq!(fleet.wait_of(NEWCOMER), 480);
 }
 
 #[test]
@@ -240,6 +275,9 @@ fn engines_are_needed_for_paused_contexts_unless_computing_them_is_cheaper() {
 
     let mut slow = Fleet::new();
     slow.run(4, 100, CONTEXT);
+    assert_eq!(slow.engines_needed(), 2.0 / 0.7, "the speed is unknown");
+
+    slow.stream(&[60]);
     assert!(slow.engines_needed() < 2.0, "{}", slow.engines_needed());
     assert_eq!(Fleet::new().engines_needed(), 0.0);
 }

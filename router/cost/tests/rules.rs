@@ -137,6 +137,16 @@ fn what_many_endpoints_hold_is_copied_sooner() {
 }
 
 #[test]
+fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() {
+    let mut holder = with_prefix(loaded(0, 18), 6_000, 0.83);
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+
+    holder.has_shared_prefix = true;
+    let spill = Reason::Spill { from: 0 };
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (1, spill));
+}
+
+#[test]
 fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
     let holder = with_prefix(loaded(3, 0), 720, 0.1);
     assert_eq!(usual(&[holder, Candidate::default()]), (0, Reason::Prefix));

@@ -59,6 +59,20 @@ impl Context {
     fn own_tokens(&self) -> f64 {
         self.chance * f64::from(self.tokens - self.shared.tokens)
     }
+
+    fn running_tokens(&self) -> u64 {
+        if self.is_paused {
+            return 0;
+        }
+        u64::from(self.tokens - self.shared.tokens)
+    }
+
+    fn as_previous_turn(&self) -> PreviousTurn {
+        PreviousTurn {
+            tokens: self.tokens,
+            shared: self.shared,
+        }
+    }
 }
 
 fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
@@ -73,6 +87,8 @@ pub(crate) struct Conversations {
     prefixes: HashMap<u64, f64>,
     /// The sum over `contexts` and `prefixes`.
     pub(crate) live_tokens: f64,
+    /// The contexts whose requests are in flight, without their shared prefixes.
+    pub(crate) running_tokens: u64,
     weighed_at: Option<Instant>,
     /// The mean time until a conversation goes on.
     pause_seconds: f64,
@@ -88,6 +104,7 @@ impl Default for Conversations {
             contexts: BTreeMap::new(),
             prefixes: HashMap::new(),
             live_tokens: 0.0,
+            running_tokens: 0,
             weighed_at: None,
             pause_seconds: FIRST_PAUSE_SECONDS,
             pauses: FIRST_PAUSES,
@@ -123,19 +140,20 @@ impl Conversations {
         self.remove(id);
         Resumed {
             is_running,
-            replaced: Some(PreviousTurn {
-                tokens: context.tokens,
-                shared: context.shared,
-            }),
+            replaced: Some(context.as_previous_turn()),
         }
     }
 
-    pub(crate) fn context_tokens(&self, conversation: u64, prompt_tokens: u32) -> Option<u32> {
+    pub(crate) fn previous_turn(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+    ) -> Option<PreviousTurn> {
         self.contexts
             .range(ids_of(conversation))
             .filter(|(_, context)| context.may_grow_into(prompt_tokens))
-            .map(|(_, context)| context.tokens)
-            .min_by_key(|tokens| tokens.abs_diff(prompt_tokens))
+            .map(|(_, context)| context.as_previous_turn())
+            .min_by_key(|previous| previous.tokens.abs_diff(prompt_tokens))
     }
 
     fn replaced_by(
@@ -186,6 +204,7 @@ impl Conversations {
             is_paused: false,
         };
         self.contexts.insert(id, context);
+        self.running_tokens += context.running_tokens();
         self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, &context);
         id
     }
@@ -194,6 +213,7 @@ impl Conversations {
         let Some(context) = self.contexts.get_mut(&id) else {
             return;
         };
+        self.running_tokens -= context.running_tokens();
         context.seen_at = now;
         context.is_paused = true;
 
@@ -208,9 +228,10 @@ impl Conversations {
     }
 
     pub(crate) fn remove(&mut self, id: ContextId) {
-        let removed = self.contexts.remove(&id);
-        let tokens = removed.map_or(0.0, |context| context.own_tokens());
-        self.live_tokens = (self.live_tokens - tokens).max(0.0);
+        if let Some(context) = self.contexts.remove(&id) {
+            self.live_tokens = (self.live_tokens - context.own_tokens()).max(0.0);
+            self.running_tokens -= context.running_tokens();
+        }
     }
 
     /// Contexts that are more likely to be used again than not.

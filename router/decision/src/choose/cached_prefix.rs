@@ -101,6 +101,13 @@ impl<'a> CachedPrefixes<'a> {
         self.scorer_evidence(placement).indexed.tokens
     }
 
+    /// Those of them that the engine's events have announced.
+    pub(super) fn announced_tokens(&self, placement: Placement) -> u32 {
+        let evidence = self.scorer_evidence(placement);
+        let speculative_tokens = evidence.speculative_tokens;
+        evidence.indexed.tokens.saturating_sub(speculative_tokens)
+    }
+
     /// Whether the next turn can find the prompt if the engine chooses among its `ranks`.
     pub(super) fn events_tell_rank(
         &self,

@@ -142,10 +142,22 @@ impl<'a> Comparison<'a> {
         let mut candidates: Vec<_> = targets.iter().map(with_load).collect();
 
         self.cached.apply(targets, &mut candidates);
+        if self.is_first_turn(records) {
+            for (target, candidate) in targets.iter().zip(&mut candidates) {
+                let announced_tokens = self.cached.announced_tokens(target.placement());
+                candidate.has_shared_prefix = announced_tokens > candidate.reusable_tokens / 2;
+            }
+        }
         peers::apply(self.prompt, self.request.model(), targets, &mut candidates);
         self.sources
             .apply(&self.chooser.policy, targets, &mut candidates, records);
         candidates
+    }
+
+    /// Call it after the candidates have been made, which resumes the conversation.
+    fn is_first_turn(&self, records: &LockedRecords<'_>) -> bool {
+        let has_resumed = |conversation| records.ledger.has_resumed(conversation);
+        !records.is_conversation_running && !self.sent.conversation.is_some_and(has_resumed)
     }
 
     fn selection_request(

@@ -43,7 +43,13 @@ pub(super) fn find(
     }
 
     let records = history.in_flight.lock();
-    let ids = engines.iter().map(|engine| engine.id);
-    let is_continued = records.ledger.is_continued(ids, conversation, &turn);
-    (!is_continued).then_some(newcomer)
+    let with_load = |engine: &&Arc<Engine>| (engine.id, engine.load().map(|sample| sample.load));
+    let found = records
+        .ledger
+        .newcomer(engines.iter().map(with_load), conversation, turn)?;
+
+    Some(Newcomer {
+        cached_tokens: found.cached_tokens.min(newcomer.cached_tokens),
+        ..found
+    })
 }

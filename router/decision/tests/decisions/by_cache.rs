@@ -195,6 +195,7 @@ async fn a_turn_passes_while_the_one_before_it_is_still_in_flight() {
     let pickers = crowded(1, by_cache()).await;
     let decider = &pickers[0].decider;
 
+    set_cache(&pickers, 3 * SMALL_CACHE / 2);
     let _running = decider.decide(chat("m", "resident")).await.ok().unwrap();
     assert!(decider.decide_unheld(chat("m", "resident")).await.is_ok());
 }

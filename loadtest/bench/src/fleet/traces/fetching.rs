@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {
         let trace = agents(40, 15, 512, Timing::Sessions);
-        let setup = setup(EngineModel::Base, 160_000, 30.0);
+        let setup = setup(EngineModel::Base, 160_000, 40.0);
         let outcomes = variants(HARDWARE).map(|it| measure(&trace, &setup, &it, &[1, 2]));
         let [without, with, _, bound] = outcomes.each_ref().map(|it| it.figures.ttft_mean);
         assert!(bound < with && with < without, "{outcomes:#?}");

@@ -134,10 +134,11 @@ impl Pickers {
         let now = self.moment(arrival.now);
         let picker = self.routed % self.view.pickers();
         let ledger = self.view.ledger(picker, now);
-        let engines = 0..arrival.engines.len();
-        if ledger.is_continued(engines, request.conversation, &newcomer) {
+        let engines = arrival.engines.iter().map(|engine| Some(engine.load));
+        let Some(newcomer) = ledger.newcomer(engines.enumerate(), request.conversation, newcomer)
+        else {
             return false;
-        }
+        };
 
         let demand = self.demand(picker, arrival.moment());
         let holds = |held: &mut HeldRequests| {
@@ -178,9 +179,12 @@ impl Pickers {
         self.routed += 1;
 
         let ledger = self.view.ledger(picker, now);
+        let mut is_running = false;
         for placement in (0..arrival.engines.len()).map(Placement::whole) {
-            ledger.resume(placement, request.conversation, request.prompt_tokens, now);
+            is_running |=
+                ledger.resume(placement, request.conversation, request.prompt_tokens, now);
         }
+        let is_first_turn = !is_running && !ledger.has_resumed(request.conversation);
 
         let loss = if self.has_free_tier {
             0.0
@@ -196,6 +200,8 @@ impl Pickers {
                 in_flight: ledger.in_flight(placement, Some(sampled_at), now),
                 reusable_tokens: engine.cached_tokens,
                 prefix: weighted(engine) / f64::from(request.prompt_tokens),
+                has_shared_prefix: is_first_turn
+                    && 2 * engine.computed_tokens > engine.cached_tokens,
                 ..Candidate::default()
             })
             .collect();

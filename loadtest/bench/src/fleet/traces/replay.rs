@@ -310,7 +310,9 @@ impl Member {
     ) {
         let is_in_flight = |block: &u32| self.in_flight[*block as usize] > 0;
         let shared = request.blocks.partition_point(is_in_flight);
-        let cached = engine.cached_blocks(request).max(shared);
+        let computed = engine.cached_blocks(request);
+        let cached = computed.max(shared);
+        view.computed_tokens = request.reusable_tokens(computed, block_tokens);
         view.current_load = engine.current_load();
         view.shared_tokens = request.reusable_tokens(shared, block_tokens);
         let on_gpu = request.reusable_tokens(cached, block_tokens);

@@ -16,6 +16,8 @@ pub(super) struct EngineView {
     pub(super) current_load: (u32, f64),
     /// Tokens of the arriving prompt that the engine holds or has been sent.
     pub(super) cached_tokens: u32,
+    /// Those of them that it has computed.
+    pub(super) computed_tokens: u32,
     /// Those of them that are only in its CPU tier.
     pub(super) offloaded_tokens: u32,
     /// Tokens of the arriving prompt in its CPU tier, which other engines can fetch.
