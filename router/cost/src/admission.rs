@@ -31,9 +31,12 @@ const LIVE_SHARE_MAX: f64 = 0.9;
 const CACHED_SHARE_MIN: f64 = 0.8;
 
 /// Holding begins if computing the cached contexts would take this multiple of the engines' time. It goes
-/// on down to the second figure, because turns are few while a collapsed fleet recovers.
+/// on down to the second figure, so that it does not end and begin all the time.
 const SAVED_SHARE_TO_BEGIN: f64 = 2.0;
 const SAVED_SHARE_TO_GO_ON: f64 = 0.6;
+
+/// For so long holding goes on in any case. The engines first have to work off their queues.
+const RECOVERY_TIME: Duration = Duration::from_secs(120);
 
 /// So many requests wait at each engine of a fleet that has collapsed.
 const COLLAPSED_WAITING: f64 = 3.0;
@@ -61,8 +64,8 @@ pub struct Newcomer {
 pub struct OtherNewcomers {
     /// The tokens of those that have passed, and that the demand does not have yet.
     pub reserved_tokens: u64,
-    /// Some are waiting.
-    pub are_held: bool,
+    /// For how long some have been waiting, without a break. `None` if none is.
+    pub held_for: Option<Duration>,
 }
 
 impl Newcomer {
@@ -83,7 +86,7 @@ impl Newcomer {
         let has_time = others.reserved_tokens == 0 && demand.entering_share() < ENTERING_SHARE_MAX;
 
         demand.has_room(others.reserved_tokens + self.tokens())
-            || !demand.depends_on_caches(others.are_held)
+            || !demand.depends_on_caches(others.held_for)
             || has_time
             || waited >= self.longest_wait(demand)
     }
@@ -103,7 +106,7 @@ impl Newcomer {
 impl Demand {
     /// Whether live contexts evict each other at a cost that admission by cache would save.
     pub fn is_thrashing(&self) -> bool {
-        !self.has_room(0) && self.depends_on_caches(false) && self.lost_share() > ENTERING_SHARE_MAX
+        !self.has_room(0) && self.depends_on_caches(None) && self.lost_share() > ENTERING_SHARE_MAX
     }
 
     /// Caches of unknown size always have room.
@@ -112,11 +115,11 @@ impl Demand {
     }
 
     /// Whether the engines would fall behind if they lost the live contexts, or have already.
-    fn depends_on_caches(&self, is_holding: bool) -> bool {
-        let saved_share_min = if is_holding {
-            SAVED_SHARE_TO_GO_ON
-        } else {
-            SAVED_SHARE_TO_BEGIN
+    fn depends_on_caches(&self, held_for: Option<Duration>) -> bool {
+        let saved_share_min = match held_for {
+            None => SAVED_SHARE_TO_BEGIN,
+            Some(time) if time < RECOVERY_TIME => 0.0,
+            Some(_) => SAVED_SHARE_TO_GO_ON,
         };
         let is_behind = self.is_overfilled || self.waiting >= COLLAPSED_WAITING * self.engines;
         let has_collapsed = is_behind && self.work.lost > self.work.new;

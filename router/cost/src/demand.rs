@@ -1,7 +1,7 @@
 //! What the traffic asks of a group of engines as a whole, and how many engines there should be for it.
 
 use std::iter::Sum;
-use std::ops::AddAssign;
+use std::ops::{Add, AddAssign};
 
 use crate::candidate::{Load, share};
 use crate::cost::mean;
@@ -114,7 +114,8 @@ impl Demand {
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
                 .sum(),
-            occupied: loads().map(occupation).sum(),
+            // Engines that have all gone silent must not look idle.
+            occupied: loads().map(occupation).reduce(f64::add).unwrap_or(engines),
             waiting: loads().map(|load| f64::from(load.waiting)).sum(),
             batch: running.max(waiting_max),
         }

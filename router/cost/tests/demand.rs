@@ -145,7 +145,26 @@ fn a_newcomer_waits_by_the_cost_of_its_prompt_and_by_its_priority() {
 
 #[test]
 fn nobody_waits_for_engines_that_would_keep_up_without_their_caches() {
-    assert_eq!(Fleet::crowded(30).wait_of(NEWCOMER), 0);
+    assert_eq!(Fleet::crowded(60).wait_of(NEWCOMER), 0);
+}
+
+#[test]
+fn holding_goes_on_while_a_fleet_recovers_and_ends_if_it_saves_little() {
+    let demand = Fleet::crowded(60).demand();
+    let passes_after = |seconds| {
+        let others = OtherNewcomers {
+            reserved_tokens: 0,
+            held_for: Some(Duration::from_secs(seconds)),
+        };
+        NEWCOMER.may_pass(&demand, others, Duration::ZERO)
+    };
+    assert!(!passes_after(100) && passes_after(130));
+}
+
+#[test]
+fn engines_without_metrics_are_not_taken_for_idle() {
+    let silent = Demand::of(&Policy::default(), &[Member::default(); 3]);
+    assert_eq!(silent.engines_needed(Backlog::default()), 3.0);
 }
 
 #[test]
@@ -156,7 +175,7 @@ fn a_lone_newcomer_does_not_wait_for_room() {
 
     let one_before_it = OtherNewcomers {
         reserved_tokens: CONTEXT.into(),
-        are_held: false,
+        held_for: None,
     };
     assert!(!NEWCOMER.may_pass(&fleet.demand(), one_before_it, Duration::ZERO));
 }

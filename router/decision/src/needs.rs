@@ -3,7 +3,7 @@
 //! Its inputs are the engines' metrics, the requests of all pickers and the queues of all pickers, so every
 //! picker computes the same. `router/cost` has the formula.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use router_cost::{Backlog, Demand};
@@ -79,7 +79,7 @@ impl Needs<'_> {
 
         let mut needs = Vec::new();
         for (index, pool) in roster.each_pool().iter().enumerate() {
-            let mut decode = by_model(pool.engines.iter());
+            let mut decode = self.by_model(pool.engines.iter());
             let waiting = self.backlogs.of_pool(&pool.view.pool);
 
             // Nothing says to which pool an absent model belongs, until requests wait for it there.
@@ -113,7 +113,7 @@ impl Needs<'_> {
         }
 
         let prefill = pool.prefill.iter();
-        let prefill = by_model(prefill.filter(|engine| engine.endpoint.only_prefills()));
+        let prefill = self.by_model(prefill.filter(|engine| engine.endpoint.only_prefills()));
 
         let mut needs = Vec::new();
         for (model, engines) in decode {
@@ -160,21 +160,23 @@ impl Needs<'_> {
         // A name that nobody knows goes to any engine. It starts an absent model only if there is no other.
         models_where(&|_, engines| !engines.is_empty() || groups.len() == 1)
     }
-}
 
-fn by_model<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Groups {
-    let mut groups = Groups::new();
-    for engine in engines {
-        let list = engine.models();
-        let base_models = list.iter().flat_map(|list| list.base_models());
-        let mut names: Vec<_> = base_models.map(|model| model.id.clone()).collect();
-        if names.is_empty() {
-            names.push(String::new());
-        }
+    fn by_model<'e>(&self, engines: impl Iterator<Item = &'e Arc<Engine>>) -> Groups {
+        let mut groups = Groups::new();
+        for engine in engines {
+            let list = engine.models();
+            let base_models = list.iter().flat_map(|list| list.base_models());
+            let own_names = base_models.map(|model| self.filter.absent_models.own_name(&model.id));
+            let mut names: BTreeSet<_> = own_names.collect();
+            if names.is_empty() {
+                names.insert("");
+            }
 
-        for name in names {
-            groups.entry(name).or_default().push(Arc::clone(engine));
+            for name in names {
+                let group = groups.entry(name.to_owned()).or_default();
+                group.push(Arc::clone(engine));
+            }
         }
+        groups
     }
-    groups
 }

@@ -24,7 +24,8 @@ pub fn no_prefill() -> Refused {
 #[must_use]
 pub fn model_away(model: &str) -> Refused {
     let model = truncated(model);
-    let message = format!("the engines of the model `{model}` have left the pool: try again");
+    let message =
+        format!("the engines of the model `{model}` have left the pool or not started: try again");
     Refused::new(RefusedKind::NoEndpoint, message)
 }
 

@@ -127,7 +127,7 @@ pub struct PickerSettings {
     /// The front end sends the request to the prefill endpoint itself.
     #[serde(skip)]
     pub transfers_kv: bool,
-    /// From each name and alias of the section `models` to its model's name.
+    /// From each name, alias and adapter of the section `models` to its model's name.
     #[serde(skip)]
     pub model_names: BTreeMap<String, String>,
     /// TLS towards scorers.

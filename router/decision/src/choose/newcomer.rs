@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use common_engine::EngineKind;
 use router_cost::{Candidate, Newcomer};
 use router_monitor::Engine;
 
@@ -19,6 +20,18 @@ pub(super) fn find(
     engines: &[&Arc<Engine>],
 ) -> Option<Newcomer> {
     let conversation = request.hashes.conversation?;
+
+    // A request need not wait for an engine's refusal.
+    let model = request.model();
+    let refuses = |engine: &&Arc<Engine>| {
+        let lacks_model = engine.lists(model) == Some(false);
+        let is_too_long = |context| prompt.counted_tokens > context;
+        (lacks_model && engine.kind() == Some(EngineKind::Vllm))
+            || engine.context(model).is_some_and(is_too_long)
+    };
+    if engines.iter().all(refuses) {
+        return None;
+    }
 
     let mut targets = Vec::new();
     for engine in engines {

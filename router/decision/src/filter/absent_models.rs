@@ -24,7 +24,8 @@ impl AbsentModels {
 
     /// Their own names, without aliases.
     pub(crate) fn all(&self) -> BTreeSet<String> {
-        let mut names = BTreeSet::from_iter(self.engines.base_models_away());
+        let away = self.engines.base_models_away();
+        let mut names = BTreeSet::from_iter(away.iter().map(|name| self.own_name(name).to_owned()));
         names.extend(self.configured.values().cloned());
         names.retain(|name| self.contains(name));
         names
@@ -41,7 +42,7 @@ impl AbsentModels {
         self.engines.away(name) == Some(true) || engines.all(|engine| self.is_other(engine, model))
     }
 
-    /// The model's own name, if `name` is one of its aliases.
+    /// The model's own name, if `name` is one of its aliases or adapters.
     pub(crate) fn own_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.configured.get(name).map_or(name, String::as_str)
     }

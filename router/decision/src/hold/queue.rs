@@ -19,6 +19,8 @@ pub(super) struct HeldRequest {
     caches: u64,
     newcomer: Newcomer,
     first_held_at: Instant,
+    /// Since when requests have waited here for these caches, without a break.
+    holding_since: Instant,
     /// The size of the body.
     pub(super) bytes: usize,
     release: oneshot::Sender<()>,
@@ -54,6 +56,7 @@ impl HeldRequest {
             caches: caches.hash(),
             newcomer,
             first_held_at,
+            holding_since: Instant::now(),
             bytes: request.route.body.as_ref().map_or(0, |body| body.len()),
             release,
         };
@@ -85,15 +88,14 @@ impl HeldQueue {
 
     /// Whether a request that has just come may pass. It does not overtake a higher priority.
     pub(super) fn may_pass(&self, request: &HeldRequest, demand: &Demand, now: Instant) -> bool {
-        let mut waiting = self.waiting.iter().map(|(_, other)| other);
-        let first = waiting.find(|other| other.caches == request.caches);
+        let first = self.first_for(request.caches);
         if first.is_some_and(|first| first.newcomer.priority > request.newcomer.priority) {
             return false;
         }
 
         let others = OtherNewcomers {
             reserved_tokens: self.reserved_tokens(request.caches),
-            are_held: first.is_some(),
+            held_for: first.map(|first| now - first.holding_since),
         };
         let waited = now - request.first_held_at;
         request.newcomer.may_pass(demand, others, waited)
@@ -110,9 +112,13 @@ impl HeldQueue {
     /// if that would not make enough room.
     pub(super) fn push(
         &mut self,
-        request: HeldRequest,
+        mut request: HeldRequest,
         limits: &FlowControlSettings,
     ) -> Option<u64> {
+        if let Some(first) = self.first_for(request.caches) {
+            request.holding_since = first.holding_since;
+        }
+
         let goes_before = |(_, other): &(u64, HeldRequest)| other.rank() <= request.rank();
         let position = self.waiting.partition_point(goes_before);
         let fits = |waiting: &[(u64, HeldRequest)]| {
@@ -148,7 +154,7 @@ impl HeldQueue {
             let (demand, others) = by_caches.entry(request.caches).or_insert_with(|| {
                 let others = OtherNewcomers {
                     reserved_tokens: self.reserved_tokens(request.caches),
-                    are_held: true,
+                    held_for: Some(now - request.holding_since),
                 };
                 (caches.demand(), others)
             });
@@ -178,6 +184,11 @@ impl HeldQueue {
             since: request.first_held_at,
             held_tokens: Some(request.newcomer.tokens()),
         })
+    }
+
+    fn first_for(&self, caches: u64) -> Option<&HeldRequest> {
+        let mut waiting = self.waiting.iter().map(|(_, request)| request);
+        waiting.find(|request| request.caches == caches)
     }
 
     fn reserved_tokens(&self, caches: u64) -> u64 {

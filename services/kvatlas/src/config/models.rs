@@ -187,11 +187,12 @@ impl HubSection {
     }
 }
 
-/// From each name and alias to its model's name.
+/// From each name, alias and adapter to its model's name.
 pub(super) fn names(models: &[ModelSection]) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     for model in models {
-        for name in std::iter::once(&model.name).chain(&model.aliases) {
+        let adapters = model.adapters.iter().map(|adapter| &adapter.name);
+        for name in adapters.chain(&model.aliases).chain([&model.name]) {
             names.insert(name.clone(), model.name.clone());
         }
     }

@@ -23,6 +23,8 @@ struct Held {
     newcomer: Newcomer,
     first_held_at: f64,
     tried_at: f64,
+    /// Since when requests have waited at its picker, without a break.
+    holding_since: f64,
 }
 
 impl HeldRequests {
@@ -35,15 +37,17 @@ impl HeldRequests {
         demand: &Demand,
         now: f64,
     ) -> bool {
+        let other = self.waiting.iter().find(|other| other.picker == picker);
+        let holding_since = other.map(|other| other.holding_since);
         let held = Held {
             number,
             picker,
             newcomer,
             first_held_at: *self.first_held_at.entry(number).or_insert(now),
             tried_at: now,
+            holding_since: holding_since.unwrap_or(now),
         };
-        let are_others_held = self.waiting.iter().any(|other| other.picker == picker);
-        if held.may_pass(demand, are_others_held, now) {
+        if held.may_pass(demand, holding_since, now) {
             return false;
         }
 
@@ -66,7 +70,7 @@ impl HeldRequests {
     /// The next request that leaves, with its picker. `demands` are by picker.
     pub(super) fn release(&mut self, demands: &[Demand], now: f64) -> Option<(Release, usize)> {
         let outcome = |held: &Held| {
-            if held.may_pass(&demands[held.picker], true, now) {
+            if held.may_pass(&demands[held.picker], Some(held.holding_since), now) {
                 Some(Release::Admitted(held.number))
             } else if now - held.tried_at >= QUEUE_TIMEOUT_SECONDS {
                 Some(Release::Refused(held.number))
@@ -99,10 +103,10 @@ impl HeldRequests {
 
 impl Held {
     /// A request that passes is routed at once, so no tokens are reserved.
-    fn may_pass(&self, demand: &Demand, are_held: bool, now: f64) -> bool {
+    fn may_pass(&self, demand: &Demand, holding_since: Option<f64>, now: f64) -> bool {
         let others = OtherNewcomers {
             reserved_tokens: 0,
-            are_held,
+            held_for: holding_since.map(|since| Duration::from_secs_f64(now - since)),
         };
         let waited = Duration::from_secs_f64(now - self.first_held_at);
         self.newcomer.may_pass(demand, others, waited)
