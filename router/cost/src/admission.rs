@@ -38,8 +38,10 @@ const SAVED_SHARE_TO_GO_ON: f64 = 0.6;
 /// For so long holding goes on in any case. The engines first have to work off their queues.
 const RECOVERY_TIME: Duration = Duration::from_secs(120);
 
-/// So many requests wait at each engine of a fleet that has collapsed.
+/// In a fleet that has collapsed, so many requests wait at each engine, and evicted contexts are so many
+/// times as much work as new tokens.
 const COLLAPSED_WAITING: f64 = 3.0;
+const COLLAPSED_WORK_FACTOR: f64 = 2.0;
 
 /// The share of the engines' time that newcomers may take although there is no room for them.
 const ENTERING_SHARE_MAX: f64 = 0.2;
@@ -122,7 +124,7 @@ impl Demand {
             Some(_) => SAVED_SHARE_TO_GO_ON,
         };
         let is_behind = self.is_overfilled || self.waiting >= COLLAPSED_WAITING * self.engines;
-        let has_collapsed = is_behind && self.work.lost > self.work.new;
+        let has_collapsed = is_behind && self.work.lost > COLLAPSED_WORK_FACTOR * self.work.new;
 
         has_collapsed || self.time_share(self.work.continued) >= saved_share_min
     }

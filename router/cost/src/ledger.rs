@@ -39,6 +39,9 @@ const IDLE_TTL: Duration = Duration::from_secs(600);
 /// Idle records are searched for once for this many new ones.
 const SWEEP_AFTER: usize = 64;
 
+/// The share of a cache that prompts can count on. Replies and partly filled blocks take the rest.
+const USABLE_SHARE: f64 = 0.95;
+
 /// Where a request is computed. `E` names an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Placement<E> {
@@ -169,8 +172,8 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
             };
 
             let capacity = load.and_then(|load| self.records.policy.cache_tokens(&load));
-            let own_tokens = u64::from(previous.tokens - previous.shared.tokens);
-            if capacity.is_none_or(|tokens| record.running_tokens() + own_tokens <= tokens.into()) {
+            let needed = || record.tokens_to_keep(conversation, request.prompt_tokens) as f64;
+            if capacity.is_none_or(|tokens| needed() <= USABLE_SHARE * f64::from(tokens)) {
                 return None;
             }
 

@@ -200,16 +200,17 @@ impl SentRequests {
             .previous_turn(conversation, prompt_tokens)
     }
 
-    /// The contexts of the requests in flight, without their shared prefixes.
-    pub(crate) fn running_tokens(&self) -> u64 {
-        self.conversations.running_tokens
+    /// What the cache must hold for that context to last until the prompt is computed.
+    pub(crate) fn tokens_to_keep(&self, conversation: u64, prompt_tokens: u32) -> u64 {
+        self.conversations
+            .tokens_to_keep(conversation, prompt_tokens)
     }
 
     pub fn usage(&mut self, now: Instant) -> Usage {
         self.conversations.weigh(now);
         Usage {
             live_tokens: self.conversations.live_tokens,
-            running_tokens: self.running_tokens(),
+            running_tokens: self.conversations.running_tokens,
             work: self.work.at(now),
             speed: self.speed,
             throughput: self.throughput,

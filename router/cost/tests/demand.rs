@@ -234,7 +234,8 @@ fn a_shared_prefix_counts_once_at_each_engine() {
 
 #[test]
 fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
-    let fleet = Fleet::crowded(2);
+    let mut fleet = Fleet::crowded(2);
+    fleet.load.kv_tokens = 10 * CONTEXT;
     let is_continued = |conversation, cached_tokens| {
         let turn = Newcomer {
             prompt_tokens: 2 * CONTEXT,
@@ -259,6 +260,9 @@ fn a_cached_context_is_as_good_as_lost_behind_requests_that_overfill_its_cache()
         ..NEWCOMER
     };
 
+    fleet.load.kv_tokens = 5 * CONTEXT / 2;
+    fleet.now += Duration::from_secs(1);
+    fleet.answer(0, CONTEXT, SharedPrefix::default());
     fleet.send(2, CONTEXT, SharedPrefix::default());
     assert_eq!(fleet.newcomer(0, turn), None);
     assert!(!fleet.demand().is_thrashing());

@@ -149,11 +149,29 @@ impl Conversations {
         conversation: u64,
         prompt_tokens: u32,
     ) -> Option<PreviousTurn> {
+        let context = self.continued_by(conversation, prompt_tokens);
+        context.map(Context::as_previous_turn)
+    }
+
+    /// What a cache must hold for a context to last until its next turn is computed: the context itself,
+    /// those that have been used since, and those whose requests come first. Linear in the contexts.
+    pub(crate) fn tokens_to_keep(&self, conversation: u64, prompt_tokens: u32) -> u64 {
+        let Some(kept) = self.continued_by(conversation, prompt_tokens) else {
+            return 0;
+        };
+
+        let is_newer = |other: &&Context| !other.is_paused || other.seen_at >= kept.seen_at;
+        let newer = self.contexts.values().filter(is_newer);
+        let own_tokens = newer.map(|context| u64::from(context.tokens - context.shared.tokens));
+        own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
+    }
+
+    fn continued_by(&self, conversation: u64, prompt_tokens: u32) -> Option<&Context> {
         self.contexts
             .range(ids_of(conversation))
-            .filter(|(_, context)| context.may_grow_into(prompt_tokens))
-            .map(|(_, context)| context.as_previous_turn())
-            .min_by_key(|previous| previous.tokens.abs_diff(prompt_tokens))
+            .map(|(_, context)| context)
+            .filter(|context| context.may_grow_into(prompt_tokens))
+            .min_by_key(|context| context.tokens.abs_diff(prompt_tokens))
     }
 
     fn replaced_by(
