@@ -7,7 +7,7 @@
 //! | | |
 //! |---|---|
 //! | there is room | live contexts and its own fit into the caches |
-//! | evictions are affordable | the engines would keep up without their caches |
+//! | evictions are affordable | computing all live contexts again would not overwhelm the engines |
 //! | there is time | few newcomers have been computed lately |
 //! | it has waited enough | longer for a prompt that costs more |
 //!
@@ -116,7 +116,7 @@ impl Demand {
         self.cache_share(self.live_tokens + tokens as f64) <= LIVE_SHARE_MAX
     }
 
-    /// Whether the engines would fall behind if they lost the live contexts, or have already.
+    /// Whether the engines would fall far behind if they lost the live contexts, or have already.
     fn depends_on_caches(&self, held_for: Option<Duration>) -> bool {
         let saved_share_min = match held_for {
             None => SAVED_SHARE_TO_BEGIN,

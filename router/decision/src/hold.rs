@@ -106,7 +106,8 @@ impl CacheGate {
     ) -> Result<Option<Reservation<'_>>, Refused> {
         let now = Instant::now();
         let request_hash = request.hashes.of_request();
-        let first_held_at = self.ages.first_held_at(request_hash).unwrap_or(now);
+        let earlier_try = self.ages.first_held_at(request_hash);
+        let first_held_at = earlier_try.unwrap_or(now);
         let reservation = |number, wait| Reservation {
             gate: self,
             number,
@@ -128,7 +129,10 @@ impl CacheGate {
             return Ok(None);
         }
 
-        if let Some(conversation) = request.hashes.conversation {
+        // A further try would forget another context of the conversation. A request that is refused at once
+        // may be tried at other engines next, one of which has its context.
+        let is_first_wait = earlier_try.is_none() && without_room == WithoutRoom::Wait;
+        if is_first_wait && let Some(conversation) = request.hashes.conversation {
             self.evictions.note(conversation, newcomer.prompt_tokens);
         }
 

@@ -48,7 +48,7 @@ pub struct Picks {
     tickets: Arc<Tickets>,
     takes_candidates: bool,
     /// Picks that may wait for room in the caches. The remaining calls are for the turns that need none.
-    patient_picks: Semaphore,
+    hold_permits: Semaphore,
 }
 
 impl Picks {
@@ -67,7 +67,7 @@ impl Picks {
         Self {
             named: NamedCandidates::new(pool, Arc::clone(decider.engines())),
             tickets,
-            patient_picks: Semaphore::new(PickService::CALLS_MAX * 3 / 4),
+            hold_permits: Semaphore::new(PickService::CALLS_MAX * 3 / 4),
             takes_candidates: decider.settings().takes_candidates(),
             decider,
         }
@@ -97,7 +97,7 @@ impl Picks {
         let prompt = Prompt::read(request, rights.writes).await?;
         let resolved = self.resolve(candidates, rights).await?;
 
-        let permit = self.patient_picks.try_acquire();
+        let permit = self.hold_permits.try_acquire();
         let may_be_held = permit.is_ok();
         let placed = self.place(&prompt, &resolved, None, may_be_held).await?;
         Ok(self.issue(placed))

@@ -133,6 +133,7 @@ impl Slots {
     ///
     /// sled keeps a record of each removed page, and moves these records like live pages, beginning
     /// at the front of the file. At its own pace it may never reach the end, where the file is cut.
+    /// The records stay for good, so every later purge moves them.
     pub(super) fn trim(&mut self, database: &dyn Database) -> sled::Result<()> {
         self.empty_surplus(database, TRIM_MAX)?;
 

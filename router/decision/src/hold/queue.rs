@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use hashbrown::HashMap;
-use router_cost::{ADMISSION_INTERVAL, Demand, Newcomer, OtherNewcomers};
+use router_cost::{ADMISSION_INTERVAL, Demand, Newcomer, OtherNewcomers, WAIT_MAX};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -86,10 +86,14 @@ impl HeldQueue {
         }
     }
 
-    /// Whether a request that has just come may pass. It does not overtake a higher priority.
+    /// Whether a request that has just come may pass. It overtakes a higher priority only when its tries
+    /// have taken the longest wait.
     pub(super) fn may_pass(&self, request: &HeldRequest, demand: &Demand, now: Instant) -> bool {
         let first = self.first_for(request.caches);
-        if first.is_some_and(|first| first.newcomer.priority > request.newcomer.priority) {
+        let waited = now - request.first_held_at;
+        let is_more_urgent =
+            |other: &HeldRequest| other.newcomer.priority > request.newcomer.priority;
+        if waited < WAIT_MAX && first.is_some_and(is_more_urgent) {
             return false;
         }
 
@@ -97,7 +101,6 @@ impl HeldQueue {
             reserved_tokens: self.reserved_tokens(request.caches),
             held_for: first.map(|first| now - first.holding_since),
         };
-        let waited = now - request.first_held_at;
         request.newcomer.may_pass(demand, others, waited)
     }
 
