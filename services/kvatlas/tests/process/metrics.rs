@@ -12,7 +12,8 @@ fn series(role: &Role) -> Vec<String> {
     let metrics = wait_for("an engine that is up", || {
         let (_, metrics) = http("GET", &format!("{}/metrics", role.at("http")));
         let is_up = metrics.contains("kvatlas_epp_engines{state=\"up\"} 1");
-        (is_up && metrics.contains("average_queue_size")).then_some(metrics)
+        let has_model = metrics.contains("model=\"q\",role=");
+        (is_up && has_model && metrics.contains("average_queue_size")).then_some(metrics)
     });
     let named = metrics.lines().filter_map(|line| {
         let kind = line.strip_prefix("# TYPE ");
