@@ -18,8 +18,10 @@ NIXL = {"kv_connector": "NixlConnector"}
 LOOPBACK_UCX = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo"}
 # Not SGLang's default.
 BOOTSTRAP_PORT = 8999
-# The KV cache of 32 tokens of the model, in bfloat16.
-BLOCK_BYTES = 737_280
+# No engine listens here.
+CLOSED_PORT = 8997
+# The KV cache of 32 tokens of the model, in float32.
+BLOCK_BYTES = 1_474_560
 
 
 def all_engines(installation: Installation) -> dict[str, Server]:
@@ -78,8 +80,8 @@ def with_tiers(
     name: str,
     port: int,
     tiers: list[dict[str, object]],
-    cpu_blocks: int = 512,
-    flags: str = "--dtype float32",
+    cpu_blocks: int = 256,
+    flags: str = "",
 ) -> list[Server]:
     """Two vLLMs with a CPU tier, and these tiers behind it. Each has its own host, so both can have the usual ports."""
     extra = {
@@ -151,7 +153,9 @@ def engine(
     environment: dict[str, str],
 ) -> Server:
     host, port = at
-    arguments = [*command.split(), "--host", host, "--port", str(port), "--kv-events-config", json.dumps(events)]
+    # A processor without instructions for bfloat16 computes it many times slower than float32.
+    arguments = [*command.split(), "--dtype", "float32", "--host", host, "--port", str(port)]
+    arguments += ["--kv-events-config", json.dumps(events)]
     common = {
         "HF_HOME": str(hub_home(installation, "engines", template_with_tools())),
         "HF_HUB_OFFLINE": "1",
