@@ -1,8 +1,9 @@
-//! An engine's kind and version, and where it publishes its events.
+//! An engine's kind and version, its role in disaggregated prefill, and where it publishes its events.
 
 use std::time::Duration;
 
 use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{CallError, EngineClient, EngineKind};
@@ -20,6 +21,20 @@ pub struct Identity {
     pub version: Option<String>,
     /// `None`: the engine does not say.
     pub event_sources: Option<Vec<EventSource>>,
+    /// `None`: the engine does not say.
+    pub role: Option<TransferRole>,
+    /// The port at which SGLang meets decode engines while its role is prefill.
+    pub bootstrap_port: Option<u16>,
+}
+
+/// The part of a request that an engine was started for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TransferRole {
+    Prefill,
+    Decode,
+    /// No disaggregated prefill.
+    Whole,
 }
 
 /// The sockets of one rank. They have no host: whatever an engine names, only its own address is
@@ -53,10 +68,27 @@ impl EngineClient {
                 kind: candidate,
                 version: version.map(printable_version),
                 event_sources: self.event_sources(candidate, &server_info).await?,
+                role: self.role(&server_info).await?,
+                bootstrap_port: bootstrap_port(&server_info),
             });
         }
 
         Ok(Identity::default())
+    }
+
+    /// SGLang's `server_info` has the role at its start. `/model_info` has the role after a switch.
+    async fn role(&self, server_info: &Value) -> Result<Option<TransferRole>, CallError> {
+        let role = |info: &Value| match info["disaggregation_mode"].as_str()? {
+            "prefill" => Some(TransferRole::Prefill),
+            "decode" => Some(TransferRole::Decode),
+            "null" => Some(TransferRole::Whole),
+            _ => None,
+        };
+
+        if server_info["enable_pd_role_switch"] == true {
+            return Ok(self.json("/model_info").await?.as_ref().and_then(role));
+        }
+        Ok(role(server_info))
     }
 
     /// `server_info` is the answer that had the engine's version.
@@ -143,6 +175,11 @@ fn printable_version(text: &str) -> String {
         .filter(char::is_ascii_graphic)
         .take(VERSION_CHARS_MAX)
         .collect()
+}
+
+fn bootstrap_port(server_info: &Value) -> Option<u16> {
+    let port = server_info["disaggregation_bootstrap_port"].as_u64()?;
+    u16::try_from(port).ok().filter(|port| *port > 0)
 }
 
 /// Splits ZeroMQ's `tcp://host:port`. `None` for other transports and for port 0.

@@ -26,6 +26,9 @@ pub struct KindTraits {
     pub health: Option<&'static str>,
     /// Whether 503 at `health` means a pause or a shutdown rather than a failure.
     pub unhealthy_is_paused: bool,
+    /// A route that answers 200 only if the engine can run its model. It may take 20 s. An older
+    /// version answers 404.
+    pub generation_check: Option<&'static str>,
     /// A route that answers `{"is_paused": ...}`.
     pub paused: Option<&'static str>,
     /// Routes that tell the version, newest first, and the field that has it.
@@ -74,6 +77,7 @@ const UNKNOWN: KindTraits = KindTraits {
     owner: None,
     health: Some("/health"),
     unhealthy_is_paused: false,
+    generation_check: None,
     paused: None,
     version: (&[], ""),
     metrics: None,
@@ -85,6 +89,7 @@ const UNKNOWN: KindTraits = KindTraits {
 const VLLM: KindTraits = KindTraits {
     name: "vllm",
     owner: Some("vllm"),
+    generation_check: Some("/health_generate"),
     paused: Some("/is_paused"),
     priority: Some(PrioritySense {
         earlier: -1,
@@ -122,6 +127,7 @@ const SGLANG: KindTraits = KindTraits {
     owner: Some("sglang"),
     health: Some("/ready"),
     unhealthy_is_paused: true,
+    generation_check: Some("/health_generate"),
     priority: Some(PrioritySense {
         earlier: 1,
         header: "x-override-priority",

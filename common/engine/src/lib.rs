@@ -3,6 +3,7 @@
 
 mod action;
 mod client;
+mod connector;
 mod description;
 mod identity;
 mod idle;
@@ -11,9 +12,10 @@ mod location;
 
 pub use action::Action;
 pub use client::{Answer, CallError, EngineClient, EngineKey};
+pub use connector::{ConnectorMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};
 pub use hyper::body::Bytes;
-pub use identity::{EventSource, Identity};
+pub use identity::{EventSource, Identity, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};

@@ -70,6 +70,8 @@ pub struct Load {
     pub kv_usage: f64,
     /// The capacity of the KV cache in tokens; 0: unknown.
     pub kv_tokens: u32,
+    /// The capacity of the CPU tier in tokens; 0: unknown.
+    pub tier_tokens: u32,
     pub decoding: DecodeSpeed,
     /// The mean length of the engine's replies; 0: unknown.
     pub reply_tokens: f64,

@@ -19,8 +19,9 @@ pub struct Policy {
     ///
     /// The default is for 100 Gbit/s and the 256 KiB of Qwen3-32B.
     pub fetch_rate: u32,
-    /// Tokens that the CPU tier of an engine holds; 0: as many as its KV cache. Conversations move more
-    /// freely while the tiers have room for their copies.
+    /// Tokens that the CPU tier of an engine holds; 0: as many as the engine reports (vLLM 0.35 does),
+    /// or else as its KV cache. Conversations move more freely while the tiers have room for their
+    /// copies.
     pub tier_tokens: u32,
     /// The least tokens to compute for a request that waits at an engine and that this picker did not
     /// send.
@@ -121,7 +122,15 @@ impl Policy {
     /// The tokens that an engine can keep. Its tier has a copy of what is in its KV cache. `None` if it does
     /// not report its size.
     pub(crate) fn cache_tokens(&self, load: &Load) -> Option<u32> {
-        (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens))
+        (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens_at(Some(load))))
+    }
+
+    /// The size of an engine's CPU tier: the setting, or else the engine's report. 0: unknown.
+    pub(crate) fn tier_tokens_at(&self, load: Option<&Load>) -> u32 {
+        match load {
+            Some(load) if self.tier_tokens == 0 => load.tier_tokens,
+            _ => self.tier_tokens,
+        }
     }
 
     /// Clamps every number to its range.

@@ -192,6 +192,18 @@ fn tiers_and_caches_of_unknown_size_have_room() {
 }
 
 #[test]
+fn a_reported_tier_counts_unless_its_size_is_set() {
+    let mut fleet = Fleet::crowded(2);
+    fleet.load.tier_tokens = 6 * CONTEXT;
+    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+
+    let mut fleet = Fleet::crowded(2);
+    fleet.load.tier_tokens = 6 * CONTEXT;
+    fleet.policy.tier_tokens = 1;
+    assert!(fleet.wait_of(NEWCOMER) > 0);
+}
+
+#[test]
 fn idle_conversations_fade() {
     let mut fleet = Fleet::crowded(2);
     assert_eq!(fleet.demand().live_share(), 2.0);

@@ -31,6 +31,7 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
             running,
             kv_usage,
             kv_tokens: waiting.rotate_left(running),
+            tier_tokens: running.rotate_left(waiting),
             decoding,
             reply_tokens,
         },

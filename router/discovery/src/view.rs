@@ -143,8 +143,12 @@ impl PoolEndpoint {
 
     /// The port in its label `sglang.ai/bootstrap-port`, or else SGLang's default.
     pub fn bootstrap_port(&self) -> u16 {
-        let port = self.labels.get(BOOTSTRAP_PORT);
-        port.and_then(|port| port.parse().ok()).unwrap_or(8998)
+        self.configured_bootstrap_port().unwrap_or(8998)
+    }
+
+    /// The port in its label `sglang.ai/bootstrap-port`.
+    pub fn configured_bootstrap_port(&self) -> Option<u16> {
+        self.labels.get(BOOTSTRAP_PORT)?.parse().ok()
     }
 }
 

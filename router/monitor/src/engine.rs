@@ -1,5 +1,6 @@
 //! The one record of an engine: what it is, how busy it is, and whether it works.
 
+mod abilities;
 mod drain;
 mod named_prefill;
 mod ranks;
@@ -11,7 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use common_engine::{EngineClient, EngineDescription, EngineKind, Identity, ModelList};
+use common_engine::{
+    EngineClient, EngineDescription, EngineKind, Identity, KvConnector, ModelList,
+};
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
@@ -71,6 +74,8 @@ pub(crate) struct ProcessInfo {
     pub(crate) identity: Option<Identity>,
     /// `None` if the next check has to query the identity.
     pub(crate) identified_at: Option<Instant>,
+    /// `None` if the engine does not show its configuration.
+    pub(crate) configured_connector: Option<KvConnector>,
     /// The number of restarts that were noticed.
     pub(crate) run: u64,
     /// A connection was refused, and it is not known yet whether the process is another.

@@ -8,7 +8,7 @@ mod text;
 
 use std::time::Instant;
 
-use common_engine::EngineKind;
+use common_engine::{EngineKind, KvConnector};
 use router_cost::{Adapters, Load};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,8 @@ pub struct EngineLoad {
     #[serde(skip)]
     pub served: Option<Served>,
     pub(crate) kind: Option<EngineKind>,
+    /// As far as the names of the metrics tell.
+    pub connector: KvConnector,
     pub(crate) sleeps: bool,
     /// Generating shows in `work` or `tokens` before a request ends.
     pub(crate) counts_tokens: bool,
@@ -60,6 +62,7 @@ impl EngineLoad {
             sampled_at: Instant::now(),
             served: None,
             kind: None,
+            connector: KvConnector::Unknown,
             sleeps: false,
             counts_tokens: false,
             work: 0.0,

@@ -14,6 +14,7 @@
 //! | [`Engine::refuses_fetches_at`] | probes that engine's P2P ports | once for each new port |
 
 mod check;
+mod connector;
 mod p2p_ports;
 mod reach;
 mod relist;
@@ -106,7 +107,12 @@ impl Engine {
         let mut scraper = Scraper::new(&self);
         scraper.scrape().await;
 
-        tokio::join!(scraper.run(), self.keep_checking(), self.watch_p2p_ports());
+        tokio::join!(
+            scraper.run(),
+            self.keep_checking(),
+            self.watch_p2p_ports(),
+            self.watch_connector()
+        );
     }
 
     /// A `GET` whose outcome counts for whether the engine answers.

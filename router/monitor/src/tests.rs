@@ -1,5 +1,6 @@
 //! Against real HTTP servers, kind and hostile.
 
+mod abilities;
 mod engine;
 mod health;
 mod hostile;

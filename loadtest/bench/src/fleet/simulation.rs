@@ -367,6 +367,7 @@ impl<'a> Fleet<'a> {
             running: saturating_u32(of.running),
             kv_usage: of.kv_usage,
             kv_tokens: saturating_u32(self.options.kv_tokens),
+            tier_tokens: 0,
             decoding,
             reply_tokens: f64::from(self.options.workload.reply_tokens),
         }

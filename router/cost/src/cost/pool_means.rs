@@ -123,7 +123,8 @@ impl PoolMeans {
     /// The share of an endpoint's CPU tier that its live contexts and one more would fill.
     pub(crate) fn tier_share(&self, policy: &Policy, candidate: &Candidate, tokens: f64) -> f64 {
         let live = known_or(candidate.in_flight.live_tokens, 0.0);
-        (live + tokens) / known_or(policy.tier_tokens.into(), self.kv_tokens(candidate))
+        let tier_tokens = policy.tier_tokens_at(candidate.load.as_ref());
+        (live + tokens) / known_or(tier_tokens.into(), self.kv_tokens(candidate))
     }
 
     /// How full of live contexts an endpoint is, as a multiple of the mean.

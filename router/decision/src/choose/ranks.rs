@@ -95,6 +95,7 @@ fn loads_by_rank(
         waiting: sample.load.waiting.div_ceil(count),
         running: sample.load.running.div_ceil(count),
         kv_tokens: sample.load.kv_tokens / count,
+        tier_tokens: sample.load.tier_tokens / count,
         ..sample.load
     });
     ranks.into_iter().map(|id| (id, share)).collect()

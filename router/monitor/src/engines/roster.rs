@@ -191,7 +191,7 @@ fn is_same_engine(old: &PoolEndpoint, new: &PoolEndpoint) -> bool {
     old.name == new.name
         && old.url == new.url
         && old.role() == new.role()
-        && old.bootstrap_port() == new.bootstrap_port()
+        && old.configured_bootstrap_port() == new.configured_bootstrap_port()
 }
 
 fn endpoints(engines: &[Arc<Engine>]) -> Vec<Arc<PoolEndpoint>> {

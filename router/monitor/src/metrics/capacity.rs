@@ -1,6 +1,10 @@
 //! An engine's capacity for tokens and adapters, from the labels of vLLM's metrics.
 
+use std::collections::BTreeMap;
+
 use router_cost::{AdapterId, Adapters};
+
+use super::RANKS_MAX;
 
 use super::series::{labels, number};
 
@@ -10,6 +14,8 @@ pub(crate) struct Capacity {
     rank_tokens: Option<f64>,
     /// From `num_gpu_blocks`, which is the sum of all ranks.
     block_tokens: f64,
+    /// The tokens of each rank's CPU tier.
+    tiers: BTreeMap<u32, u32>,
     pub(crate) adapters: Adapters,
 }
 
@@ -18,6 +24,7 @@ impl Capacity {
     pub(crate) fn add(&mut self, name: &[u8], rest: &[u8]) -> bool {
         match name {
             b"cache_config_info" => self.add_cache(rest),
+            b"kv_offload_config_info" => self.add_tier(rest),
             b"lora_requests_info" => self.add_adapters(rest),
             _ => return false,
         }
@@ -28,6 +35,32 @@ impl Capacity {
     pub(crate) fn kv_tokens(&self, ranks: f64) -> f64 {
         let all = self.rank_tokens.map(|tokens| tokens * ranks);
         all.unwrap_or(self.block_tokens)
+    }
+
+    /// The CPU tiers of all ranks together; 0 if they are unknown.
+    pub(crate) fn tier_tokens(&self) -> u32 {
+        self.tiers.values().copied().fold(0, u32::saturating_add)
+    }
+
+    pub(crate) fn tier_tokens_of(&self, rank: u32) -> u32 {
+        self.tiers.get(&rank).copied().unwrap_or(0)
+    }
+
+    /// Each tier of each rank has a series. Only that of the CPU tier has a number in this label.
+    fn add_tier(&mut self, rest: &[u8]) {
+        let mut rank = 0;
+        let mut tokens = None;
+        labels(rest, |name, value| match name {
+            b"engine" => rank = number(value).unwrap_or(0),
+            b"cpu_kv_cache_size_tokens" => tokens = number::<f64>(value),
+            _ => {}
+        });
+
+        if let Some(tokens) = tokens
+            && self.tiers.len() < RANKS_MAX
+        {
+            self.tiers.insert(rank, tokens as u32);
+        }
     }
 
     fn add_cache(&mut self, rest: &[u8]) {

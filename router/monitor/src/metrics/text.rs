@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use common_engine::{EngineKind, MetricNames};
+use common_engine::{ConnectorMetrics, EngineKind, MetricNames};
 use router_cost::Load;
 
 use super::capacity::Capacity;
@@ -28,6 +28,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         .filter_map(KindMetrics::new)
         .collect();
     let mut process_start_ms = None;
+    let mut connectors = ConnectorMetrics::default();
 
     // The name and the brace of the last metric that did not matter.
     let mut ignored_prefix = &b"#"[..];
@@ -42,6 +43,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
 
         let name_end = memchr::memchr3(b'{', b' ', b'\t', line);
         let (name, rest) = line.split_at(name_end.unwrap_or(line.len()));
+        connectors.add(name);
         let matters = kinds.iter_mut().find_map(|kind| kind.add(name, rest));
         if matters != Some(true) && rest.starts_with(b"{") {
             ignored_prefix = &line[..=name.len()];
@@ -56,6 +58,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
     Ok(EngineLoad {
         process_start_ms,
         sampled_at,
+        connector: connectors.connector(),
         ..kind.sample()?
     })
 }
@@ -175,6 +178,7 @@ impl KindMetrics {
         for rank in self.running.by_rank.keys().flatten() {
             let rank_load = Load {
                 kv_tokens: rank_kv_tokens,
+                tier_tokens: self.capacity.tier_tokens_of(*rank),
                 reply_tokens: load.reply_tokens,
                 ..self.rank_load(*rank)
             };
@@ -207,6 +211,7 @@ impl KindMetrics {
             running,
             kv_usage: self.mean_usage()?.min(1.0),
             kv_tokens: self.all_kv_tokens() as u32,
+            tier_tokens: self.capacity.tier_tokens(),
             reply_tokens: Load::mean_reply(
                 self.tokens.sum(),
                 self.finished_requests.sum(),

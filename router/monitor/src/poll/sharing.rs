@@ -73,7 +73,7 @@ impl Sharing {
 
 impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
-    pub const FORMAT: u32 = 1;
+    pub const FORMAT: u32 = 2;
 
     /// `picker` differs between all pickers.
     #[must_use]

@@ -49,6 +49,30 @@ fn vllm_as_it_is_today() {
 }
 
 #[test]
+fn each_rank_has_the_cpu_tier_that_it_reports() {
+    let tier = |rank: u32, tier: &str, tokens: &str| {
+        format!(
+            "vllm:num_requests_running{{engine=\"{rank}\"}} 0\n\
+             vllm:kv_offload_config_info{{cpu_kv_cache_size_tokens=\"{tokens}\",engine=\"{rank}\",\
+             tier=\"{tier}\"}} 1.0\n"
+        )
+    };
+    let tiers = [
+        tier(0, "cpu", "6400"),
+        tier(0, "p2p", ""),
+        tier(1, "cpu", "3200"),
+        tier(2, "cpu", "None"),
+    ];
+    let engine = read(vllm(0, 0, 0.0) + &tiers.concat()).unwrap();
+
+    let by_rank = Vec::from_iter(engine.ranks.iter().map(|(_, load)| load.tier_tokens));
+    assert_eq!(
+        (engine.load.tier_tokens, by_rank),
+        (9600, vec![6400, 3200, 0])
+    );
+}
+
+#[test]
 fn the_start_of_the_process_is_read() {
     let start = "# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds 1.75e+09\n";
     let reading = read(format!("{start}{}", vllm(3, 17, 0.25))).unwrap();

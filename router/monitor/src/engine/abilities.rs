@@ -1,0 +1,60 @@
+//! What an engine can do, as its metrics and its routes report it.
+
+use common_engine::{Identity, KvConnector, TransferRole};
+
+use crate::Engine;
+
+/// SGLang's default.
+const BOOTSTRAP_PORT: u16 = 8998;
+
+impl Engine {
+    /// The KV connector of a vLLM. Its metrics show NIXL and Mooncake. Its configuration shows any
+    /// connector, but only in vLLM's development mode.
+    pub fn connector(&self) -> KvConnector {
+        let sample = self.load.load();
+        let by_metrics = sample.as_ref().map(|sample| sample.connector);
+
+        // A class of any name that has NIXL's metrics is derived from NIXL's.
+        if by_metrics == Some(KvConnector::Nixl) {
+            return KvConnector::Nixl;
+        }
+        let configured = self.process.lock().configured_connector;
+        configured.or(by_metrics).unwrap_or_default()
+    }
+
+    pub fn version(&self) -> Option<String> {
+        self.reported(|identity| identity.version.clone())
+    }
+
+    /// Whether both engines have the same version, or that of either is unknown.
+    pub fn has_version_of(&self, other: &Self) -> bool {
+        // Locking both engines at once could deadlock with the opposite comparison.
+        let Some(own) = self.version() else {
+            return true;
+        };
+        let is_same = other.reported(|identity| Some(*identity.version.as_ref()? == own));
+        is_same.unwrap_or(true)
+    }
+
+    /// The port at which decode engines meet this prefill engine of SGLang. The operator's port comes
+    /// before the reported one, because a port may be mapped.
+    pub fn bootstrap_port(&self) -> u16 {
+        let configured = self.endpoint.configured_bootstrap_port();
+        configured
+            .or_else(|| self.reported_bootstrap_port())
+            .unwrap_or(BOOTSTRAP_PORT)
+    }
+
+    pub fn reported_bootstrap_port(&self) -> Option<u16> {
+        self.reported(|identity| identity.bootstrap_port)
+    }
+
+    /// `None` if the engine does not say. Only SGLang does.
+    pub fn reported_role(&self) -> Option<TransferRole> {
+        self.reported(|identity| identity.role)
+    }
+
+    fn reported<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
+        self.process.lock().identity.as_ref().and_then(read)
+    }
+}

@@ -1,0 +1,99 @@
+//! What engines report of their role, their version and their connector.
+
+use std::sync::Arc;
+
+use common_engine::{KvConnector, TransferRole};
+use router_discovery::{PoolEndpoint, PoolView};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::engine::{Answer, Engine as Server, until, vllm};
+use crate::{Engine, Engines, MonitorSettings};
+
+const SGLANG: &str = "sglang:num_running_reqs 0\nsglang:num_queue_reqs 0\n";
+const PREFILL: (&str, &str) = ("llm-d.ai/role", "prefill");
+
+/// The record of `server` after its first check, and the task that polls it.
+async fn checked(server: &Server, labels: &[(&str, &str)]) -> (Arc<Engine>, AbortOnDropHandle<()>) {
+    let mut endpoint = PoolEndpoint::new("engine".to_owned(), server.address);
+    for (name, value) in labels {
+        endpoint
+            .labels
+            .insert((*name).to_owned(), (*value).to_owned());
+    }
+    let view = PoolView {
+        synced: true,
+        endpoints: vec![Arc::new(endpoint)],
+        ..PoolView::default()
+    };
+
+    let (_, views) = watch::channel(Arc::new(view));
+    let engines = Arc::new(Engines::new(MonitorSettings::default(), views).unwrap());
+    let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&engines).run()));
+    engines.asked().await;
+    (Arc::clone(&engines.current().engines[0]), task)
+}
+
+async fn sglang(server_info: &'static str) -> Server {
+    let server = Server::new(Answer::Text(SGLANG.to_owned())).await;
+    server.route("/ready", 200, "");
+    server.route("/server_info", 200, server_info);
+    server
+}
+
+#[tokio::test]
+async fn the_reported_bootstrap_port_holds_unless_the_operator_names_one() {
+    let info = r#"{"version": "1.0.1", "disaggregation_mode": "prefill", "disaggregation_bootstrap_port": 9001}"#;
+    let server = sglang(info).await;
+
+    let (engine, _task) = checked(&server, &[PREFILL]).await;
+    assert_eq!(engine.reported_role(), Some(TransferRole::Prefill));
+    assert_eq!(engine.bootstrap_port(), 9001);
+
+    let (engine, _task) = checked(&server, &[PREFILL, ("sglang.ai/bootstrap-port", "8998")]).await;
+    assert_eq!(engine.bootstrap_port(), 8998);
+    assert_eq!(Engine::at(server.address).bootstrap_port(), 8998);
+}
+
+#[tokio::test]
+async fn a_role_that_can_be_switched_is_not_taken_from_the_startup_flags() {
+    let info =
+        r#"{"version": "1.0.1", "disaggregation_mode": "prefill", "enable_pd_role_switch": true}"#;
+    let server = sglang(info).await;
+    server.route("/model_info", 200, r#"{"disaggregation_mode": "decode"}"#);
+
+    let (engine, _task) = checked(&server, &[]).await;
+    assert_eq!(engine.reported_role(), Some(TransferRole::Decode));
+}
+
+#[tokio::test]
+async fn an_unknown_version_equals_every_other() {
+    let older_server = sglang(r#"{"version": "0.5.23"}"#).await;
+    let newer_server = sglang(r#"{"version": "1.0.1"}"#).await;
+    let (older, _task) = checked(&older_server, &[]).await;
+    let (newer, _task) = checked(&newer_server, &[]).await;
+    let unknown = Engine::at(older_server.address);
+
+    assert!(older.has_version_of(&older) && !older.has_version_of(&newer));
+    assert!(older.has_version_of(&unknown) && unknown.has_version_of(&newer));
+}
+
+#[tokio::test]
+async fn the_configuration_tells_a_connector_that_has_no_metrics() {
+    let path = "/server_info?config_format=json";
+    let info = r#"{"vllm_config": {"kv_transfer_config": {"kv_connector": "MoRIIOConnector"}}}"#;
+    let server = Server::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    server.route("/health", 200, "");
+    server.route(path, 200, info);
+
+    let (whole, _task) = checked(&server, &[]).await;
+    let (prefill, _task) = checked(&server, &[PREFILL]).await;
+    let expected = KvConnector::Incompatible("MoRIIOConnector");
+    until("the connector", || prefill.connector() == expected).await;
+    assert_eq!(whole.connector(), KvConnector::Unknown);
+    assert_eq!(server.heads_of(path).len(), 1);
+
+    let nixl = "vllm:nixl_num_failed_transfers_total{engine=\"0\"} 0.0\n";
+    server.answers(Answer::Text(vllm(0, 0, 0.0) + nixl));
+    until("NIXL", || prefill.connector() == KvConnector::Nixl).await;
+}
