@@ -40,7 +40,7 @@ def main() -> None:
     # The SDKs are among vLLM's packages.
     if Path(sys.prefix) != installation.python.parents[1]:
         os.execv(installation.python, [str(installation.python), *sys.argv])
-    os.environ["no_proxy"] = "127.0.0.1,127.0.0.2,localhost"
+    os.environ["no_proxy"] = "127.0.0.1,127.0.0.2,127.0.0.3,localhost"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     from suite import play_all
 

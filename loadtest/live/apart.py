@@ -10,7 +10,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from engines import BOOTSTRAP_PORT
 from front_end import CLIENTS
 from model import MODEL
 from processes import Failure, Server, ask, call, wait_for
@@ -73,7 +72,7 @@ def text_of(answer: Any) -> str:
 
 def total(engine: Server, series: str) -> float:
     page = call(engine.address, "/metrics")[1]
-    return sum(map(float, re.findall(rf"^vllm:{series}.* (\S+)$", page, re.MULTILINE)))
+    return sum(map(float, re.findall(rf"^(?:vllm|sglang):{series}.* (\S+)$", page, re.MULTILINE)))
 
 
 def tokens_from(engine: Server, source: str) -> float:
@@ -81,8 +80,10 @@ def tokens_from(engine: Server, source: str) -> float:
 
 
 def start(run: Run, *bootstrap_port: str) -> None:
-    *prefill, decode = (engine.address for engine in run.engines)
-    engines = ["--prefill", prefill[0], *bootstrap_port, *prefill[1:], "--decode", decode]
+    """The bootstrap port is the first prefill engine's."""
+    prefill = [engine.address for engine in run.engines if "prefill" in engine.name]
+    decode = [engine.address for engine in run.engines if "decode" in engine.name]
+    engines = ["--prefill", prefill[0], *bootstrap_port, *prefill[1:], "--decode", *decode]
     run.front_end.start(engine_flags=[*engines, "--set", "epp.prefill_threshold=1"])
     for engine in run.engines:
         run.wait_until_up(engine)
@@ -196,38 +197,7 @@ def vllm_deaths(run: Run) -> None:
         run.expect(took <= alone + SECONDS_AFTER_A_DEATH, f"{when}: the answers came too late")
 
 
-def sglang(run: Run) -> None:
-    """The decode engine cannot compute a prompt, so the right number shows the transfer."""
-    first, second, decode = run.engines
-    start(run, str(BOOTSTRAP_PORT))
-    for path in (*APIS, "/generate"):
-        asked = question(decode, path, streamed=False, reply=12)
-        whole = asked.text()
-        asked.body["stream"] = True
-        streamed = asked.text()
-        is_right = (
-            whole and whole == streamed and ("completions" not in path or "chat" in path or asked.secret in whole)
-        )
-        run.expect(is_right, f"{path}: {whole!r}, and streamed {streamed!r}; the number is {asked.secret}")
-    turns = run.traffic.send(8, conversations=4)
-    run.expect_exact("conversations", turns)
-    run.expect_no_findings("after the conversations")
-    questions = [question(decode, APIS[0], streamed=bool(number % 2), words=60) for number in range(4)]
-    with ThreadPoolExecutor() as pool:
-        texts = [pool.submit(asked.text) for asked in questions]
-        time.sleep(0.5)
-        first.stop()
-    for asked, text in zip(questions, texts, strict=True):
-        run.expect(asked.secret in text.result(), f"after a kill: {text.result()!r} in place of {asked.secret}")
-    second.stop()
-    status, said = call(CLIENTS, APIS[0], questions[0].body)
-    run.expect(status == 503, f"without a prefill engine: {status} {said[:200]}")
-
-
 SCENARIOS = {
-    **{
-        f"vllm-apart-{name}": Scenario(("vllm-prefill", "vllm-decode"), play)
-        for name, play in [("routes", vllm_routes), ("lease", vllm_lease), ("deaths", vllm_deaths)]
-    },
-    "sglang-apart": Scenario(("sglang-prefill-a", "sglang-prefill-b", "sglang-decode"), sglang),
+    f"vllm-apart-{name}": Scenario(("vllm-prefill", "vllm-decode"), play)
+    for name, play in [("routes", vllm_routes), ("lease", vllm_lease), ("deaths", vllm_deaths)]
 }

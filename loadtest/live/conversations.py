@@ -42,7 +42,7 @@ class Conversation:
     api: str
     model: str
     has_tools: bool
-    system: str = field(default_factory=lambda: text(40))
+    system: str
     messages: list[Any] = field(default_factory=list)
     turns: int = 0
 

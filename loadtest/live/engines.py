@@ -15,6 +15,8 @@ SEQUENCES = 8
 ADMIN_KEY = "live-suite"
 FREE_PORTS = {"endpoint": "tcp://*:0", "replay_endpoint": "tcp://*:0"}
 NIXL = {"kv_connector": "NixlConnector"}
+# NIXL's handshake fails between engines with and without this flag, as it does between two versions of vLLM.
+UPDATE_FLAG = "--disable-hybrid-kv-cache-manager"
 LOOPBACK_UCX = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo"}
 # Not SGLang's default.
 BOOTSTRAP_PORT = 8999
@@ -42,10 +44,11 @@ def all_engines(installation: Installation) -> dict[str, Server]:
 
 def apart(installation: Installation) -> list[Server]:
     engines = [
-        vllm(installation, name, 8005, FREE_PORTS, "--enable-scale-out", host=host, transfer=NIXL | {"kv_role": role})
-        for name, host, role in [
-            ("vllm-prefill", "127.0.0.1", "kv_producer"),
-            ("vllm-decode", "127.0.0.2", "kv_consumer"),
+        vllm(installation, name, 8005, FREE_PORTS, flags, host=host, transfer=NIXL | {"kv_role": role})
+        for name, host, role, flags in [
+            ("vllm-prefill", "127.0.0.1", "kv_producer", "--enable-scale-out"),
+            ("vllm-decode", "127.0.0.2", "kv_consumer", "--enable-scale-out"),
+            ("vllm-decode-updated", "127.0.0.3", "kv_consumer", UPDATE_FLAG),
         ]
     ]
     for number, (name, flags) in enumerate(

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from install import REPOSITORY, Installation
-from model import hub_home, template_with_tools
+from model import MODEL, hub_home, template_with_tools
 from processes import Failure, Server, ask, wait_for
 
 CLIENTS = "127.0.0.1:8080"
@@ -40,6 +40,9 @@ class FrontEnd:
             server.start()
             server.wait_until_ready()
 
+        # A process is ready before its tokenizer is loaded. Until then it routes by text, and predicts nothing.
+        wait_for("the tokenizer is loaded", self._has_tokenizer, pause=0.1)
+
     def stop(self) -> None:
         for server in self._servers:
             server.stop()
@@ -53,9 +56,13 @@ class FrontEnd:
 
         return wait_for(f"the result of request {request_id}", ended, pause=0.05)
 
-    def state(self, engine: Server) -> str:
+    def listing(self, engine: Server) -> Any:
+        """What `kvatlas pool` shows of the engine."""
         endpoints = ask(OPERATORS, "/v1/pool")["endpoints"]
-        return next(str(endpoint.get("state")) for endpoint in endpoints if endpoint["address"] == engine.address)
+        return next(endpoint for endpoint in endpoints if endpoint["address"] == engine.address)
+
+    def state(self, engine: Server) -> str:
+        return str(self.listing(engine).get("state"))
 
     def pool(self, *arguments: str) -> None:
         done = subprocess.run([self._kvatlas, "pool", *arguments], capture_output=True, text=True, timeout=400)
@@ -67,7 +74,10 @@ class FrontEnd:
         if doctor.returncode not in (0, 1):
             raise Failure(f"kvatlas doctor ended with {doctor.returncode}: {doctor.stderr}")
         found = json.loads(doctor.stdout) if doctor.returncode else []
-        return [f"{finding['subject']}: {finding['seen']}" for finding in found]
+        return [f"{finding['subject']}: {finding['seen']}. Advice: {finding['advice']}" for finding in found]
+
+    def _has_tokenizer(self) -> bool:
+        return any(model["name"] == MODEL and model["tokenizer"] for model in ask(OPERATORS, "/v1/stats")["models"])
 
     def _envoy(self) -> Server:
         templates = REPOSITORY / "testdata/envoy"

@@ -56,9 +56,10 @@ class Installation:
         self._step("weights", [HUB_MODEL, *MODEL_FILES], self._download_weights)
         self._step("sglang", SGLANG, self._install_sglang)
         # SGLang's transfers take every KV cache for a GPU's memory.
-        transport = self.sglang / "sglang/srt/disaggregation/nixl/transport.py"
-        if (gpu := ' if device < 0 else "VRAM"') in (source := transport.read_text()):
-            transport.write_text(source.replace(gpu, ""))
+        patch(self.sglang / "sglang/srt/disaggregation/nixl/transport.py", ' if device < 0 else "VRAM"', "")
+        # Without a timeout, in microseconds, NIXL's progress threads keep the processors busy in an idle engine.
+        nixl = self.root / "venv/lib/python3.12/site-packages/nixl_cu13/_api.py"
+        patch(nixl, "pthrDelay = 0\n", "pthrDelay = 10_000\n")
         kernels = self.sglang / "sgl_kernel"
         kernels.mkdir(exist_ok=True)
         shutil.copyfile(Path(__file__).with_name("absent_kernels.py"), kernels / "__init__.py")
@@ -93,6 +94,14 @@ class Installation:
     def _install_sglang(self) -> None:
         shutil.rmtree(self.sglang, ignore_errors=True)
         self._pip("--no-deps", "--target", self.sglang, *SGLANG)
+
+
+def patch(file: Path, old: str, new: str) -> None:
+    source = file.read_text()
+    if old in source:
+        # The file is a hard link into uv's cache, which must stay as it is.
+        file.unlink()
+        file.write_text(source.replace(old, new))
 
 
 def python_3_12(named: str | None) -> str:

@@ -10,6 +10,7 @@ import urllib.request
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from http.client import IncompleteRead
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,7 +26,7 @@ class Failure(Exception):
 
 
 def call(address: str, path: str, body: object = None, timeout: float = 120, key: str | None = None) -> tuple[int, str]:
-    """GET, or POST if there is a body. The status is 0 if there was no answer."""
+    """GET, or POST if there is a body. The status is 0 if there was no answer, or it broke off."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://{address}{path}", data, {"content-type": "application/json"})
     if key:
@@ -35,6 +36,8 @@ def call(address: str, path: str, body: object = None, timeout: float = 120, key
             return response.status, response.read().decode()
     except urllib.error.HTTPError as refusal:
         return refusal.code, refusal.read().decode()
+    except IncompleteRead as broken:
+        return 0, broken.partial.decode(errors="replace")
     except OSError as error:
         return 0, str(error)
 

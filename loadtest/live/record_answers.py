@@ -1,6 +1,6 @@
 """Records answers and metrics of working engines into testdata/, for stand-ins in tests.
 
-python3 loadtest/live/record_answers.py target/live sglang sglang-apart vllm-nixl vllm-offloading
+python3 loadtest/live/record_answers.py target/live sglang sglang-apart vllm-nixl vllm-refused vllm-offloading
 
 Engines that already run are used as they are. `python3 loadtest/live --stop` stops them all.
 """
@@ -126,6 +126,17 @@ def vllm_nixl(recorder: Recorder) -> None:
     recorder.save("vllm", "metrics", "nixl-unused.txt", call(recorder.engine("vllm-decode").address, "/metrics"))
 
 
+def vllm_refused(recorder: Recorder) -> None:
+    """NIXL refuses the handshake between these two engines."""
+    prefill, decode = recorder.engine("vllm-prefill"), recorder.engine("vllm-decode-updated")
+    requests = {name: request for name, request in FAILING.items() if request[0] != "/generate"}
+    for name, (path, body) in requests.items():
+        limit = "max_output_tokens" if path == "/v1/responses" else "max_tokens"
+        first = body | {limit: 1, "stream": False, "kv_transfer_params": {"do_remote_decode": True}}
+        second = body | {"kv_transfer_params": ask(prefill.address, path, first)["kv_transfer_params"]}
+        recorder.save("vllm", "answers", f"refused-handshake-{name}", call(decode.address, path, second))
+
+
 def vllm_offloading(recorder: Recorder) -> None:
     engine = recorder.engine("vllm-p2p-a")
     ask(engine.address, "/v1/completions", {"model": MODEL, "prompt": list(range(100, 200)), "max_tokens": 2})
@@ -136,6 +147,7 @@ RECORDINGS: dict[str, Callable[[Recorder], None]] = {
     "sglang": sglang,
     "sglang-apart": sglang_apart,
     "vllm-nixl": vllm_nixl,
+    "vllm-refused": vllm_refused,
     "vllm-offloading": vllm_offloading,
 }
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import admission
 import apart
+import rolling_update
 import scenarios
+import sglang_apart
 import transfers
 from conversations import SDK_ERRORS
 from engines import all_engines
@@ -17,7 +19,16 @@ from processes import Failure, Server
 from scenarios import Run
 from traffic import Traffic
 
-SCENARIOS = scenarios.SCENARIOS | admission.SCENARIOS | apart.SCENARIOS | transfers.SCENARIOS
+# Scenarios with the same engines follow each other, and one that stops engines is the last of them.
+SCENARIOS = {
+    **scenarios.VLLM_SCENARIOS,
+    **admission.SCENARIOS,
+    **scenarios.OTHER_SCENARIOS,
+    **apart.SCENARIOS,
+    **rolling_update.SCENARIOS,
+    **sglang_apart.SCENARIOS,
+    **transfers.SCENARIOS,
+}
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
 
@@ -38,6 +49,7 @@ def play_all(installation: Installation, kvatlas: Path, patterns: list[str], kee
             run, began = Run(needed, front_end, Traffic(front_end)), time.monotonic()
             play(name, run)
             rows.append((name, *figures(run), round(time.monotonic() - began)))
+            print(f"  {len(run.violations)} violations in {rows[-1][-1]} s", flush=True)
             has_held &= not run.violations
     finally:
         if not keep:
@@ -50,10 +62,10 @@ def play_all(installation: Installation, kvatlas: Path, patterns: list[str], kee
 
 def run_only(engines: dict[str, Server], names: tuple[str, ...]) -> list[Server]:
     for name, engine in engines.items():
-        if name in names:
-            engine.start()
-        else:
+        if name not in names:
             engine.stop()
+    for name in names:
+        engines[name].start()
     for name in names:
         engines[name].wait_until_ready()
     return [engines[name] for name in names]

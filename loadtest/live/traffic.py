@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from conversations import APIS, Conversation, Usage
+from conversations import APIS, Conversation, Usage, text
 from front_end import FrontEnd
 from model import MODEL
 
@@ -24,6 +24,7 @@ class Turn:
     api: str
     has_tools: bool
     engine: str
+    reason: str
     predicted_tokens: int | None
     usage: Usage
     ended_at: float
@@ -50,14 +51,16 @@ class Turn:
 
     def __str__(self) -> str:
         return (
-            f"{self.request_id} ({self.api}{' with tools' if self.has_tools else ''}) at {self.engine}: predicted "
-            f"{self.predicted_tokens}, cached {self.usage.cached_tokens} of {self.usage.prompt_tokens}"
+            f"{self.request_id} ({self.api}{' with tools' if self.has_tools else ''}) at {self.engine} "
+            f"for {self.reason}: predicted {self.predicted_tokens}, "
+            f"cached {self.usage.cached_tokens} of {self.usage.prompt_tokens}"
         )
 
 
 class Traffic:
     def __init__(self, front_end: FrontEnd) -> None:
         self.turns: list[Turn] = []
+        self.system_words = 40
         self._front_end = front_end
         self._open: list[tuple[Conversation, Turn | None]] = []
         self._numbers = itertools.count()
@@ -76,7 +79,8 @@ class Traffic:
     def _new_conversation(self, models: Sequence[str]) -> Conversation:
         number = next(self._numbers)
         api = APIS[number % len(APIS)]
-        return Conversation(api, models[number % len(models)], has_tools=api != "completions" and number % 3 != 2)
+        has_tools = api != "completions" and number % 3 != 2
+        return Conversation(api, models[number % len(models)], has_tools, text(self.system_words))
 
     def _take_due_conversation(self) -> tuple[Conversation, Turn | None]:
         """A random one. In a fixed order either all turns or none would find their prefix evicted."""
@@ -87,6 +91,16 @@ class Traffic:
     def _send_turn(self, conversation: Conversation, previous: Turn | None) -> Turn:
         request_id = uuid.uuid4().hex[:12]
         usage = conversation.send_next_turn(request_id)
-        ended_at, result = time.monotonic(), self._front_end.decision(request_id)["result"]
-        engine, predicted = result["served_by"], result.get("predicted_tokens")
-        return Turn(request_id, conversation.api, conversation.has_tools, engine, predicted, usage, ended_at, previous)
+        ended_at = time.monotonic()
+        decision = self._front_end.decision(request_id)
+        return Turn(
+            request_id=request_id,
+            api=conversation.api,
+            has_tools=conversation.has_tools,
+            engine=decision["result"]["served_by"],
+            reason=decision["reason"],
+            predicted_tokens=decision["result"].get("predicted_tokens"),
+            usage=usage,
+            ended_at=ended_at,
+            previous=previous,
+        )
