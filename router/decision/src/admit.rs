@@ -167,7 +167,7 @@ impl Admitter {
         Ok(())
     }
 
-    /// `None` if the request passes flow control by, as one without a body does.
+    /// `None` if the request passes flow control by, as one does that has no body or computes nothing.
     fn enter(
         &self,
         pool: Option<usize>,
@@ -182,6 +182,11 @@ impl Admitter {
         // A body of an unknown path may be work for the model too.
         let mut requirements = Requirements::of(pool, route, parsed);
         requirements.purpose = Purpose::Inference;
+
+        // A request that computes nothing needs no capacity, but it does need an engine.
+        if parsed.computes_nothing(&route.path) && supply.absence(&requirements).is_none() {
+            return Ok(None);
+        }
 
         let arrival = Arrival {
             priority: parsed.model.priority,
@@ -209,13 +214,13 @@ impl Admitted<'_> {
         &self.roster.view.strategy
     }
 
-    /// The priority by which saturated engines shed the request. One that flow control has admitted is
-    /// never shed.
+    /// The priority by which saturated engines shed the request. One that flow control has admitted, or
+    /// that computes nothing, is never shed.
     pub(crate) fn shedding_priority(&self) -> i32 {
-        match self.admission {
-            Some(_) => 0,
-            None => self.parsed.model.priority,
+        if self.admission.is_some() || self.parsed.computes_nothing(&self.route.path) {
+            return 0;
         }
+        self.parsed.model.priority
     }
 
     /// What the request asks of an engine that lacks `missing_tokens`. `None` if the engine's model

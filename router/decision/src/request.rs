@@ -25,6 +25,15 @@ pub use requirements::Requirements;
 /// The last parts of the paths that need only the engine's tokenizer.
 const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];
 
+/// The last parts of further paths for which the model computes nothing.
+const UNCOMPUTED_PATHS: [&str; 5] = [
+    "/input_tokens",
+    "/apply-template",
+    "/api/show",
+    "/cancel",
+    "/abort_request",
+];
+
 /// Whether a decision depends on a header, or continues the trace that it names. Our gateway passes on
 /// no others.
 #[must_use]
@@ -174,6 +183,20 @@ impl<'a> ParsedRequest<'a> {
     pub(crate) fn is_computed(&self, path: &str) -> bool {
         let needs_only_tokenizer = TOKENIZER_PATHS.iter().any(|last| path.ends_with(last));
         self.path != ApiPath::Unknown && !needs_only_tokenizer
+    }
+
+    /// Whether the request is known to give the model no work. A body of an unknown path may be work.
+    pub(crate) fn computes_nothing(&self, path: &str) -> bool {
+        if self.is_scored() {
+            return false;
+        }
+
+        let path = plain_path(path);
+        let mut known = TOKENIZER_PATHS
+            .iter()
+            .chain(&UNCOMPUTED_PATHS)
+            .chain(&requirements::WAKING_PATHS);
+        known.any(|last| path.ends_with(last))
     }
 
     /// A client with its own `kv_transfer_params` is a router itself.

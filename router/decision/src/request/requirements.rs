@@ -22,7 +22,7 @@ use crate::{REGIONS_HEADER, RouteRequest};
 pub(super) const HEADERS: [&str; 2] = [HOP_HEADER, REGIONS_HEADER];
 
 /// The last parts of the paths that end a sleep or a pause.
-const WAKING_PATHS: [&str; 4] = [
+pub(super) const WAKING_PATHS: [&str; 4] = [
     "/wake_up",
     "/resume",
     "/continue_generation",

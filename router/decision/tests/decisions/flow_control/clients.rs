@@ -70,3 +70,34 @@ async fn a_known_clients_priority_and_tenant_count_and_its_headers_do_not() {
     assert!(idle.decider.decide(known(None, of("b"))).await.is_err());
     assert!(idle.decider.decide(of("b")).await.is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_computes_nothing_does_not_wait_behind_prompts() {
+    let fleet = Fleet::new(&[A], 1);
+    let picker = picker(&fleet, enabled());
+    let engine = &fleet.0[&A.parse().expect("an address")];
+    engine.waiting.store(50, Ordering::Relaxed);
+    engine.report(&picker.engine(A));
+
+    for (path, passes) in [
+        ("/v1/messages/count_tokens", true),
+        ("/v1/responses/input_tokens", true),
+        ("/tokenize", true),
+        ("/detokenize/", true),
+        ("/v1/chat/completions/render", true),
+        ("/v1/responses/resp_1/cancel", true),
+        ("/resume_memory_occupation", true),
+        ("/v1/embeddings", false),
+        ("/v1/audio/speech", false),
+        ("/tokenize/../v1/completions", false),
+    ] {
+        let sheddable = RouteRequest {
+            headers: with_objective("batch").headers,
+            ..post(path, r#"{"model":"m"}"#)
+        };
+        let began = tokio::time::Instant::now();
+        let is_routed = picker.decider.decide(sheddable).await.is_ok();
+        let is_immediate = began.elapsed().is_zero();
+        assert_eq!((is_routed, is_immediate), (passes, passes), "{path}");
+    }
+}
