@@ -134,7 +134,9 @@ pub(crate) fn conversation_name<'a>(
     route: &'a RouteRequest,
     request: &'a ParsedRequest<'_>,
 ) -> Option<&'a str> {
-    conversation_header(route).or_else(|| request.member(Member::CacheKey))
+    conversation_header(route)
+        .or_else(|| request.member(Member::SessionId))
+        .or_else(|| request.member(Member::CacheKey))
 }
 
 fn id_in_header<'a>(route: &'a RouteRequest, name: &str) -> Option<&'a str> {

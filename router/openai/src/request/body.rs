@@ -45,7 +45,9 @@ pub enum Member {
     ExtraKey,
     /// vLLM's `kv_transfer_params`.
     TransferParams,
-    /// A conversation's id.
+    /// A conversation's id, as vLLM and SGLang take it.
+    SessionId,
+    /// A conversation's id, as OpenAI takes it.
     CacheKey,
 }
 
@@ -67,6 +69,7 @@ impl Member {
             "cache_salt" => Self::Salt,
             "extra_key" => Self::ExtraKey,
             "kv_transfer_params" => Self::TransferParams,
+            "session_id" => Self::SessionId,
             "prompt_cache_key" => Self::CacheKey,
             _ => return None,
         })

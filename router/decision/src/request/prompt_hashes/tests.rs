@@ -167,6 +167,13 @@ async fn an_id_names_a_conversation_within_its_tenant() {
         .await
         .conversation;
     assert!(keyed.is_some());
+    for body in [
+        json!({"session_id": "a"}),
+        json!({"session_id": "a", "prompt_cache_key": "b"}),
+        json!({"session_id": null, "prompt_cache_key": "a"}),
+    ] {
+        assert_eq!(hashed(CHAT, body).await.conversation, keyed);
+    }
     for name in ID_HEADERS {
         assert_eq!(of(&[(name, "a")], CHAT, name).await, keyed, "{name}");
         assert_ne!(of(&[(name, "b")], CHAT, name).await, keyed, "{name}");
