@@ -11,6 +11,7 @@ use common_engine::EngineKey;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{HeaderValue, StatusCode};
+use router_decision::{RequestEvent, Routed};
 use router_monitor::{AllowedClusters, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -46,9 +47,11 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Location {
     At(EngineId),
-    /// Every engine that was asked has said that it lacks the object.
+    /// Every engine and peer that the request may go to has said that it lacks the object.
     Nowhere,
-    /// The request names no object, or an engine has given no clear answer.
+    /// An engine or peer that may have the object has given no clear answer.
+    Unanswered,
+    /// The request names no object that engines can be asked for.
     Unknown,
 }
 
@@ -56,8 +59,26 @@ impl Location {
     pub(crate) fn engine(self) -> Option<EngineId> {
         match self {
             Self::At(engine) => Some(engine),
-            Self::Nowhere | Self::Unknown => None,
+            Self::Nowhere | Self::Unanswered | Self::Unknown => None,
         }
+    }
+
+    /// Refuses to pass on an engine's 404 while another engine may have the object, because the client would
+    /// give the object up. The request is sent first, because a path that seems to have an id may be a route
+    /// that any engine serves.
+    pub(crate) fn check_answer(
+        self,
+        status: StatusCode,
+        routed: &mut Routed,
+    ) -> Result<(), Refused> {
+        if self != Self::Unanswered || status != StatusCode::NOT_FOUND {
+            return Ok(());
+        }
+
+        let kind = RefusedKind::NoEndpoint;
+        routed.observer.on(RequestEvent::Failed(kind));
+        let message = "an engine or a cluster that may have this object does not answer: try again";
+        Err(Refused::new(kind, message))
     }
 }
 
@@ -186,7 +207,7 @@ impl Gateway {
         for path in &query.paths {
             let mut lookups = FuturesUnordered::new();
             for engine in engines {
-                if query.clusters.allows(engine) && !engine.is_lost() {
+                if query.clusters.allows(engine) {
                     lookups.push(self.look_up(engine, path, query));
                 }
             }
@@ -194,7 +215,7 @@ impl Gateway {
             while let Some(answer) = lookups.next().await {
                 match answer {
                     Location::At(_) => return answer,
-                    Location::Unknown => location = Location::Unknown,
+                    Location::Unanswered | Location::Unknown => location = Location::Unanswered,
                     Location::Nowhere => {}
                 }
             }
@@ -203,10 +224,15 @@ impl Gateway {
     }
 
     async fn look_up(&self, engine: &Engine, path: &str, query: &Query) -> Location {
-        let client = match (engine.peer(), &query.key) {
-            (Some(peer), _) if self.has_other_key(peer) => engine.client().clone(),
-            (_, Some(key)) => engine.client().with_key(EngineKey::Header(key.clone())),
-            (_, None) => engine.client().with_key(EngineKey::None),
+        if engine.is_lost() {
+            return Location::Unanswered;
+        }
+
+        let has_own_key = engine.peer().is_some_and(|peer| self.has_other_key(peer));
+        let client = match &query.key {
+            _ if has_own_key => engine.client().clone(),
+            Some(key) => engine.client().with_key(EngineKey::Header(key.clone())),
+            None => engine.client().with_key(EngineKey::None),
         };
         let limit = match engine.peer() {
             Some(_) => PEER_LOOKUP_TIMEOUT,
@@ -216,9 +242,13 @@ impl Gateway {
         let answer = client.with_long_answers().get(path, limit).await;
         match answer.map(|answer| answer.status) {
             Ok(StatusCode::OK) => Location::At(engine.id),
-            Ok(StatusCode::TOO_MANY_REQUESTS) => Location::Unknown,
+            Ok(StatusCode::TOO_MANY_REQUESTS) => Location::Unanswered,
+            // A peer that refuses this gateway's key has not looked.
+            Ok(StatusCode::UNAUTHORIZED) if has_own_key => Location::Unanswered,
+            // An engine without the route stores no such objects.
+            Ok(StatusCode::NOT_IMPLEMENTED) => Location::Nowhere,
             Ok(status) if status.is_client_error() => Location::Nowhere,
-            _ => Location::Unknown,
+            _ => Location::Unanswered,
         }
     }
 }

@@ -208,7 +208,7 @@ impl StoredObjects {
                 let query = self.hasher.hash_one(query);
                 self.misses.insert(query, Instant::now());
             }
-            Location::Unknown => {}
+            Location::Unanswered | Location::Unknown => {}
         }
     }
 
