@@ -283,7 +283,8 @@ impl Gateway {
         request.may_list_models = !has_listed && location != Location::Nowhere;
 
         let subset = self.subset(&request, allowed, location.engine()).await?;
-        let (answer, routed) = self.send(&request, &subset).await?;
+        let (answer, mut routed) = self.send(&request, &subset).await?;
+        location.check_answer(answer.response.status(), &mut routed)?;
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
 

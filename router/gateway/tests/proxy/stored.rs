@@ -3,8 +3,10 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use router_gateway::{GatewaySettings, Keys};
 
-use crate::world::{Asked, TestEngine, TestGateway};
+use crate::peers::peer;
+use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, nobody};
 
 async fn lacks(mut asked: Asked) {
     asked.answer(404, "connection: close\r\n", "{}").await;
@@ -112,6 +114,48 @@ async fn an_engines_error_is_no_miss() {
     turn(&gateway, "", "resp_1").await;
     turn(&gateway, "", "resp_1").await;
     assert_eq!(lookups(&engine, "resp_1"), 2);
+}
+
+#[tokio::test]
+async fn an_object_is_not_called_missing_while_an_engine_does_not_answer() {
+    async fn has_a_route(mut asked: Asked) {
+        if asked.head.starts_with("POST /v1/audio/v2/speech ") {
+            asked.answer(200, "connection: close\r\n", "spoken").await;
+        } else {
+            lacks(asked).await;
+        }
+    }
+    let engine = TestEngine::start("q", has_a_route).await;
+    let gateway = TestGateway::before(&[engine.address, nobody().await]).await;
+
+    let fetched = gateway.ask("GET /v1/responses/resp_1", "", "").await;
+    for answer in [fetched, turn(&gateway, "", "resp_1").await] {
+        assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    }
+    let answer = gateway.ask("POST /v1/audio/v2/speech", "", "{}").await;
+    assert!(answer.ends_with("spoken"), "{answer}");
+}
+
+#[tokio::test]
+async fn an_object_is_not_called_missing_while_a_peer_in_its_regions_is_lost() {
+    let engine = TestEngine::start("q", lacks).await;
+    let peers = vec![peer("ohio", nobody().await, Some("us"), None)];
+    let settings = GatewaySettings::default();
+    let engines = [engine.address];
+    let gateway = TestGateway::among(Some("eu"), &engines, peers, Keys::default(), settings).await;
+
+    let roster = gateway.engines.current();
+    let lost = async {
+        while !roster.peers[0].is_lost() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, lost).await.unwrap();
+
+    for (headers, status) in [("", "503"), ("x-kvatlas-regions: eu\r\n", "404")] {
+        let answer = gateway.ask("GET /v1/responses/resp_1", headers, "").await;
+        assert_eq!(&answer[9..12], status, "{answer}");
+    }
 }
 
 #[tokio::test]
