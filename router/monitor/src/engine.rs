@@ -24,7 +24,7 @@ use self::named_prefill::NamedPrefill;
 use self::ranks::RankNumbering;
 use crate::engines::Shared;
 use crate::health::{Activity, Health};
-use crate::poll::{P2pPorts, Sharing};
+use crate::poll::{EarlyPoll, P2pPorts, Sharing};
 use crate::{Cause, EngineLoad, EngineState, HealthTier, Peer};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
@@ -53,6 +53,8 @@ pub struct Engine {
     pub(crate) is_removed: AtomicBool,
     /// Begins the next check at once.
     pub(crate) check_now: Notify,
+    pub(crate) early_check: EarlyPoll,
+    pub(crate) early_scrape: EarlyPoll,
     pub(crate) sharing: Mutex<Sharing>,
     is_drained: AtomicBool,
     drain: Mutex<Option<Drain>>,
@@ -108,6 +110,8 @@ impl Engine {
             p2p_ports: P2pPorts::default(),
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
+            early_check: EarlyPoll::default(),
+            early_scrape: EarlyPoll::default(),
             sharing: Mutex::default(),
             load: ArcSwapOption::empty(),
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
@@ -331,6 +335,7 @@ impl Engine {
         let observed = observe(health, now);
 
         let (cause, tier) = health.judge(&self.shared.evidence(), now);
+        self.note_wake(*last_cause, cause);
         self.publish_verdict(cause, tier);
         self.has_trouble.store(health.has_trouble(), Relaxed);
         let cause_before = std::mem::replace(last_cause, cause);

@@ -14,6 +14,7 @@
 //! | `poll` | the tasks that query engines |
 //! | `metrics` | an engine's load, from its Prometheus text |
 //! | `health` | whether an engine works, from the answers to queries and requests |
+//! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
 mod clusters;
@@ -21,6 +22,7 @@ mod engine;
 mod engines;
 mod health;
 mod metrics;
+mod on_demand;
 mod poll;
 mod settings;
 
@@ -35,5 +37,5 @@ pub use engines::{
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use metrics::{EngineLoad, Served};
-pub use poll::SampleExchange;
+pub use poll::{SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeMistake};

@@ -9,6 +9,7 @@
 //! | a request calls | the task | at most |
 //! |---|---|---|
 //! | [`Engines::relist`] | lists the models of all engines | 5 times and 1,000 engines a second |
+//! | [`Engines::find_woken`], [`Engines::poll_sleeping`] | polls the sleeping engines | the same |
 //! | [`Engine::check_soon`] | checks that engine | 5 times a second |
 //! | [`Engine::attempt`] | ends the longer pause of an idle engine | a scrape for each interval |
 //! | [`Engine::refuses_fetches_at`] | probes that engine's P2P ports | once for each new port |
@@ -20,6 +21,7 @@ mod reach;
 mod relist;
 mod scrape;
 mod sharing;
+mod waking;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -37,6 +39,8 @@ pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
 pub use self::sharing::SampleExchange;
 pub(crate) use self::sharing::Sharing;
+pub use self::waking::SleepCounts;
+pub(crate) use self::waking::{EarlyPoll, WakeRounds};
 use crate::{Engine, Engines};
 
 /// How often engines are judged without a new observation.
@@ -53,6 +57,7 @@ impl Engines {
             self.judge_periodically(),
             self.publish_changes(),
             self.serve_relists(),
+            self.serve_wake_rounds(),
             self.keep_verifying_reach(),
         );
     }

@@ -10,3 +10,4 @@ mod reach;
 mod relist;
 mod sharing;
 mod texts;
+mod waking;

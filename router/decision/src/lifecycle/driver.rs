@@ -97,6 +97,15 @@ impl Driver {
 
 impl ResponseObserver for Driver {
     fn on(&mut self, event: RequestEvent<'_>) {
+        // Without an attempt, the status is not believed or comes from an engine's tokenizer.
+        if let RequestEvent::Responded(status) = event
+            && self.request.attempt.is_some()
+        {
+            let Summary { model, arrived, .. } = &self.request.summary;
+            let engine = &self.request.engine;
+            engine.answered_for_model(model, status, *arrived);
+        }
+
         self.machine
             .on(event, &mut |effect| self.request.perform(effect));
     }

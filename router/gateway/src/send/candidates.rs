@@ -24,6 +24,8 @@ impl Sender<'_> {
     /// Has the engines list their models if the refusal may mean that the model has moved. That is
     /// work for every engine, so a request causes it at most once.
     pub(super) async fn list_models_if_doubted(&mut self, refuser: &Engine, status: u16) {
+        refuser.refused_model(&self.routed.model);
+
         let is_doubted = status == 404
             || self.lists_model(refuser) == Some(false)
             || refuser.is_secondary_model(&self.routed.model);

@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::MonitorSettings;
 use crate::health::PoolEvidence;
 use crate::metrics::SCRAPE_ERROR_KINDS;
+use crate::on_demand::OnDemandAdapters;
+use crate::poll::WakeRounds;
 
 /// How long a request that failed at a working engine excuses other failures.
 const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
@@ -29,6 +31,8 @@ pub(crate) struct Shared {
     pub(crate) is_large: AtomicBool,
     /// Wakes the task that publishes the engines' descriptions.
     pub(crate) description_changes: Notify,
+    pub(crate) wake_rounds: watch::Sender<WakeRounds>,
+    pub(crate) on_demand: OnDemandAdapters,
     generation: AtomicU64,
     served_requests: AtomicU64,
     /// Prompt tokens a second, as last measured at any engine; 0 before that.

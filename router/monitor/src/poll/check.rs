@@ -35,11 +35,14 @@ struct Statuses {
 impl Engine {
     pub(super) async fn keep_checking(&self) {
         let mut history = CheckHistory::default();
+        let mut early_check = None;
         loop {
             self.check(&mut history).await;
+            drop(early_check);
+
             self.identify().await;
             self.note_check();
-            self.next_check_due().await;
+            early_check = self.early_check.requested_or(self.next_check_due()).await;
         }
     }
 

@@ -45,9 +45,12 @@ impl<'e> Scraper<'e> {
         let engine = self.engine;
         loop {
             let failures = engine.scrape_failures.load(Relaxed);
-            sleep(pause(engine.shared.settings.interval, failures)).await;
-            engine.rest().await;
-            engine.uncovered().await;
+            let due = async {
+                sleep(pause(engine.shared.settings.interval, failures)).await;
+                engine.rest().await;
+                engine.uncovered().await;
+            };
+            let _early_scrape = engine.early_scrape.requested_or(due).await;
 
             // Ollama has no metrics.
             if engine.kind() != Some(EngineKind::Ollama) {
