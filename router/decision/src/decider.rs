@@ -103,7 +103,7 @@ impl Decider {
         summary.note_admitted(&request);
 
         // Find the engines and peers that may serve it.
-        let shortlist = self.filter.shortlist(&request)?;
+        let shortlist = self.filter.shortlist(&request).await?;
 
         // Ask a scorer how much of the prompt each of them has cached.
         let matched = self.matcher.match_prefix(&request, shortlist).await?;

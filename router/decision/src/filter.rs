@@ -17,6 +17,7 @@ mod rules;
 mod shortlist;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use router_cost::Policy;
 use router_monitor::{Engine, Engines};
@@ -25,7 +26,7 @@ use router_openai::{Refused, RefusedKind};
 use self::absent_models::AbsentModels;
 use self::capacity::CapacityCounter;
 use self::clusters::ClusterFilter;
-use self::eligible_set::EligibleSets;
+use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
 use crate::admit::{Admitted, Capacity, Supply};
@@ -68,17 +69,40 @@ impl Filter {
     }
 
     /// Refuses a request that no engine and no peer may serve.
-    pub(crate) fn shortlist<'a>(
+    pub(crate) async fn shortlist<'a>(
         &'a self,
         request: &'a Admitted<'_>,
     ) -> Result<Shortlist<'a>, Refused> {
-        let conversation = request.hashes.conversation;
-        let mut shortlist =
-            Shortlist::new(self, &request.roster, &request.requirements, conversation)?;
+        let requirements = &request.requirements;
+        let mut set = self.sets.get(&request.roster, requirements);
+        if set.sleep.asleep > 0 || set.may_be_new_adapter {
+            // The box keeps this rare future from enlarging that of every request.
+            Box::pin(self.ask_engines(request, &set)).await;
+            set = self.sets.get(&request.roster, requirements);
+        }
+
+        let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
 
         shortlist.add_adapter_users(&request.parsed);
         shortlist.add_recent_recipients(&request.hashes);
         Ok(shortlist)
+    }
+
+    /// Engines may have woken or loaded the model since their last poll. Scoring keeps at least half of the
+    /// time that is left.
+    async fn ask_engines(&self, request: &Admitted<'_>, set: &EligibleSet) {
+        let route = &request.route;
+        let halfway = Instant::now() + route.deadline.saturating_duration_since(Instant::now()) / 2;
+        let time_left = || halfway.saturating_duration_since(Instant::now());
+
+        if set.sleep.asleep > 0 {
+            self.engines.find_woken(set.sleep, time_left()).await;
+        }
+        if set.may_be_new_adapter {
+            self.engines
+                .look_for_adapter(request.model(), route.arrived, time_left())
+                .await;
+        }
     }
 
     pub(crate) fn use_of(&self, engine: &Engine) -> EngineUse {
@@ -98,7 +122,8 @@ impl Supply for Filter {
         let model = &requirements.model;
         let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
 
-        match Shortlist::new(self, &roster, requirements, None) {
+        let set = self.sets.get(&roster, requirements);
+        match Shortlist::new(self, set, requirements, None) {
             Ok(list)
                 if list.destinations.iter().all(lacks_model)
                     && self.absent_models.contains(model) =>

@@ -24,7 +24,7 @@ pub(super) fn find(
     // A request need not wait for an engine's refusal.
     let model = request.model();
     let refuses = |engine: &&Arc<Engine>| {
-        let lacks_model = engine.lists(model) == Some(false);
+        let lacks_model = engine.lists(model) == Some(false) && !engine.loads_on_demand(model);
         let is_too_long = |context| prompt.counted_tokens > context;
         (lacks_model && engine.kind() == Some(EngineKind::Vllm))
             || engine.context(model).is_some_and(is_too_long)

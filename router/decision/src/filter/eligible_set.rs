@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use router_cost::{COMPARED_WHOLE_MAX, Policy, draw};
-use router_monitor::{Engine, EngineId, Engines, Roster};
+use router_monitor::{Engine, EngineId, Engines, Roster, SleepCounts};
 use router_openai::Refused;
 use smallvec::SmallVec;
 
@@ -46,6 +46,9 @@ pub(super) struct EligibleSet {
     pub(super) context_min: Option<u32>,
     /// Why no engine is eligible. Both groups are then empty, but a peer may still serve the request.
     pub(super) refusal: Option<Refused>,
+    pub(super) sleep: SleepCounts,
+    /// No engine or peer lists the model, and an engine may load it as an adapter.
+    pub(super) may_be_new_adapter: bool,
 }
 
 impl EligibleSet {
@@ -58,6 +61,8 @@ impl EligibleSet {
             prefill: Group::default(),
             context_min: None,
             refusal: None,
+            sleep: SleepCounts::default(),
+            may_be_new_adapter: false,
         };
 
         match rules::decode_engines(monitor, roster, requirements) {
@@ -67,6 +72,10 @@ impl EligibleSet {
             }
             Err(refused) => set.refusal = Some(refused),
         }
+
+        let eligible = &set.decode.engines;
+        set.sleep = rules::sleep_counts(roster, requirements, eligible);
+        set.may_be_new_adapter = rules::may_be_new_adapter(roster, &requirements.model, eligible);
 
         if set.is_large() {
             set.context_min = set.decode.shortest_context(&requirements.model);
@@ -242,6 +251,8 @@ struct SetContent {
     decode: Vec<EngineId>,
     prefill: Vec<EngineId>,
     context_min: Option<u32>,
+    sleep: SleepCounts,
+    may_be_new_adapter: bool,
 }
 
 impl EligibleSets {
@@ -308,6 +319,8 @@ impl SetCache {
             decode: set.decode.ids(),
             prefill: set.prefill.ids(),
             context_min: set.context_min,
+            sleep: set.sleep,
+            may_be_new_adapter: set.may_be_new_adapter,
         };
         let set = self.by_content.get(&content).cloned().unwrap_or(set);
 

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster};
+use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster, SleepCounts};
 use router_openai::{Refused, RefusedKind};
 
 use crate::refusals::{model_away, no_endpoint};
@@ -96,7 +96,7 @@ fn keep_serving_model(
     }
 
     let is_likely = |engine: &&Arc<Engine>| match engine.lists(model) {
-        Some(is_listed) => is_listed,
+        Some(is_listed) => is_listed || engine.loads_on_demand(model),
         None => engine.health_tier() < HealthTier::LastResort,
     };
     if engines.iter().any(is_likely) {
@@ -151,9 +151,53 @@ pub(super) fn context_length(engine: &Engine, model: &str) -> u32 {
     engine.context(model).unwrap_or(u32::MAX)
 }
 
-/// Whether the engine has a list of models, and the model is not on it.
+/// Whether the engine has a list of models without this one, and would not load it on demand.
 pub(super) fn lacks(engine: &Engine, model: &str) -> bool {
-    engine.lists(model) == Some(false)
+    engine.lists(model) == Some(false) && !engine.loads_on_demand(model)
+}
+
+/// How many engines for the request sleep, of any role, and how many of the `eligible` ones are awake.
+pub(super) fn sleep_counts(
+    roster: &Roster,
+    requirements: &Requirements,
+    eligible: &[Arc<Engine>],
+) -> SleepCounts {
+    if requirements.purpose != Purpose::Inference {
+        return SleepCounts::default();
+    }
+
+    // The tier is read first, because the state takes a lock.
+    let is_awake = |engine: &Engine| engine.health_tier() < HealthTier::LastResort;
+    let model = &requirements.model;
+    let has_model = |engine: &Engine| !lacks(engine, model);
+    let is_any_model = model.is_empty() || !roster.engines.iter().any(|engine| has_model(engine));
+    let sleeps = |engine: &&Arc<Engine>| {
+        !is_awake(engine)
+            && engine.is_asleep()
+            && requirements.permits(engine)
+            && (is_any_model || has_model(engine))
+    };
+
+    let only_prefill = roster
+        .prefill
+        .iter()
+        .filter(|engine| engine.endpoint.only_prefills());
+    let all = roster.engines.iter().chain(only_prefill);
+    SleepCounts {
+        asleep: all.filter(sleeps).count(),
+        awake: eligible.iter().filter(|engine| is_awake(engine)).count(),
+    }
+}
+
+/// Whether the model can only be an adapter that is new, or that the `eligible` engines load on demand.
+pub(super) fn may_be_new_adapter(roster: &Roster, model: &str, eligible: &[Arc<Engine>]) -> bool {
+    let would_resolve =
+        |engine: &Arc<Engine>| lacks(engine, model) && engine.may_resolve_adapters();
+    let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
+
+    !model.is_empty()
+        && !roster.destinations().any(lists_model)
+        && eligible.iter().any(would_resolve)
 }
 
 /// Keeps the engines with the least key, and returns that key. Each key is read once, because the

@@ -58,14 +58,14 @@ pub(crate) struct Eligible {
 impl<'a> Shortlist<'a> {
     pub(super) fn new(
         filter: &'a Filter,
-        roster: &Arc<Roster>,
+        set: Arc<EligibleSet>,
         requirements: &'a Requirements,
         conversation: Option<u64>,
     ) -> Result<Self, Refused> {
         let mut shortlist = Self {
             filter,
             requirements,
-            set: filter.sets.get(roster, requirements),
+            set,
             destinations: Vec::new(),
             listed: Vec::new(),
             is_whole: false,
@@ -277,7 +277,7 @@ fn adapter_of(request: &ParsedRequest<'_>, engines: &[Arc<Engine>]) -> Option<Ad
 
     let model = request.target_model();
     let engine = engines.iter().find(|engine| engine.models().is_some())?;
-    let is_adapter = engine.is_secondary_model(model);
+    let is_adapter = engine.is_secondary_model(model) || engine.loads_on_demand(model);
     is_adapter.then(|| AdapterId::of(model.as_bytes()))
 }
 

@@ -1,5 +1,6 @@
 //! The proxy between a client and small engines, over sockets.
 
+mod adapters;
 mod administration;
 mod disaggregated;
 mod engine_faults;
