@@ -25,11 +25,12 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 18] = [
+const ANSWERS: [&str; 19] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
     "PickSource",
+    "PickPrefill",
     "PickBatchResponse",
     "PickReportResponse",
     "ScoreResponse",
@@ -78,6 +79,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
             "ModelInfo.token_difference",
             "PickResponse.error",
             "PickResponse.source",
+            "PickResponse.prefill",
             "PickError.field",
             "ModelInfo.tokenizer_unneeded",
             "ScoreResponse.peers",

@@ -91,6 +91,7 @@ class Pick:
         self._endpoint = self.endpoints[0]
         self.headers: dict[str, str] = answer["headers"]  # To send to the first endpoint, such as its rank.
         self.source: dict[str, Any] | None = answer.get("source")  # Where it is to fetch a prefix: `address`, `tokens`.
+        self.prefill: dict[str, Any] | None = answer.get("prefill")  # An SGLang engine that gets the request too: `url`.
         self.model: str = answer["model"]
         self.reason: str = answer["reason"]
         self.mode: str = answer["mode"]
@@ -120,11 +121,26 @@ class Pick:
 
     @property
     def extra_body(self) -> dict[str, Any]:
-        """The members to add to the request's body, so that vLLM fetches from `source`. Empty for a fallback."""
-        if not self.source or self.endpoint is not self.endpoints[0]:
+        """The members to add to the request's body, for `source` or `prefill`. Empty for a fallback."""
+        if self.endpoint is not self.endpoints[0]:
+            return {}
+        if self.prefill:
+            members = {name: self.prefill[name] for name in ("bootstrap_host", "bootstrap_port", "bootstrap_room")}
+            if self.prefill.get("rank") is not None:
+                members["disagg_prefill_dp_rank"] = self.prefill["rank"]
+            return members
+        if not self.source:
             return {}
         named = {name: self.source[name] for name in ("kv_request_id", "remote_host", "remote_port")}
         return {"kv_transfer_params": {"remote_kv_source": named}}
+
+    @property
+    def prefill_extra_body(self) -> dict[str, Any]:
+        """The members to add to the body for `prefill`. Empty if that engine needs no request."""
+        members = self.extra_body if self.prefill else {}
+        if "disagg_prefill_dp_rank" in members:
+            members["routed_dp_rank"] = members["disagg_prefill_dp_rank"]
+        return members
 
     def first_token(self) -> None:
         """The engine has computed the prompt. Repeating the call extends the `ttl`."""

@@ -54,6 +54,7 @@ class PickRequest(Prompt, total=False):
 
     conversation: str | None  # The same for all turns.
     priority: int | None  # Higher goes first.
+    regions: Sequence[str] | None  # The request is refused unless the picker's cluster is in one of them.
     tenant: str | None
     ttl: float | None  # Seconds without a report until the request stops counting as load; 60 by default.
 

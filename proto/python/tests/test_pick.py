@@ -66,6 +66,20 @@ class Picks(WithFleet):
         self.pick(tokens=range(8000), ttl=0.05)
         self.atlas.wait_until_idle()
 
+    def test_a_cluster_without_a_region_is_in_none(self) -> None:
+        self.pick(text="anywhere", regions=[]).cancel()
+        with self.assertRaises(kvatlas.Error) as raised:
+            self.pick(text="confined", regions=["eu"])
+        self.assertEqual((raised.exception.code, raised.exception.field), ("failed_precondition", "regions"))
+
+    def test_the_bodies_for_sglang_name_one_room(self) -> None:
+        room = {"bootstrap_host": "10.0.0.1", "bootstrap_port": 8998, "bootstrap_room": 7}
+        with self.pick(text="Hi") as pick:
+            self.assertEqual((pick.prefill, pick.prefill_extra_body), (None, {}))
+            pick.prefill = {"url": "http://10.0.0.1:30000", "rank": 0, **room}
+            self.assertEqual(pick.extra_body, {**room, "disagg_prefill_dp_rank": 0})
+            self.assertEqual(pick.prefill_extra_body, {**pick.extra_body, "routed_dp_rank": 0})
+
     def test_a_forked_process_reports(self) -> None:
         self.pick(text="starts the thread").done()
         pick = self.pick(text="reported by the child")

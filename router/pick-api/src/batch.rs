@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_api::{Failure, FailureKind, limits, v1};
-use router_decision::Subset;
+use router_decision::{Subset, allowed};
 use tokio::time::{Instant, timeout_at};
 
 use crate::candidates::Resolved;
@@ -53,6 +53,11 @@ impl Picks {
             items.extend(std::iter::repeat_n(item, count));
         }
 
+        // The samples stay at their engines for a whole rollout, so no engine that has woken may be missed.
+        if self.has_sleeping_candidate(&items) {
+            self.decider.engines().poll_sleeping().await;
+        }
+
         // The items that are not reached before the deadline keep this error.
         let mut results: Vec<_> = items.iter().map(|_| Err(late())).collect();
         timeout_at(deadline, self.place_all(&items, &mut results))
@@ -92,6 +97,21 @@ impl Picks {
         };
         let candidates = Arc::new(resolved?);
         Ok(BatchItem { prompt, candidates })
+    }
+
+    fn has_sleeping_candidate(&self, items: &[BatchItem]) -> bool {
+        let roster = self.decider.engines().current();
+        let mut sleeping = Vec::from_iter(roster.all().cloned());
+        sleeping.retain(|engine| engine.is_asleep());
+        if sleeping.is_empty() {
+            return false;
+        }
+
+        let mut candidates = Vec::from_iter(items.iter().map(|item| &item.candidates));
+        candidates.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        candidates
+            .iter()
+            .any(|candidates| !allowed(&sleeping, &candidates.subset).is_empty())
     }
 
     async fn place_all(&self, items: &[BatchItem], results: &mut [Result<Placed, Failure>]) {

@@ -5,10 +5,11 @@
 //!  PickRequest ─ prompt ─ candidates ─ place ─ tickets ─▶ PickResponse
 //!  PickReport ─ report ─────────────────────────┘
 //! ```
-//! `batch` takes many requests through the same steps.
+//! `batch` takes many requests through the same steps. `clusters` refuses those for other clusters.
 
 mod batch;
 mod candidates;
+mod clusters;
 mod place;
 mod prompt;
 mod report;

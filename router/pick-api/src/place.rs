@@ -1,14 +1,21 @@
 //! Gets the decision for one request, and turns it into an answer and a ticket.
 
 use proto_api::{Failure, v1};
-use router_decision::{Decide, P2pSource, RANK_HEADER, Routed, Subset, SubsetEntry, Transfers};
-use router_openai::Refused;
+use router_decision::{
+    Decide, P2pSource, Prefill, RANK_HEADER, RequestEvent, Routed, Subset, SubsetEntry, Transfers,
+    allowed, needs_prefill,
+};
+use router_monitor::Engine;
+use router_openai::RefusedKind;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::candidates::Resolved;
 use crate::prompt::Prompt;
 use crate::tickets::{Ticket, TicketEndpoint};
 use crate::{PICK_CHOICES, Picks};
+
+/// Some JSON parsers round larger numbers.
+const BOOTSTRAP_ROOM_LIMIT: u64 = 1 << 53;
 
 /// A request that counts as in flight, but whose ticket has not been issued.
 pub(crate) struct Placed {
@@ -34,11 +41,13 @@ impl Picks {
         leader: Option<&[TicketEndpoint]>,
         may_be_held: bool,
     ) -> Result<Placed, Failure> {
+        self.check_regions(&prompt.clusters)?;
         let permit = self.tickets.permit(prompt.is_trusted)?;
         let request_id = prompt.request_id();
 
         if let Some([first, fallbacks @ ..]) = leader
-            && let Ok(routed) = self.decide(prompt, &request_id, only(first), false).await
+            && let subset = self.followers_subset(&first.engine, candidates)
+            && let Ok(routed) = self.decide(prompt, &request_id, subset, false).await
         {
             let decided = Decided {
                 request_id,
@@ -71,15 +80,44 @@ impl Picks {
         request_id: &str,
         subset: Subset,
         may_be_held: bool,
-    ) -> Result<Routed, Refused> {
+    ) -> Result<Routed, Failure> {
         let roster = self.decider.engines().current();
         let timeout = self.decider.settings().serve.decision_timeout;
         let route = prompt.route(request_id.to_owned(), subset, &roster, timeout);
-        if may_be_held {
-            self.decider.decide(route).await
+        let mut routed = if may_be_held {
+            self.decider.decide(route).await?
         } else {
-            self.decider.decide_unheld(route).await
+            self.decider.decide_unheld(route).await?
+        };
+
+        if let Err(failure) = self.check_model_is_here(&routed) {
+            let refusal = RequestEvent::Failed(RefusedKind::UnknownModel);
+            routed.observer.on(refusal);
+            return Err(failure);
         }
+
+        // Without a sidecar, a fallback that cannot compute a prompt would need a room of its own.
+        if self.decider.settings().transfers_kv {
+            let first = routed.endpoints[0].id;
+            routed
+                .endpoints
+                .retain(|engine| engine.id == first || !needs_prefill(engine));
+        }
+        Ok(routed)
+    }
+
+    /// The leader's engine, and the prefill engines among the candidates if it cannot do without them.
+    fn followers_subset(&self, leaders_engine: &Engine, candidates: &Resolved) -> Subset {
+        let mut entries = vec![subset_entry(leaders_engine)];
+        if needs_prefill(leaders_engine) {
+            let roster = self.decider.engines().current();
+            for engine in allowed(&roster.prefill, &candidates.subset) {
+                if engine.endpoint.only_prefills() {
+                    entries.push(subset_entry(engine));
+                }
+            }
+        }
+        Subset::Only(entries)
     }
 }
 
@@ -90,8 +128,9 @@ impl Decided<'_> {
         candidates: &Resolved,
         permit: OwnedSemaphorePermit,
     ) -> Placed {
-        let routed = self.routed;
+        let mut routed = self.routed;
         let explanation = routed.observer.explanation();
+        let prefill = take_needed_prefill(&mut routed);
 
         // Only the first choice has a rank.
         let rank_header = routed
@@ -134,20 +173,46 @@ impl Decided<'_> {
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
             source: p2p_source(routed.transfers),
+            prefill: prefill.as_ref().map(picked_prefill),
             unknown_candidates: candidates.unknown.clone(),
             ..Default::default()
         };
-        let ticket = Ticket::new(routed.observer, endpoints, prompt.ttl, permit);
+        let ticket = Ticket::new(routed.observer, endpoints, prefill, prompt.ttl, permit);
         Placed { answer, ticket }
     }
 }
 
-fn only(endpoint: &TicketEndpoint) -> Subset {
-    let address = endpoint.engine.id.address;
-    Subset::Only(vec![SubsetEntry {
+fn subset_entry(engine: &Engine) -> SubsetEntry {
+    let address = engine.id.address;
+    SubsetEntry {
         ip: address.ip(),
         port: Some(address.port()),
-    }])
+    }
+}
+
+/// The prefill engine to which the caller must send the request too. Other decode engines than SGLang
+/// compute the prompt themselves.
+fn take_needed_prefill(routed: &mut Routed) -> Option<Prefill> {
+    if !needs_prefill(&routed.endpoints[0]) {
+        return None;
+    }
+    let mut prefill = routed.transfers.take()?.prefill?;
+
+    // The caller may send the request late, or not at all, which would look like a stalled engine.
+    drop(prefill.attempt());
+    Some(prefill)
+}
+
+fn picked_prefill(prefill: &Prefill) -> v1::PickPrefill {
+    let bootstrap = prefill.bootstrap();
+    v1::PickPrefill {
+        address: prefill.engine.to_string(),
+        url: prefill.engine.endpoint.url.to_string(),
+        bootstrap_host: bootstrap.host.to_string(),
+        bootstrap_port: bootstrap.port.into(),
+        bootstrap_room: rand::random_range(1..BOOTSTRAP_ROOM_LIMIT),
+        rank: bootstrap.rank,
+    }
 }
 
 fn p2p_source(transfers: Option<Box<Transfers>>) -> Option<v1::PickSource> {

@@ -9,12 +9,13 @@ use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, json_in_utf8, limits, v1};
 use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed, stable_hash};
 use router_discovery::HOP_HEADER;
-use router_monitor::Roster;
+use router_monitor::{AllowedClusters, Roster};
 use router_openai::{Headers, parse_body};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::clusters::clusters_in;
 use crate::{at_most, invalid};
 
 /// The TTL of a ticket whose request names none.
@@ -29,6 +30,7 @@ pub(crate) struct Prompt {
     path: &'static str,
     content: Content,
     pub(crate) ttl: Duration,
+    pub(crate) clusters: AllowedClusters,
     /// The caller has the right to write.
     pub(crate) is_trusted: bool,
     digest: OnceLock<u128>,
@@ -77,6 +79,7 @@ impl Prompt {
         }
 
         Ok(Self {
+            clusters: clusters_in(&fields.regions)?,
             fields,
             path,
             content,

@@ -9,7 +9,7 @@ use common_server::guard::RequestTimeout;
 use ipnet::IpNet;
 use proto_api::v1::picker_server::{self, PickerServer};
 use proto_api::{Failure, FailureKind, limits, v1};
-use router_decision::PickerSettings;
+use router_decision::{PickerSettings, REGIONS_HEADER};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::service::{LayerExt, Routes};
 use tonic::{Request, Response, Status};
@@ -89,6 +89,12 @@ impl PickService {
         self.operators.iter().any(|network| network.contains(&ip))
     }
 
+    fn check_regions<T>(&self, request: &Request<T>) -> Result<(), Failure> {
+        let lists = request.metadata().get_all(REGIONS_HEADER).iter();
+        self.picks
+            .check_regions_header(lists.map(|list| list.as_bytes()))
+    }
+
     fn pick_permit(&self) -> Result<SemaphorePermit<'_>, Failure> {
         self.grpc_picks.try_acquire().map_err(|_| {
             let message = format!(
@@ -107,6 +113,7 @@ impl picker_server::Picker for PickService {
         request: Request<v1::PickRequest>,
     ) -> Result<Response<v1::PickResponse>, Status> {
         let _permit = self.pick_permit()?;
+        self.check_regions(&request)?;
         let rights = self.rights(&Caller::of(request.extensions()));
         let response = self.picks.pick(request.into_inner(), rights).await?;
         Ok(response.into())
@@ -117,6 +124,7 @@ impl picker_server::Picker for PickService {
         request: Request<v1::PickBatchRequest>,
     ) -> Result<Response<v1::PickBatchResponse>, Status> {
         let _permit = self.pick_permit()?;
+        self.check_regions(&request)?;
         let rights = self.rights(&Caller::of(request.extensions()));
         let response = self.picks.pick_batch(request.into_inner(), rights).await?;
         Ok(response.into())

@@ -9,7 +9,7 @@ use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use hashbrown::HashMap;
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
-use router_decision::{End, RequestEvent, ResponseObserver};
+use router_decision::{End, Prefill, RequestEvent, ResponseObserver};
 use router_monitor::{Cause, Engine};
 use router_openai::Usage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -56,6 +56,8 @@ pub(crate) struct Ticket {
     observer: Box<dyn ResponseObserver>,
     /// Never empty.
     pub(crate) endpoints: Vec<TicketEndpoint>,
+    /// The prompt counts as load at this engine until it has been computed.
+    prefill: Option<Prefill>,
     /// The position of the endpoint that has the request.
     serving: usize,
     has_responded: bool,
@@ -120,7 +122,7 @@ impl Tickets {
         ticket.move_to(&report.endpoint);
         if report.event() == Event::FirstToken {
             ticket.respond(200, is_trusted);
-            ticket.observer.on(RequestEvent::Progressed);
+            ticket.progressed();
             // The TTL begins again.
             open.insert(number, ticket);
         } else {
@@ -139,7 +141,7 @@ impl Tickets {
                 self.expired.inc();
 
                 // Some callers never see an answer. Their engines hold the prompts all the same.
-                ticket.observer.on(RequestEvent::Progressed);
+                ticket.progressed();
                 ticket.observer.finished(End::Cancelled, None);
             }
         }
@@ -184,6 +186,7 @@ impl Ticket {
     pub(crate) fn new(
         mut observer: Box<dyn ResponseObserver>,
         endpoints: Vec<TicketEndpoint>,
+        prefill: Option<Prefill>,
         ttl: Duration,
         permit: OwnedSemaphorePermit,
     ) -> Self {
@@ -196,6 +199,7 @@ impl Ticket {
         let mut ticket = Self {
             observer,
             endpoints,
+            prefill,
             serving: 0,
             has_responded: false,
             placed_at: Instant::now(),
@@ -233,12 +237,25 @@ impl Ticket {
         {
             self.serving = index;
             self.has_responded = false;
+            self.prefill = None;
             self.observer.on(RequestEvent::Sending {
                 engine: &self.endpoints[index].engine,
                 names_rank: false,
             });
             self.judge_engine(false);
         }
+    }
+
+    /// The prompt has been computed.
+    fn progressed(&mut self) {
+        if let Some(mut prefill) = self.prefill.take() {
+            let predicted = prefill.computed(false);
+            self.observer.on(RequestEvent::Prefilled {
+                predicted,
+                cached: None,
+            });
+        }
+        self.observer.on(RequestEvent::Progressed);
     }
 
     /// Only the first response counts.
@@ -256,7 +273,7 @@ impl Ticket {
                 if !self.has_responded {
                     self.judge_engine(is_trusted);
                     // Progress comes before the status, because the TTFT is not known.
-                    self.observer.on(RequestEvent::Progressed);
+                    self.progressed();
                     self.observer.on(RequestEvent::Responded(200));
                 }
                 End::Complete

@@ -9,8 +9,10 @@ use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::{FailureKind, v1};
 use router_decision::{Decider, PickerSettings, Scorers};
-use router_discovery::{Discovery, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver};
-use router_monitor::Engines;
+use router_discovery::{
+    Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
+};
+use router_monitor::{Engines, MonitorSettings};
 use router_pick_api::{PICK_CHOICES, PickRights, Picks};
 use tokio::time::sleep;
 
@@ -51,10 +53,19 @@ struct World {
 
 impl World {
     async fn new(engines: &[&str], change: impl FnOnce(&mut PickerSettings)) -> Self {
-        let view = Discovery::fixed(pool(engines));
+        Self::of_view(pool(engines), change).await
+    }
+
+    /// A cluster in the region `eu`.
+    async fn of_view(view: PoolView, change: impl FnOnce(&mut PickerSettings)) -> Self {
+        let view = Discovery::fixed(view);
         let resolver = Arc::new(SystemResolver);
         let (discovery, control) = PoolControl::start(view, Vec::new(), resolver).await;
-        let engines = Arc::new(Engines::new(Default::default(), discovery.views()).unwrap());
+        let monitor = MonitorSettings {
+            region: Some("eu".to_owned()),
+            ..MonitorSettings::default()
+        };
+        let engines = Arc::new(Engines::new(monitor, discovery.views()).unwrap());
         let mut settings = PickerSettings {
             choices: PICK_CHOICES,
             ..Default::default()
@@ -374,4 +385,118 @@ async fn the_model_is_the_fields_then_the_bodys_then_the_engines() {
         };
         assert_eq!(world.pick(request).await.model, expected);
     }
+}
+
+fn list(engine: &router_monitor::Engine, model: &str, owner: &str) {
+    let list = format!(r#"{{"data": [{{"id": "{model}", "owned_by": "{owner}"}}]}}"#);
+    engine.listed(common_engine::ModelList::read(list.as_bytes()).unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_other_regions_gets_no_engine() {
+    let world = World::new(&ENGINES, |_| {}).await;
+    let confined = |regions: &[&str]| v1::PickRequest {
+        regions: regions.iter().map(|name| (*name).to_owned()).collect(),
+        ..tokens(0..100)
+    };
+
+    for (regions, expected) in [
+        (&["us", "eu"][..], None),
+        (&["us"], Some(FailureKind::FailedPrecondition)),
+        (&["EU"], Some(FailureKind::FailedPrecondition)),
+        (&["eu,us"], Some(FailureKind::InvalidArgument)),
+        (&[""], Some(FailureKind::InvalidArgument)),
+    ] {
+        let picked = world.picks.pick(confined(regions), WRITER).await;
+        let refusal = picked.err().map(|failure| failure.kind);
+        assert_eq!(refusal, expected, "{regions:?}");
+    }
+
+    // Equal prompts follow each other, but not into another region.
+    let picks = world.batch(vec![confined(&[]), confined(&["us"])]).await;
+    let are_placed = Vec::from_iter(picks.iter().map(|pick| pick.error.is_none()));
+    assert_eq!(are_placed, [true, false]);
+
+    for (lists, is_allowed) in [
+        (&[][..], true),
+        (&["us, eu"], true),
+        (&["us,eu", "us"], false),
+        (&[""], false),
+        (&["eu us"], false),
+    ] {
+        let values = lists.iter().map(|list: &&str| list.as_bytes());
+        let checked = world.picks.check_regions_header(values);
+        assert_eq!(checked.is_ok(), is_allowed, "{lists:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_model_that_only_a_peer_has_gets_no_engine() {
+    let settings = PeerSettings {
+        name: "ohio".to_owned(),
+        url: ENGINES[1].to_owned(),
+        region: None,
+        key_file: None,
+    };
+    let peer = PoolEndpoint {
+        peer: Some(Arc::new(settings)),
+        ..PoolEndpoint::new("ohio", ENGINES[1].parse().unwrap())
+    };
+    let view = PoolView {
+        peers: vec![Arc::new(peer)],
+        ..pool(&ENGINES[..1])
+    };
+    let world = World::of_view(view, |_| {}).await;
+    let roster = world.engines.current();
+    list(&roster.engines[0], "near", "");
+    list(&roster.peers[0], "m", "");
+
+    let refused = world.picks.pick(tokens(0..9), WRITER).await.unwrap_err();
+    assert_eq!(refused.kind, FailureKind::NotFound);
+    assert!(refused.message.contains("ohio"), "{}", refused.message);
+    assert_eq!(world.load(), [].into());
+
+    for model in ["near", "alias"] {
+        let request = v1::PickRequest {
+            model: model.to_owned(),
+            ..tokens(0..9)
+        };
+        assert_eq!(first(&world.pick(request).await), ENGINES[0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sglang_in_decode_mode_comes_with_a_prefill_engine_and_a_room() {
+    let with_role = |address: &str, role: &str| {
+        let mut endpoint = PoolEndpoint::new(address, address.parse().unwrap());
+        let label = "llm-d.ai/role".to_owned();
+        endpoint.labels.insert(label, role.to_owned());
+        Arc::new(endpoint)
+    };
+    let view = PoolView {
+        endpoints: vec![
+            with_role(ENGINES[0], "decode"),
+            with_role(ENGINES[1], "decode"),
+        ],
+        prefill_endpoints: vec![with_role(ENGINES[2], "prefill")],
+        ..pool(&[])
+    };
+    let world = World::of_view(view, |settings| settings.transfers_kv = true).await;
+    for engine in world.engines.current().all() {
+        list(engine, "m", "sglang");
+    }
+
+    let picks = world.batch(vec![tokens(0..100); 2]).await;
+    assert_eq!((&*picks[1].reason, picks[1].endpoints.len()), ("batch", 1));
+    let [one, other] = [0, 1].map(|index| picks[index].prefill.clone().unwrap());
+    assert_eq!(
+        (&*one.address, &*one.bootstrap_host, one.bootstrap_port),
+        (ENGINES[2], "127.0.0.1", 8998)
+    );
+    assert_ne!(one.bootstrap_room, other.bootstrap_room);
+
+    assert_eq!(world.load()[ENGINES[2]], 2);
+    assert!(world.send(report(&picks[0], Event::FirstToken), WRITER));
+    assert!(world.send(report(&picks[1], Event::Cancelled), WRITER));
+    assert_eq!(world.load(), [(first(&picks[0]), 1)].into());
 }

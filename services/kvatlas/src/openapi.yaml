@@ -30,6 +30,8 @@ paths:
       tags: [picker]
       operationId: pick
       summary: Where a request should go. It counts as in flight there until its ticket ends
+      parameters: &regionsHeader
+        - {in: header, name: x-kvatlas-regions, schema: {type: string}, description: "Regions with commas between them. The call fails unless this cluster is in one"}
       requestBody:
         required: true
         content:
@@ -44,6 +46,7 @@ paths:
       tags: [picker]
       operationId: pickBatch
       summary: Places requests together, so that equal prompts meet and engines fill evenly
+      parameters: *regionsHeader
       requestBody:
         required: true
         content:
@@ -617,6 +620,7 @@ components:
         tenant: *name
         ttl_ms: {type: [integer, "null"], minimum: 0, maximum: 3600000, description: "The ticket's lifetime after the answer or its last report. Default: 60,000"}
         samples: {type: [integer, "null"], minimum: 0, maximum: 4096, description: "In a batch: the requests that have this prompt"}
+        regions: {type: [array, "null"], maxItems: 64, items: {type: string, maxLength: 63}, description: "The request is refused unless this cluster is in one of them. Empty: any"}
     Pick:
       type: object
       required: [request_id, ticket, endpoints, reason, mode, model, prompt_tokens, headers, unknown_candidates]
@@ -631,6 +635,8 @@ components:
         headers: {type: object, additionalProperties: *text, description: To send to the first endpoint}
         source: {type: object, description: "Where the first endpoint is to fetch a prefix. The last three are vLLM's kv_transfer_params.remote_kv_source",
           properties: {address: *text, tokens: *count, kv_request_id: *text, remote_host: *text, remote_port: *count}}
+        prefill: {type: object, description: "The engine that gets the request too, if the first endpoint is SGLang in decode mode. Both bodies get the three bootstrap members",
+          properties: {address: *text, url: *text, bootstrap_host: *text, bootstrap_port: *count, bootstrap_room: {type: integer, minimum: 1}, rank: *countOrNull}}
         unknown_candidates: *texts
         error: {$ref: "#/components/schemas/Error", description: "In a batch: the request was not placed"}
     Pool:

@@ -40,6 +40,12 @@ async fn over_grpc(url: String, address: &str) {
         .expect("picks")
         .into_inner()
         .picks;
+    let mut confined = tonic::Request::new(request.clone());
+    let regions = tonic::metadata::MetadataValue::from_static("eu");
+    confined.metadata_mut().insert("x-kvatlas-regions", regions);
+    let refused = picker.pick(confined).await.expect_err("another region");
+    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+
     picks.push(picker.pick(request).await.expect("a pick").into_inner());
     assert!(picks.iter().all(|it| it.endpoints[0].candidate == address));
     let done = |ticket: &str| PickReport {
@@ -86,6 +92,15 @@ fn every_picker_picks_over_http_and_grpc() {
             (&pick["model"], &pick["prompt_tokens"]),
             (&json!("q"), &json!(3))
         );
+        let confined = json!({"text": "a", "regions": ["eu"]});
+        assert_eq!(post(&format!("{url}/v1/pick"), "", &confined).0, 409);
+        for (path, body) in [
+            ("pick", r#"{"text": "a"}"#),
+            ("pick/batch", r#"{"requests": [{"text": "a"}]}"#),
+        ] {
+            let confined = ["--header", "x-kvatlas-regions: eu", "--data-binary", body];
+            assert_eq!(curl(&format!("{url}/v1/{path}"), &confined).0, 409);
+        }
         wait_for("the ticket's expiry", || {
             let pool = parsed(&run(&["pool", "--http", &url, "--json"]));
             assert_eq!(pool["endpoints"][0]["listed_by"], "caller");

@@ -6,6 +6,7 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use common_server::audit::Caller;
@@ -14,6 +15,7 @@ use common_server::telemetry::TraceRequests;
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, FailureKind, limits, v1};
+use router_decision::REGIONS_HEADER;
 use router_pick_api::PickService;
 use scorer_server::json::{self, Base64, HttpFailure, ReceivedBody};
 use serde::Deserialize;
@@ -59,8 +61,11 @@ pub(crate) fn routes_without_picker() -> Router {
 async fn pick(
     State(service): State<PickService>,
     caller: Caller,
+    headers: HeaderMap,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
+    check_regions(&service, &headers)?;
+
     let request = json::read(body, "tokens", |body, tokens| {
         let mut parsed: PickJson<'_> = json::parse(body)?;
         parsed.tokens = tokens.or(parsed.tokens);
@@ -77,8 +82,11 @@ async fn pick(
 async fn pick_batch(
     State(service): State<PickService>,
     caller: Caller,
+    headers: HeaderMap,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
+    check_regions(&service, &headers)?;
+
     let body = json::received(body)?;
     let parsed: BatchJson<'_> = json::parse(&body)?;
 
@@ -117,6 +125,13 @@ async fn report(
     json::ok_response(&response)
 }
 
+fn check_regions(service: &PickService, headers: &HeaderMap) -> Result<(), Failure> {
+    let lists = headers.get_all(REGIONS_HEADER).iter();
+    service
+        .picks()
+        .check_regions_header(lists.map(HeaderValue::as_bytes))
+}
+
 /// Fields as in `kvatlas.v1.PickRequest`. Request bodies are embedded as JSON objects.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -141,6 +156,7 @@ struct PickJson<'a> {
     tenant: Option<String>,
     ttl_ms: Option<u32>,
     samples: Option<u32>,
+    regions: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -202,6 +218,7 @@ impl PickJson<'_> {
             tenant: self.tenant.unwrap_or_default(),
             ttl_ms: self.ttl_ms.unwrap_or_default(),
             samples: self.samples.unwrap_or_default(),
+            regions: self.regions.unwrap_or_default(),
         })
     }
 }

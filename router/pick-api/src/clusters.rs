@@ -1,0 +1,93 @@
+//! A caller sends its request itself and has no key for a peer, so `Pick` names only this cluster's
+//! engines. It refuses the requests that only another cluster may serve.
+
+use proto_api::{Failure, FailureKind};
+use router_decision::{REGIONS_HEADER, Routed};
+use router_discovery::is_region;
+use router_monitor::AllowedClusters;
+use router_openai::truncated;
+
+use crate::{Picks, at_most, invalid};
+
+const REGIONS_MAX: usize = 64;
+
+const REGION_FORM: &str = "at most 63 letters, digits, '-', '_' and '.'";
+
+/// The clusters that the field `regions` allows.
+pub(crate) fn clusters_in(regions: &[String]) -> Result<AllowedClusters, Failure> {
+    at_most("regions", regions.len(), REGIONS_MAX)?;
+    if let Some(name) = regions.iter().find(|name| !is_region(name)) {
+        let name = truncated(name);
+        let message = format!("{name:?} is no region's name, which has {REGION_FORM}");
+        return Err(invalid("regions", message));
+    }
+
+    let mut clusters = AllowedClusters::default();
+    if !regions.is_empty() {
+        clusters.confine(regions.join(",").as_bytes());
+    }
+    Ok(clusters)
+}
+
+impl Picks {
+    /// Fails unless this cluster is in each of `lists`, which are the values of [`REGIONS_HEADER`].
+    pub fn check_regions_header<'a>(
+        &self,
+        lists: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Result<(), Failure> {
+        let mut clusters = AllowedClusters::default();
+        for list in lists {
+            clusters.confine(list);
+        }
+
+        if let Some(seen) = clusters.malformed().map(truncated) {
+            let message = format!(
+                "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
+                 eu,us, each of {REGION_FORM}"
+            );
+            return Err(invalid("regions", message));
+        }
+        self.check_regions(&clusters)
+    }
+
+    pub(crate) fn check_regions(&self, clusters: &AllowedClusters) -> Result<(), Failure> {
+        let own_region = self.decider.engines().region();
+        if clusters.has_region(own_region) {
+            return Ok(());
+        }
+
+        let regions = clusters.regions().unwrap_or_default();
+        let regions = truncated(&regions);
+        let own_region = own_region.unwrap_or("none, see epp.region");
+        let message = format!(
+            "this cluster's region ({own_region}) is not among those of the request [{regions}], and \
+             Pick names no other cluster's engines: ask a picker there, or send the request to a gateway"
+        );
+        let kind = FailureKind::FailedPrecondition;
+        Err(Failure::of_field(kind, "regions", message))
+    }
+
+    /// A name that no engine here lists usually goes to any engine, because it may be an alias. If a peer
+    /// lists it, the engine would refuse it or answer with another model.
+    pub(crate) fn check_model_is_here(&self, routed: &Routed) -> Result<(), Failure> {
+        let model = &routed.model;
+        let chosen = &routed.endpoints[0];
+        if chosen.lists(model) != Some(false) || chosen.loads_on_demand(model) {
+            return Ok(());
+        }
+
+        let roster = self.decider.engines().current();
+        let mut peers = roster.peers.iter();
+        let Some(peer) = peers.find(|peer| peer.lists(model) == Some(true)) else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "no engine for this request has the model `{}`, but the peer {} has: ask a picker there, \
+             or send the request to a gateway",
+            truncated(model),
+            peer.endpoint.name
+        );
+        Err(Failure::of_field(FailureKind::NotFound, "model", message))
+    }
+}
