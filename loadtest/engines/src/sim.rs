@@ -11,6 +11,8 @@
 //!   not exist gets 400, but a stream gets status 200 and an error event.
 //! - `response.created` is sent before the prompt is computed.
 //!
+//! A request's [`MEDIA_DELAY_HEADER`] stands for the time in which vLLM's front end prepares its media.
+//!
 //! `/sleep` follows vLLM's source, because vLLM cannot sleep on processors. Unlike vLLM's, the server
 //! of a dead core stays. `n` above 1, several prompts and sounds are refused. 65,536 requests may wait,
 //! and further ones get 503. Messages are lost while there is no subscriber, and beyond 100,000 queued.
@@ -26,6 +28,6 @@ pub mod engine;
 mod server;
 
 pub use server::{
-    Apart, Core, EngineSim, Faults, SimConfig, Stats, StepObserver, Tiers, Tokenizer, Truth,
-    port_above,
+    Apart, Core, EngineSim, Faults, MEDIA_DELAY_HEADER, SimConfig, Stats, StepObserver, Tiers,
+    Tokenizer, Truth, port_above,
 };

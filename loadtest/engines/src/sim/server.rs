@@ -26,6 +26,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+pub use answer::MEDIA_DELAY_HEADER;
 pub use apart::Apart;
 pub use shared::{Core, Faults, Stats, Truth};
 pub use tiers::Tiers;

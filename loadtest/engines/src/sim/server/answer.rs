@@ -25,6 +25,10 @@ use crate::sim::engine::{Extras, Submission};
 /// The time that written bytes get to leave before a connection is cut.
 const FLUSH: Duration = Duration::from_millis(5);
 
+/// Says how many real milliseconds a request's media take to prepare. As in vLLM's front end, no metric
+/// shows the request meanwhile, and its response has not begun.
+pub const MEDIA_DELAY_HEADER: &str = "x-sim-media-ms";
+
 pub(crate) struct Refused {
     status: StatusCode,
     kind: &'static str,
@@ -57,6 +61,9 @@ async fn begin(
     check_faults(&shared, &body)?;
     let header = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
     let (mut params, prompt) = read(&shared, api, header("content-encoding"), body).await?;
+    if let Some(delay) = header(MEDIA_DELAY_HEADER).and_then(|delay| delay.parse().ok()) {
+        tokio::time::sleep(Duration::from_millis(delay)).await;
+    }
     let rank = choose_rank(&shared, &params, header("x-data-parallel-rank"))?;
     let extras = check(&shared, rank, &params, &prompt)?;
     let received = apart::receive(&shared, &mut params, &prompt).await?;
