@@ -9,6 +9,7 @@ mod engine_faults;
 mod engine_states;
 mod failures;
 mod flood;
+mod healthy;
 mod hostile;
 mod memory;
 mod peer_traffic;
@@ -53,6 +54,8 @@ enum Command {
     Flood,
     /// Engines that are killed, hung, broken, asleep, paused, stalled or only busy.
     EngineFaults(engine_faults::Args),
+    /// Healthy engines under bursts, long prompts and slow media: none may be ejected.
+    Healthy(healthy::Args),
     /// Ranks behind one address, compared with as many engines.
     Ranks(ranks::Args),
     /// The same traffic through one gateway and through several, and what the live view costs.
@@ -78,6 +81,7 @@ pub(crate) async fn run(args: &Args, kvatlas: Option<&Path>) -> Result<Vec<Repor
         Command::Burst(args) => Box::pin(burst::run(args, &programs)).await,
         Command::Flood => Box::pin(flood::run(&programs)).await,
         Command::EngineFaults(args) => Box::pin(engine_faults::run(args, &programs)).await,
+        Command::Healthy(args) => Box::pin(healthy::run(args, &programs)).await,
         Command::Ranks(args) => Box::pin(ranks::run(args, &programs)).await,
         Command::Replicas(args) => Box::pin(replicas::run(args, &programs)).await,
         Command::ReplicaFaults => Box::pin(replica_faults::run(&programs)).await,
