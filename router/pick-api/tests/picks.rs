@@ -58,9 +58,11 @@ impl World {
 
     /// A cluster in the region `eu`.
     async fn of_view(view: PoolView, change: impl FnOnce(&mut PickerSettings)) -> Self {
+        let peers = view.peers.iter().filter_map(|peer| peer.peer.as_ref());
+        let peers = peers.map(|peer| peer.endpoint().unwrap()).collect();
         let view = Discovery::fixed(view);
         let resolver = Arc::new(SystemResolver);
-        let (discovery, control) = PoolControl::start(view, Vec::new(), resolver).await;
+        let (discovery, control) = PoolControl::start(view, peers, resolver).await;
         let monitor = MonitorSettings {
             region: Some("eu".to_owned()),
             ..MonitorSettings::default()

@@ -139,7 +139,8 @@ async fn an_object_is_not_called_missing_while_an_engine_does_not_answer() {
 #[tokio::test]
 async fn an_object_is_not_called_missing_while_a_peer_in_its_regions_is_lost() {
     let engine = TestEngine::start("q", lacks).await;
-    let peers = vec![peer("ohio", nobody().await, Some("us"), None)];
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let peers = vec![peer("ohio", silent.local_addr().unwrap(), Some("us"), None)];
     let settings = GatewaySettings::default();
     let engines = [engine.address];
     let gateway = TestGateway::among(Some("eu"), &engines, peers, Keys::default(), settings).await;
