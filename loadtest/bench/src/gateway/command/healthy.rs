@@ -1,5 +1,5 @@
 //! Healthy engines under bursts, long prompts and slow media. No engine or peer may leave the state `up` at
-//! any gateway, `kvatlas doctor` may find nothing, and no request may fail.
+//! any gateway, `kvatlas doctor` may find nothing but the saturation in a burst, and no request may fail.
 
 mod deployment;
 mod traffic;
@@ -33,6 +33,9 @@ pub(crate) struct Args {
 }
 
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A burst does saturate the engines, so this finding is right.
+const SATURATION: &str = "all engines are saturated";
 
 /// The most entries of each kind that the report spells out.
 const LISTED_MAX: usize = 10;
@@ -84,8 +87,14 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         "all processes took {:.1} % of a core",
         cores * 100.0
     ));
+    let saturations = findings
+        .extract_if(.., |finding| finding.contains(SATURATION))
+        .count();
+    report.note(format!(
+        "doctor has rightly found {saturations} times that {SATURATION}"
+    ));
     expect_none(&mut report, "changes of state away from up", &changes);
-    expect_none(&mut report, "findings of doctor", &findings);
+    expect_none(&mut report, "other findings of doctor", &findings);
     expect_none(&mut report, "failed requests", &failures);
     if !report.is_clean() {
         report.note(format!(

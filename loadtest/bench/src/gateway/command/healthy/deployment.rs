@@ -165,6 +165,8 @@ impl Launcher<'_> {
         // A busy machine then decides as an idle one.
         settings["epp"]["scorer_timeout"] = json!("10s");
         settings["epp"]["serve"] = json!({"decision_timeout": "20s"});
+        // Scrapes take most of a debug build's processor time here.
+        settings["epp"]["scrape"] = json!({"interval": "1s"});
 
         let kvatlas = &self.programs.kvatlas;
         let mut program = Program::role(kvatlas, self.folder, name, "gateway", &settings)?;

@@ -17,6 +17,7 @@ use crate::gateway::{Client, post, with_header};
 
 /// An engine computes about a thousand tokens a second. Only long prompts go to the prefill engine.
 const SHORT_TOKENS: Range<usize> = 50..500;
+const MEASURED_TOKENS: Range<usize> = 500..700;
 const MEDIUM_TOKENS: Range<usize> = 1_500..3_000;
 const LONG_TOKENS: Range<usize> = 10_000..18_000;
 pub(super) const PREFILL_THRESHOLD: usize = 4_000;
@@ -29,7 +30,8 @@ const MEDIA_DELAY_MAX: Duration = Duration::from_secs(30);
 pub(super) enum Phase {
     /// Prompts at once, which queue for tens of seconds.
     Burst,
-    /// Only requests with media, so that the engines' metrics show no work.
+    /// A few prompts show how fast the engines are without a queue. Then come only requests with media,
+    /// so that the engines' metrics show no work.
     Media,
     Long,
     /// Short prompts, among them one long prompt and some with media.
@@ -102,9 +104,18 @@ impl Phase {
                 chats.extend((0..BURST_REQUESTS).map(|_| Chat::new(MEDIUM_TOKENS, 1, random)));
             }
             Self::Media => {
-                let count = random.random_range(4..=16);
+                let count = random.random_range(6..=16);
                 chats.extend((0..count).map(|_| Chat::with_media(2, random)));
+                for chat in &mut chats {
+                    chat.sent_after += Duration::from_secs(6);
+                }
                 chats[0].media_delay = Some(MEDIA_DELAY_MAX);
+
+                chats.extend((0..6).map(|number| Chat {
+                    sent_after: Duration::from_millis(600) * number,
+                    is_streamed: true,
+                    ..Chat::new(MEASURED_TOKENS, 1, random)
+                }));
             }
             Self::Long => chats.extend((0..2).map(|_| Chat::new(LONG_TOKENS, 2, random))),
             Self::Mixed => {
@@ -131,7 +142,7 @@ impl Chat {
 
     fn with_media(within_seconds: u64, random: &mut SmallRng) -> Self {
         Self {
-            media_delay: Some(MEDIA_DELAY_MAX.mul_f64(random.random_range(0.3..1.0))),
+            media_delay: Some(MEDIA_DELAY_MAX.mul_f64(random.random_range(0.5..1.0))),
             ..Self::new(SHORT_TOKENS, within_seconds, random)
         }
     }
