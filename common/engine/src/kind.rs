@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::{RankHeaderSince, Release};
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EngineKind {
@@ -35,9 +37,16 @@ pub struct KindTraits {
     pub version: (&'static [&'static str], &'static str),
     pub metrics: Option<MetricNames>,
     pub priority: Option<PrioritySense>,
+    /// `None`: no release is known to ignore `x-data-parallel-rank`.
+    pub rank_header: Option<RankHeaderSince>,
+    /// Whether it has a key for administration beside its API key.
+    pub has_admin_key: bool,
     /// The segments that make a path of its API administration, such as `set_lora` in
     /// `/v1/set_lora`. Routes outside the API need no entry, because the gateway closes them all.
     pub administration: &'static [&'static str],
+    /// Paths of its API that are administration with all below them, where the same segment is
+    /// harmless in other paths.
+    pub administration_paths: &'static [&'static str],
     /// Its routes below `/api` that are not administration.
     pub below_api: &'static [&'static str],
 }
@@ -82,7 +91,10 @@ const UNKNOWN: KindTraits = KindTraits {
     version: (&[], ""),
     metrics: None,
     priority: None,
+    rank_header: None,
+    has_admin_key: false,
     administration: &[],
+    administration_paths: &[],
     below_api: &[],
 };
 
@@ -95,6 +107,10 @@ const VLLM: KindTraits = KindTraits {
         earlier: -1,
         header: "x-vllm-priority",
         generation_reads_header: true,
+    }),
+    rank_header: Some(RankHeaderSince {
+        responses: Release(0, 33, 0),
+        other: Release(0, 11, 1),
     }),
     administration: &[
         "abort_requests",
@@ -133,8 +149,14 @@ const SGLANG: KindTraits = KindTraits {
         header: "x-override-priority",
         generation_reads_header: false,
     }),
+    rank_header: Some(RankHeaderSince {
+        responses: Release(0, 5, 20),
+        other: Release(0, 5, 10),
+    }),
+    has_admin_key: true,
     paused: None,
     administration: &["merge_lora_weights", "set_lora", "unmerge_lora_weights"],
+    administration_paths: &[],
     below_api: &["chat", "generate", "show", "tags"],
     version: (&["/server_info", "/get_server_info"], "version"),
     metrics: Some(MetricNames {
@@ -180,6 +202,8 @@ const TENSORRT_LLM: KindTraits = KindTraits {
 const LLAMA_SERVER: KindTraits = KindTraits {
     name: "llama-server",
     owner: Some("llamacpp"),
+    // These replay, end or steer the reply to another request, whoever has sent it.
+    administration_paths: &["v1/chat/completions/control", "v1/stream", "v1/streams"],
     version: (&["/props"], "build_info"),
     metrics: Some(MetricNames {
         path: "/metrics",

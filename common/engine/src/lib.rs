@@ -9,6 +9,7 @@ mod identity;
 mod idle;
 mod kind;
 mod location;
+mod rank_header;
 
 pub use action::Action;
 pub use client::{Answer, CallError, EngineClient, EngineKey};
@@ -19,3 +20,4 @@ pub use identity::{EventSource, Identity, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};
+pub use rank_header::{RankHeaderSince, RankRoute, Release};

@@ -1,6 +1,7 @@
 //! The one record of an engine: what it is, how busy it is, and whether it works.
 
 mod abilities;
+mod alternation;
 mod drain;
 mod named_prefill;
 mod ranks;
@@ -19,13 +20,14 @@ use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
 
+use self::alternation::Alternation;
 pub use self::drain::Drain;
 use self::named_prefill::NamedPrefill;
 use self::ranks::RankNumbering;
 use crate::engines::Shared;
 use crate::health::{Activity, Health};
 use crate::poll::{EarlyPoll, P2pPorts, Sharing};
-use crate::{Cause, EngineLoad, EngineState, HealthTier, Peer};
+use crate::{Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeTrouble};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -78,6 +80,9 @@ pub(crate) struct ProcessInfo {
     pub(crate) identified_at: Option<Instant>,
     /// `None` if the engine does not show its configuration.
     pub(crate) configured_connector: Option<KvConnector>,
+    pub(crate) alternation: Alternation,
+    /// Why this picker's last scrape has failed, where the reason is a special one.
+    pub(crate) scrape_trouble: Option<ScrapeTrouble>,
     /// The number of restarts that were noticed.
     pub(crate) run: u64,
     /// A connection was refused, and it is not known yet whether the process is another.
@@ -275,7 +280,8 @@ impl Engine {
         let before = self.last_load();
         let before = before.as_deref();
         let was_refused = std::mem::take(&mut self.process.lock().was_refused);
-        let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused));
+        let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused))
+            && (was_refused || !self.is_several_engines());
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
         let has_same_ranks = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
 

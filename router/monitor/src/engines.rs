@@ -1,6 +1,7 @@
 //! The engines of one pool.
 
 mod administration;
+mod findings;
 mod keys;
 mod roster;
 mod shared;

@@ -36,6 +36,6 @@ pub use engines::{
     NoSuchEngine, Roster,
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
-pub use metrics::{EngineLoad, Served};
+pub use metrics::{EngineLoad, ScrapeTrouble, Served};
 pub use poll::{SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeMistake};

@@ -12,6 +12,7 @@ use common_engine::{EngineKind, KvConnector};
 use router_cost::{Adapters, Load};
 use serde::{Deserialize, Serialize};
 
+pub use self::error::ScrapeTrouble;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
 pub use self::served::Served;
 pub(crate) use self::text::read;
@@ -42,7 +43,7 @@ pub struct EngineLoad {
     /// Generating shows in `work` or `tokens` before a request ends.
     pub(crate) counts_tokens: bool,
     /// The sum of the counters that grow while the engine computes.
-    work: f64,
+    pub(crate) work: f64,
     /// Output tokens since the engine's start, without the first of each request; 0 if not
     /// reported.
     pub(crate) tokens: f64,

@@ -59,6 +59,7 @@ impl Engines {
             self.serve_relists(),
             self.serve_wake_rounds(),
             self.keep_verifying_reach(),
+            self.report_findings(),
         );
     }
 

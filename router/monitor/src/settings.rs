@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct MonitorSettings {
     /// The pause between two readings of an engine's metrics.
     ///
-    /// It has 20% jitter, so that pickers do not scrape in step. Failing endpoints are scraped less
-    /// often.
+    /// It has 20% jitter, so that pickers do not scrape in step. Failing endpoints, and those that are
+    /// slow to answer, are scraped less often.
     #[serde(with = "human_duration")]
     pub interval: Duration,
     /// How long a reading may take.
@@ -30,6 +30,9 @@ pub struct MonitorSettings {
     pub key: EngineKey,
     #[serde(skip)]
     pub metrics_key: EngineKey,
+    /// For the kinds of engines that have a key for administration.
+    #[serde(skip)]
+    pub admin_key: EngineKey,
     /// The kind of all engines. `None`: each one's is learnt.
     #[serde(skip)]
     pub kind: Option<EngineKind>,
@@ -47,6 +50,7 @@ impl Default for MonitorSettings {
             key_file: None,
             key: EngineKey::None,
             metrics_key: EngineKey::None,
+            admin_key: EngineKey::None,
             kind: None,
             region: None,
         }

@@ -2,11 +2,13 @@
 
 mod abilities;
 mod engine;
+mod findings;
 mod health;
 mod hostile;
 mod polls;
 mod pools;
 mod reach;
+mod recordings;
 mod relist;
 mod sharing;
 mod texts;

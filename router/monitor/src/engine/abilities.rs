@@ -1,6 +1,6 @@
 //! What an engine can do, as its metrics and its routes report it.
 
-use common_engine::{Identity, KvConnector, TransferRole};
+use common_engine::{Identity, KvConnector, RankRoute, Release, TransferRole};
 
 use crate::Engine;
 
@@ -52,6 +52,43 @@ impl Engine {
     /// `None` if the engine does not say. Only SGLang does.
     pub fn reported_role(&self) -> Option<TransferRole> {
         self.reported(|identity| identity.role)
+    }
+
+    /// The role by the endpoint's label. An endpoint with both roles has to serve whole requests.
+    pub(crate) fn listed_role(&self) -> TransferRole {
+        if self.endpoint.only_prefills() {
+            TransferRole::Prefill
+        } else if self.endpoint.role() == Some("decode") {
+            TransferRole::Decode
+        } else {
+            TransferRole::Whole
+        }
+    }
+
+    /// Whether the engine serves only half of a request, and the pool does not list it for that half.
+    /// It then refuses what it gets.
+    pub fn has_unlisted_role(&self) -> bool {
+        self.reported_role()
+            .is_some_and(|role| role != TransferRole::Whole && role != self.listed_role())
+    }
+
+    /// False if the engine's version is known to ignore `x-data-parallel-rank` on this route.
+    pub fn obeys_rank_on(&self, route: RankRoute) -> bool {
+        self.upgrade_for_ranks(route).is_none()
+    }
+
+    pub(crate) fn upgrade_for_ranks(&self, route: RankRoute) -> Option<Release> {
+        self.reported(|identity| {
+            identity
+                .kind
+                .upgrade_for_ranks(identity.version.as_ref()?, route)
+        })
+    }
+
+    /// Takes the identity of an engine that is not polled.
+    pub fn identified(&self, identity: Identity) {
+        self.process.lock().identity = Some(identity);
+        self.shared.description_changed();
     }
 
     fn reported<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use common_engine::RankRoute;
+
 use crate::Engine;
 
 /// How long no rank is named to an engine that has refused every numbering.
@@ -17,6 +19,8 @@ pub(super) struct RankNumbering {
     is_proven: bool,
     refused_at: Option<Instant>,
     changed_at: Option<Instant>,
+    /// A route that has had requests, and on which the engine ignores the header.
+    route_without_rank: Option<RankRoute>,
 }
 
 impl Engine {
@@ -37,6 +41,19 @@ impl Engine {
     /// Whether the engine has served a request that named a rank.
     pub fn accepts_ranks(&self) -> bool {
         self.numbering.lock().is_proven
+    }
+
+    /// A request names no rank, because the engine would ignore it on this route.
+    pub fn sent_without_rank(&self, route: RankRoute) {
+        // The Responses API was the last to read the header, so its upgrade mends the other routes too.
+        let mut numbering = self.numbering.lock();
+        if numbering.route_without_rank != Some(RankRoute::Responses) {
+            numbering.route_without_rank = Some(route);
+        }
+    }
+
+    pub(crate) fn route_without_rank(&self) -> Option<RankRoute> {
+        self.numbering.lock().route_without_rank
     }
 
     pub fn rank_accepted(&self) {
@@ -62,6 +79,7 @@ impl Engine {
             is_proven: false,
             changed_at: Some(Instant::now()),
             refused_at: (!is_global).then(Instant::now),
+            route_without_rank: numbering.route_without_rank,
         };
         drop(numbering);
 

@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{Answer, Bytes};
+use common_engine::{Answer, Bytes, CallError};
 use common_server::diagnosis::with_causes;
 use futures::future::join_all;
-use http::Request;
+use http::header::AUTHORIZATION;
+use http::{HeaderValue, Request, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -45,6 +46,14 @@ pub struct AdministeredEngines {
     engines: Vec<Arc<Engine>>,
     /// Engines without a list of models are selected too, to be named as failed.
     is_by_model: bool,
+    admin_key: Option<HeaderValue>,
+}
+
+impl AdministeredEngines {
+    /// For a request that is no administration.
+    pub fn withhold_admin_key(&mut self) {
+        self.admin_key = None;
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +91,12 @@ impl Engines {
         Ok(AdministeredEngines {
             engines,
             is_by_model: model.is_some(),
+            admin_key: self.shared.settings.admin_key.header(),
         })
     }
 
-    /// Sends each engine its request exactly once, and all at the same time, because engines that
-    /// receive weights wait for each other. On return, the lists of models are up to date.
+    /// Sends all engines their requests at the same time, because engines that receive weights wait for
+    /// each other. No engine acts on a request twice. On return, the lists of models are up to date.
     pub async fn administer(
         &self,
         selection: AdministeredEngines,
@@ -100,7 +110,7 @@ impl Engines {
             } else {
                 request(engine)
             };
-            sends.push(send(engine, request, timeout));
+            sends.push(send(engine, request, selection.admin_key.as_ref(), timeout));
         }
 
         let engines = join_all(sends).await;
@@ -112,11 +122,12 @@ impl Engines {
 async fn send(
     engine: &Engine,
     request: Result<Request<Bytes>, String>,
+    admin_key: Option<&HeaderValue>,
     timeout: Duration,
 ) -> EngineOutcome {
     let answer = match request {
         Ok(request) => {
-            let answer = engine.client().send_once(request, timeout).await;
+            let answer = send_with_either_key(engine, request, admin_key, timeout).await;
             answer.map_err(|error| with_causes(&error))
         }
         Err(reason) => Err(reason),
@@ -125,6 +136,26 @@ async fn send(
     // The request may have paused the engine, or woken it.
     engine.check_soon();
     outcome(engine, answer)
+}
+
+/// Each route of SGLang takes only one of its two keys, and refuses the other before it acts.
+async fn send_with_either_key(
+    engine: &Engine,
+    request: Request<Bytes>,
+    admin_key: Option<&HeaderValue>,
+    timeout: Duration,
+) -> Result<Answer, CallError> {
+    if let Some(key) = admin_key
+        && engine.kind().unwrap_or_default().traits().has_admin_key
+    {
+        let mut as_admin = request.clone();
+        as_admin.headers_mut().insert(AUTHORIZATION, key.clone());
+        let answer = engine.client().send_once(as_admin, timeout).await?;
+        if answer.status != StatusCode::UNAUTHORIZED {
+            return Ok(answer);
+        }
+    }
+    engine.client().send_once(request, timeout).await
 }
 
 fn outcome(engine: &Engine, answer: Result<Answer, String>) -> EngineOutcome {

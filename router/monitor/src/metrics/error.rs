@@ -29,7 +29,53 @@ pub(crate) const SCRAPE_ERROR_KINDS: [&str; 9] = [
     "value",
 ];
 
+/// A failure of scrapes that switching the engine's metrics on would not mend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScrapeTrouble {
+    TimedOut,
+    Redirected,
+    Unauthorized,
+    TooLong,
+}
+
+impl ScrapeTrouble {
+    /// What is seen, and what to do.
+    #[must_use]
+    pub fn explain(self) -> (&'static str, &'static str) {
+        match self {
+            Self::TimedOut => (
+                "the metrics take longer than epp.scrape.timeout",
+                "raise epp.scrape.timeout and epp.scrape.stale_after, or give the engine's server more \
+                 CPU or fewer labels",
+            ),
+            Self::Redirected => (
+                "the answer is a redirect, which is not followed",
+                "name the engine's own address and scheme, or let its proxy serve this path without a \
+                 redirect",
+            ),
+            Self::Unauthorized => (
+                "the key is missing or refused",
+                "put the key for metrics into the file of epp.scrape.key_file",
+            ),
+            Self::TooLong => (
+                "the metrics are longer than 4 MiB",
+                "give the engine's metrics fewer labels or buckets",
+            ),
+        }
+    }
+}
+
 impl ScrapeError {
+    pub(crate) fn trouble(&self) -> Option<ScrapeTrouble> {
+        match self {
+            Self::Call(CallError::TimedOut { .. }) => Some(ScrapeTrouble::TimedOut),
+            Self::Call(CallError::TooLong { .. }) => Some(ScrapeTrouble::TooLong),
+            Self::Status { status: 300..=399 } => Some(ScrapeTrouble::Redirected),
+            Self::Status { status: 401 | 403 } => Some(ScrapeTrouble::Unauthorized),
+            _ => None,
+        }
+    }
+
     pub(crate) fn kind_index(&self) -> usize {
         match self {
             Self::Call(CallError::Address) => 0,

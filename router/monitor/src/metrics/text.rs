@@ -4,6 +4,7 @@
 //! parsed. Most others cost one comparison, because the series of a metric follow each other.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Instant;
 
 use common_engine::{ConnectorMetrics, EngineKind, MetricNames};
@@ -16,6 +17,9 @@ use super::{EngineLoad, RANKS_MAX, ScrapeError};
 
 /// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
 const USAGE_MAX: f64 = 1.5;
+
+/// The most series of one metric that are told apart by other labels than their GPU's.
+const GPU_SERIES_MAX: usize = 16 * RANKS_MAX;
 
 /// Prometheus clients export this metric, except in multi-process mode.
 const PROCESS_START: &[u8] = b"process_start_time_seconds ";
@@ -286,11 +290,14 @@ impl KindMetrics {
     }
 }
 
-/// One metric, by data-parallel rank.
+/// One metric, by data-parallel rank: the maximum over a rank's GPUs, which each report the same
+/// requests, and the sum over all other labels.
 struct Metric {
     /// Without the kind's prefix.
     name: &'static str,
     by_rank: BTreeMap<Option<u32>, f64>,
+    /// The maximum so far of the series that differ only in their GPU, by a hash of their other labels.
+    over_gpus: BTreeMap<u64, f64>,
     is_invalid: bool,
 }
 
@@ -299,6 +306,7 @@ impl Metric {
         Self {
             name,
             by_rank: BTreeMap::new(),
+            over_gpus: BTreeMap::new(),
             is_invalid: false,
         }
     }
@@ -314,17 +322,22 @@ impl Metric {
             b"sleep_state" => is_skipped |= value != b"awake",
             // vLLM's name for the data-parallel rank, and SGLang's.
             b"engine" | b"dp_rank" => rank = number(value),
-            name => is_of_one_gpu |= name.ends_with(b"_rank"),
+            name => is_of_one_gpu |= names_gpu(name),
         });
-        if is_skipped || self.by_rank.len() > RANKS_MAX {
+        if is_skipped || self.by_rank.len() > RANKS_MAX || self.over_gpus.len() > GPU_SERIES_MAX {
             return;
         }
 
-        let known = self.by_rank.entry(rank).or_default();
+        let sum = self.by_rank.entry(rank).or_default();
         match value.and_then(number::<f64>).filter(|value| *value >= 0.0) {
-            // The GPUs of one rank each report the same requests.
-            Some(value) if is_of_one_gpu => *known = known.max(value),
-            Some(value) => *known += value,
+            Some(value) if is_of_one_gpu => {
+                let most = self.over_gpus.entry(hash_without_gpu(rest)).or_default();
+                if value > *most {
+                    *sum = *sum - *most + value;
+                    *most = value;
+                }
+            }
+            Some(value) => *sum += value,
             None => self.is_invalid = true,
         }
     }
@@ -340,4 +353,19 @@ impl Metric {
     fn sum(&self) -> f64 {
         self.by_rank.values().sum()
     }
+}
+
+/// Whether a label tells the GPUs of one data-parallel rank apart, as SGLang's `tp_rank` does.
+fn names_gpu(label: &[u8]) -> bool {
+    label.ends_with(b"_rank") && label != b"dp_rank"
+}
+
+fn hash_without_gpu(series: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    labels(series, |name, value| {
+        if !names_gpu(name) {
+            (name, value).hash(&mut hasher);
+        }
+    });
+    hasher.finish()
 }

@@ -10,7 +10,7 @@ use http::StatusCode;
 use tokio::time::sleep;
 
 use crate::metrics::{self, ScrapeError};
-use crate::{Engine, EngineLoad};
+use crate::{Engine, EngineLoad, MonitorSettings, ScrapeTrouble};
 
 /// How often an idle engine of a large pool is scraped. Its load stays younger than 1 s even when
 /// the picker that scrapes it is lost.
@@ -19,6 +19,14 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(600);
 const LOGGED_AFTER: u32 = 3;
 /// The longest backoff for metrics that cannot be read.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The pause lasts at least so many times as long as a scrape. Some engines render their metrics in
+/// their event loop, and serve no request meanwhile.
+pub(super) const PAUSE_PER_SCRAPE_TIME: u32 = 4;
+/// An engine that answers other queries has slow metrics after this many timeouts in a row. One that
+/// hangs is known to be silent by then.
+const SLOW_AFTER_TIMEOUTS: u32 = 4;
+/// The pause for such an engine, in timeouts. It goes on rendering after a timeout.
+const PAUSE_PER_TIMEOUT: u32 = 10;
 /// One kind for each path at which engines serve metrics. An engine of unknown kind is tried as
 /// each of them in turn.
 const GUESSED_KINDS: [EngineKind; 2] = [EngineKind::Vllm, EngineKind::TensorrtLlm];
@@ -29,6 +37,9 @@ pub(super) struct Scraper<'e> {
     client: EngineClient,
     /// The current series of failures has been logged.
     has_warned: bool,
+    /// How long the last two scrapes took.
+    scrape_times: [Duration; 2],
+    timeouts_in_row: u32,
 }
 
 impl<'e> Scraper<'e> {
@@ -38,15 +49,17 @@ impl<'e> Scraper<'e> {
             engine,
             client: engine.client.with_key(key),
             has_warned: false,
+            scrape_times: [Duration::ZERO; 2],
+            timeouts_in_row: 0,
         }
     }
 
     pub(super) async fn run(&mut self) {
         let engine = self.engine;
         loop {
-            let failures = engine.scrape_failures.load(Relaxed);
+            let next_pause = self.next_pause();
             let due = async {
-                sleep(pause(engine.shared.settings.interval, failures)).await;
+                sleep(next_pause).await;
                 engine.rest().await;
                 engine.uncovered().await;
             };
@@ -59,8 +72,32 @@ impl<'e> Scraper<'e> {
         }
     }
 
+    fn next_pause(&self) -> Duration {
+        let settings = &self.engine.shared.settings;
+        let usual = pause(settings.interval, self.engine.scrape_failures.load(Relaxed));
+        if self.timeouts_in_row >= SLOW_AFTER_TIMEOUTS && self.engine.answers() {
+            return usual.max(settings.timeout.saturating_mul(PAUSE_PER_TIMEOUT));
+        }
+
+        // A single slow scrape may have waited behind a long prompt.
+        let [last, before_last] = self.scrape_times;
+        usual.max(pause_for_slow_metrics(last.min(before_last), settings))
+    }
+
     pub(super) async fn scrape(&mut self) {
-        match self.fetch_sample().await {
+        let began = Instant::now();
+        let result = self.fetch_sample().await;
+
+        let trouble = result.as_ref().err().and_then(ScrapeError::trouble);
+        self.engine.process.lock().scrape_trouble = trouble;
+        if trouble == Some(ScrapeTrouble::TimedOut) {
+            self.timeouts_in_row = self.timeouts_in_row.saturating_add(1);
+        } else {
+            self.timeouts_in_row = 0;
+            self.scrape_times = [began.elapsed(), self.scrape_times[0]];
+        }
+
+        match result {
             Ok(sample) => self.succeeded(sample),
             Err(error) => self.failed(&error),
         }
@@ -103,6 +140,7 @@ impl<'e> Scraper<'e> {
 
     fn failed(&mut self, error: &ScrapeError) {
         let engine = self.engine;
+        engine.process.lock().alternation.scrape_failed();
         engine.shared.scrapes_failed[error.kind_index()].fetch_add(1, Relaxed);
         let failures = engine
             .scrape_failures
@@ -122,6 +160,11 @@ impl<'e> Scraper<'e> {
 }
 
 impl Engine {
+    /// Why this picker's last scrape has failed, unless the metrics may simply be switched off.
+    pub fn scrape_trouble(&self) -> Option<ScrapeTrouble> {
+        self.process.lock().scrape_trouble
+    }
+
     /// How much longer than the interval the next scrape may wait. A small pool has no such delay:
     /// its scrapes cost little, and an engine that was put to sleep would get many requests
     /// meanwhile.
@@ -158,4 +201,34 @@ fn pause(interval: Duration, failures: u32) -> Duration {
     };
     let pause = backoff.longest(failures.saturating_add(1));
     pause.mul_f64(rand::random_range(0.8..1.2))
+}
+
+/// Grows with the time of a scrape, as far as the next sample comes before other pickers miss it.
+fn pause_for_slow_metrics(scrape_time: Duration, settings: &MonitorSettings) -> Duration {
+    let missed_after = settings.stale_after.saturating_sub(settings.timeout);
+    let longest = missed_after
+        .saturating_sub(2 * scrape_time)
+        .saturating_sub(settings.interval);
+    (PAUSE_PER_SCRAPE_TIME * scrape_time).min(longest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_grows_with_the_scrape_while_the_load_stays_fresh() {
+        let engine = Engine::at(([10, 0, 0, 1], 80).into());
+        let mut scraper = Scraper::new(&engine);
+        for (times_ms, expected_ms) in [
+            ([5, 5], 160..=240),
+            ([900, 5], 160..=240),
+            ([300, 300], 1200..=1200),
+            ([900, 900], 2000..=2000),
+        ] {
+            scraper.scrape_times = times_ms.map(Duration::from_millis);
+            let pause_ms = scraper.next_pause().as_millis();
+            assert!(expected_ms.contains(&pause_ms), "{times_ms:?}: {pause_ms}");
+        }
+    }
 }

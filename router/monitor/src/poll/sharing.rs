@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use super::scrape::PAUSE_PER_SCRAPE_TIME;
 use crate::metrics::RANKS_MAX;
 use crate::{Engine, EngineKeys, EngineLoad};
 
@@ -135,6 +136,7 @@ impl SampleExchange {
 impl Engine {
     /// Takes a sample that this picker has read.
     pub fn sampled(&self, sample: EngineLoad) {
+        self.process.lock().alternation.scraped(&sample);
         self.take_sample(sample, true);
         self.sharing.lock().unsent = self.last_load();
     }
@@ -183,11 +185,14 @@ impl Engine {
         let settings = &self.shared.settings;
         let intervals = LATE_AFTER_INTERVALS + 0.5 * own_rank as f64 / u64::MAX as f64;
 
-        // The next scrape will take as long as this one. A slow engine must not get more readers.
+        // The next scrape will take as long as this one, and follow a longer pause if that is long. A
+        // slow engine must not get more readers.
         let scrape_time = Duration::from_micros(shared.age_us);
+        let slow_pause = (PAUSE_PER_SCRAPE_TIME * scrape_time).saturating_add(settings.interval);
         let late_after = settings
             .interval
             .mul_f64(intervals)
+            .max(slow_pause)
             .saturating_add(2 * scrape_time);
         late_after.min(settings.stale_after.saturating_sub(settings.timeout))
     }

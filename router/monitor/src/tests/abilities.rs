@@ -1,14 +1,18 @@
 //! What engines report of their role, their version and their connector.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use common_engine::{KvConnector, TransferRole};
+use common_engine::{Bytes, EngineKey, KvConnector, TransferRole};
+use http::{HeaderValue, Request};
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine::{Answer, Engine as Server, until, vllm};
-use crate::{Engine, Engines, MonitorSettings};
+use super::polls::{Pool, quick};
+use super::recordings::recorded;
+use crate::{Engine, Engines, MonitorSettings, ScrapeTrouble};
 
 const SGLANG: &str = "sglang:num_running_reqs 0\nsglang:num_queue_reqs 0\n";
 const PREFILL: (&str, &str) = ("llm-d.ai/role", "prefill");
@@ -43,12 +47,11 @@ async fn sglang(server_info: &'static str) -> Server {
 
 #[tokio::test]
 async fn the_reported_bootstrap_port_holds_unless_the_operator_names_one() {
-    let info = r#"{"version": "1.0.1", "disaggregation_mode": "prefill", "disaggregation_bootstrap_port": 9001}"#;
-    let server = sglang(info).await;
+    let server = sglang(recorded("sglang/answers/v1.0.1-prefill-server-info.json").leak()).await;
 
     let (engine, _task) = checked(&server, &[PREFILL]).await;
     assert_eq!(engine.reported_role(), Some(TransferRole::Prefill));
-    assert_eq!(engine.bootstrap_port(), 9001);
+    assert_eq!(engine.bootstrap_port(), 8999);
 
     let (engine, _task) = checked(&server, &[PREFILL, ("sglang.ai/bootstrap-port", "8998")]).await;
     assert_eq!(engine.bootstrap_port(), 8998);
@@ -64,6 +67,56 @@ async fn a_role_that_can_be_switched_is_not_taken_from_the_startup_flags() {
 
     let (engine, _task) = checked(&server, &[]).await;
     assert_eq!(engine.reported_role(), Some(TransferRole::Decode));
+}
+
+#[tokio::test]
+async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
+    let vllm = Server::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    let sglang = sglang("{}").await;
+    sglang.route("/for_admins", 200, "");
+    sglang.route("/for_users", 401, "");
+    let key = |key| EngineKey::Header(HeaderValue::from_static(key));
+    let settings = MonitorSettings {
+        key: key("Bearer user"),
+        admin_key: key("Bearer admin"),
+        ..quick()
+    };
+    let pool = Pool::of(&[vllm.address, sglang.address], settings);
+    pool.engines.asked().await;
+
+    for (path, is_administration, expected) in [
+        ("/for_admins", true, &[true][..]),
+        ("/for_users", true, &[true, false]),
+        ("/v1/files", false, &[false]),
+    ] {
+        let mut selection = pool.engines.select("all", |_| true).unwrap();
+        if !is_administration {
+            selection.withhold_admin_key();
+        }
+        let request = |_: &Engine| Ok(Request::get(path).body(Bytes::new()).unwrap());
+        pool.engines
+            .administer(selection, request, Duration::from_secs(60))
+            .await;
+
+        let as_admin = |server: &Server| {
+            Vec::from_iter(
+                server
+                    .heads_of(path)
+                    .iter()
+                    .map(|head| head.contains("Bearer admin")),
+            )
+        };
+        assert_eq!(as_admin(&sglang), expected, "{path}");
+        assert_eq!(as_admin(&vllm), [false], "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_of_the_metrics_is_known_as_such() {
+    let redirect = b"HTTP/1.1 307 x\r\nlocation: /metrics/\r\ncontent-length: 0\r\n\r\n";
+    let server = Server::new(Answer::Raw(redirect.to_vec())).await;
+    let (engine, _task) = checked(&server, &[]).await;
+    assert_eq!(engine.scrape_trouble(), Some(ScrapeTrouble::Redirected));
 }
 
 #[tokio::test]

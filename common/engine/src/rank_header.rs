@@ -1,0 +1,87 @@
+//! Which releases of an engine obey `x-data-parallel-rank`, by route.
+
+use std::fmt;
+
+use crate::EngineKind;
+
+/// A build from a checkout without tags calls itself 0.0 or 0.1, however new it is.
+const FIRST_TAGGED: Release = Release(0, 2, 0);
+
+/// The routes that began to read the header together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RankRoute {
+    /// `/v1/responses`.
+    Responses,
+    /// Chats, completions and all other routes.
+    Other,
+}
+
+/// The first releases of a kind that read the header.
+#[derive(Debug)]
+pub struct RankHeaderSince {
+    pub responses: Release,
+    pub other: Release,
+}
+
+/// Major, minor and patch version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release(pub u32, pub u32, pub u32);
+
+impl Release {
+    /// Ignores what follows the numbers, such as `rc1` or `+cpu`. `None` if `version` names no release.
+    fn of(version: &str) -> Option<Self> {
+        let version = version.trim_start_matches('v');
+        let is_suffix = |char: char| !char.is_ascii_digit() && char != '.';
+        let numbers = version.split(is_suffix).next()?;
+
+        let mut numbers = numbers.split('.').map(|number| number.parse().ok());
+        let mut next = || numbers.next().flatten();
+        let release = Self(next()?, next()?, next().unwrap_or(0));
+        (release >= FIRST_TAGGED).then_some(release)
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.0, self.1, self.2)
+    }
+}
+
+impl EngineKind {
+    /// The first release that obeys the header on `route`, if `version` is known to be older.
+    #[must_use]
+    pub fn upgrade_for_ranks(self, version: &str, route: RankRoute) -> Option<Release> {
+        let since = self.traits().rank_header.as_ref()?;
+        let first = match route {
+            RankRoute::Responses => since.responses,
+            RankRoute::Other => since.other,
+        };
+        (Release::of(version)? < first).then_some(first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RankRoute::{Other, Responses};
+    use crate::EngineKind::{Ollama, Sglang, Vllm};
+
+    #[test]
+    fn only_a_release_that_is_known_to_be_older_needs_an_upgrade() {
+        for (kind, version, route, expected) in [
+            (Vllm, "0.32.0", Responses, Some("0.33.0")),
+            (Vllm, "v0.32.1.dev5+g1a2b", Responses, Some("0.33.0")),
+            (Vllm, "0.32.0", Other, None),
+            (Vllm, "0.33.0rc1", Responses, None),
+            (Vllm, "0.9.2", Other, Some("0.11.1")),
+            (Vllm, "0.1.dev20123+g1a2b", Responses, None),
+            (Vllm, "nightly", Responses, None),
+            (Sglang, "0.5.15.post1", Responses, Some("0.5.20")),
+            (Sglang, "1.0.1", Responses, None),
+            (Ollama, "0.24.0", Responses, None),
+        ] {
+            let upgrade = kind.upgrade_for_ranks(version, route);
+            let upgrade = upgrade.map(|release| release.to_string());
+            assert_eq!(upgrade.as_deref(), expected, "{kind} {version} {route:?}");
+        }
+    }
+}

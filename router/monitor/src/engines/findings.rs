@@ -1,0 +1,163 @@
+//! Findings about engines that are up, but are not what the pool takes them for.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use common_engine::{RankRoute, TransferRole};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use tokio::time::sleep;
+
+use crate::{Engine, Engines};
+
+const EXAMINE_INTERVAL: Duration = Duration::from_millis(500);
+/// The further engines that a finding names.
+const NAMES_MAX: usize = 5;
+
+impl Engines {
+    pub(crate) async fn report_findings(&self) {
+        let diagnoses = Diagnoses::default();
+        let mut reported = Vec::new();
+        loop {
+            sleep(EXAMINE_INTERVAL).await;
+            let found = self.findings();
+            if found != reported {
+                diagnoses.set(found.clone());
+                reported = found;
+            }
+        }
+    }
+
+    /// Engines with the same fault share a finding, because a fleet's engines are mostly set up alike.
+    pub(crate) fn findings(&self) -> Vec<Diagnosis> {
+        let roster = self.current();
+        let mut by_subject = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for engine in roster.all() {
+            if engine.peer().is_some() || !engine.takes_requests() {
+                continue;
+            }
+
+            let checks = [
+                wrong_role,
+                other_bootstrap_port,
+                ignored_rank,
+                several_engines,
+            ];
+            for finding in checks.iter().filter_map(|check| check(engine)) {
+                let by_engine = by_subject.entry(finding.subject.clone()).or_default();
+                by_engine.insert(engine.endpoint.name.as_str(), finding);
+            }
+        }
+        by_subject.into_values().filter_map(merged).collect()
+    }
+}
+
+/// The finding of the first engine, with the names of the others.
+fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
+    let (_, mut finding) = by_engine.pop_first()?;
+    if by_engine.is_empty() {
+        return Some(finding);
+    }
+
+    let names = Vec::from_iter(by_engine.keys().take(NAMES_MAX).copied()).join(", ");
+    finding.seen = match by_engine.len().saturating_sub(NAMES_MAX) {
+        0 => format!("{}. Likewise {names}", finding.seen),
+        more => format!("{}. Likewise {names} and {more} more", finding.seen),
+    };
+    Some(finding)
+}
+
+fn wrong_role(engine: &Engine) -> Option<Diagnosis> {
+    let reported = engine.reported_role()?;
+    let listed = engine.listed_role();
+    if reported == listed {
+        return None;
+    }
+
+    let name = &engine.endpoint.name;
+    let (started_as, flag) = role_in_words(reported);
+    let (listed_as, _) = role_in_words(listed);
+    let mode = match listed {
+        TransferRole::Prefill => "with --disaggregation-mode prefill",
+        TransferRole::Decode => "with --disaggregation-mode decode",
+        TransferRole::Whole => "without --disaggregation-mode",
+    };
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: format!("{started_as} engines listed as {listed_as} engines"),
+        seen: format!(
+            "{name} says that it is a {started_as} engine, but the pool has it as a {listed_as} engine"
+        ),
+        expected: "the same role at the engine and in the pool".to_owned(),
+        advice: format!("list it with {flag}, or start SGLang {mode}"),
+    })
+}
+
+/// The role's name, and how an operator gives it to an endpoint.
+fn role_in_words(role: TransferRole) -> (&'static str, &'static str) {
+    match role {
+        TransferRole::Prefill => ("prefill", "--prefill or the label llm-d.ai/role: prefill"),
+        TransferRole::Decode => ("decode", "--decode or the label llm-d.ai/role: decode"),
+        TransferRole::Whole => ("regular", "--endpoint or without the label llm-d.ai/role"),
+    }
+}
+
+fn other_bootstrap_port(engine: &Engine) -> Option<Diagnosis> {
+    let configured = engine.endpoint.configured_bootstrap_port()?;
+    let reported = engine.reported_bootstrap_port()?;
+    if configured == reported || engine.reported_role() != Some(TransferRole::Prefill) {
+        return None;
+    }
+
+    let name = &engine.endpoint.name;
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "bootstrap ports".to_owned(),
+        seen: format!("{name} listens at {reported}, but decode engines are sent to {configured}"),
+        expected: "the port of the engine's --disaggregation-bootstrap-port".to_owned(),
+        advice:
+            "unless the one port is mapped to the other, remove the port after --prefill, or the \
+                 label sglang.ai/bootstrap-port"
+                .to_owned(),
+    })
+}
+
+fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
+    let route = engine.route_without_rank()?;
+    let upgrade = engine.upgrade_for_ranks(route)?;
+
+    let name = &engine.endpoint.name;
+    let kind = engine.kind().unwrap_or_default();
+    let version = engine.version().unwrap_or_default();
+    let routes = match route {
+        RankRoute::Responses => "/v1/responses",
+        RankRoute::Other => "every route",
+    };
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("data-parallel ranks of {kind}"),
+        seen: format!(
+            "{name} ({kind} {version}) ignores x-data-parallel-rank on {routes}, so a conversation is \
+             computed at several ranks"
+        ),
+        expected: "an engine that sends a request to the rank that has its prefix".to_owned(),
+        advice: format!(
+            "upgrade to {kind} {upgrade} or later, or give each rank an address of its own"
+        ),
+    })
+}
+
+fn several_engines(engine: &Engine) -> Option<Diagnosis> {
+    let name = &engine.endpoint.name;
+    engine.is_several_engines().then(|| Diagnosis {
+        level: Level::Warning,
+        subject: "endpoints with several engines".to_owned(),
+        seen: format!(
+            "the metrics of {name} come from several engines in turn, so neither its load nor its cache \
+             is known"
+        ),
+        expected: "one engine behind each address".to_owned(),
+        advice: "list the engines instead of their load balancer; in Kubernetes, use a headless Service \
+                 or epp.pool.selector"
+            .to_owned(),
+    })
+}

@@ -1,0 +1,121 @@
+//! Findings about engines that are not what the pool takes them for.
+
+use std::sync::Arc;
+
+use common_engine::{EngineKind, Identity, RankRoute, TransferRole};
+use router_cost::Load;
+use router_discovery::{PoolEndpoint, PoolView};
+use tokio::sync::watch;
+
+use crate::{EngineLoad, Engines, MonitorSettings};
+
+const ROLE: &str = "llm-d.ai/role";
+
+/// The engines `e1`, `e2` and so on, which all have these labels and this identity.
+fn pool(count: u8, labels: &[(&str, &str)], identity: &Identity) -> Engines {
+    let endpoint = |host: u8| {
+        let mut endpoint = PoolEndpoint::new(format!("e{host}"), ([10, 0, 0, host], 80).into());
+        for (name, value) in labels {
+            endpoint
+                .labels
+                .insert((*name).to_owned(), (*value).to_owned());
+        }
+        Arc::new(endpoint)
+    };
+    let view = PoolView {
+        endpoints: (1..=count).map(endpoint).collect(),
+        ..PoolView::default()
+    };
+
+    let (_, views) = watch::channel(Arc::new(view));
+    let engines = Engines::new(MonitorSettings::default(), views).unwrap();
+    for engine in engines.current().all() {
+        engine.identified(identity.clone());
+    }
+    engines
+}
+
+fn sglang(role: TransferRole) -> Identity {
+    Identity {
+        kind: EngineKind::Sglang,
+        role: Some(role),
+        bootstrap_port: Some(9001),
+        ..Identity::default()
+    }
+}
+
+#[test]
+fn every_role_that_differs_is_a_finding() {
+    use TransferRole::{Decode, Prefill, Whole};
+
+    for (label, listed) in [
+        (None, Whole),
+        (Some("both"), Whole),
+        (Some("prefill"), Prefill),
+        (Some("decode"), Decode),
+    ] {
+        let labels = Vec::from_iter(label.map(|label| (ROLE, label)));
+        for reported in [Whole, Prefill, Decode] {
+            let found = pool(1, &labels, &sglang(reported)).findings();
+            assert_eq!(
+                found.len(),
+                usize::from(reported != listed),
+                "{label:?} {reported:?}"
+            );
+        }
+        assert_eq!(pool(1, &labels, &Identity::default()).findings(), []);
+    }
+}
+
+#[test]
+fn engines_with_the_same_fault_share_a_finding() {
+    let found = pool(8, &[], &sglang(TransferRole::Decode)).findings();
+    assert_eq!(found.len(), 1);
+    assert!(
+        found[0]
+            .seen
+            .ends_with("Likewise e2, e3, e4, e5, e6 and 2 more")
+    );
+    assert!(found[0].advice.contains("--decode"));
+}
+
+#[test]
+fn a_bootstrap_port_that_differs_is_a_finding() {
+    let findings = |port| {
+        let labels = [(ROLE, "prefill"), ("sglang.ai/bootstrap-port", port)];
+        pool(1, &labels, &sglang(TransferRole::Prefill)).findings()
+    };
+    assert_eq!(findings("9001"), []);
+    assert!(findings("8998")[0].seen.contains("listens at 9001"));
+}
+
+#[test]
+fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() {
+    let vllm = |version: &str| Identity {
+        kind: EngineKind::Vllm,
+        version: Some(version.to_owned()),
+        ..Identity::default()
+    };
+    let engines = pool(1, &[], &vllm("0.32.0"));
+    let engine = Arc::clone(&engines.current().engines[0]);
+    assert_eq!(engines.findings(), []);
+
+    engine.sent_without_rank(RankRoute::Responses);
+    assert!(engines.findings()[0].advice.contains("0.33.0"));
+    engine.identified(vllm("0.33.0"));
+    assert_eq!(engines.findings(), []);
+}
+
+#[test]
+fn engines_that_take_turns_are_a_finding_and_no_endless_restarts() {
+    let engines = pool(1, &[], &Identity::default());
+    let engine = Arc::clone(&engines.current().engines[0]);
+    for start_ms in [2, 1].repeat(20) {
+        let mut sample = EngineLoad::of(Load::default());
+        sample.process_start_ms = Some(start_ms);
+        engine.sampled(sample);
+    }
+
+    assert_eq!(engine.process.lock().run, 4);
+    assert!(engines.findings()[0].seen.contains("several engines"));
+}

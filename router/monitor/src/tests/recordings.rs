@@ -1,0 +1,48 @@
+//! The metrics of real engines.
+
+use std::time::Instant;
+
+use common_engine::KvConnector;
+
+use crate::{EngineLoad, metrics};
+
+/// `path` is below `testdata`.
+pub(super) fn recorded(path: &str) -> String {
+    let path = format!("{}/../../testdata/{path}", env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(path).unwrap()
+}
+
+fn read(page: &str) -> EngineLoad {
+    metrics::read(page.as_bytes(), Instant::now()).unwrap()
+}
+
+fn generating_sglang() -> [String; 2] {
+    [1, 2].map(|page| recorded(&format!("sglang/metrics/v1.0.1-generating-{page}.txt")))
+}
+
+#[test]
+fn an_sglang_that_decodes_shows_work_behind_a_larger_series() {
+    let [before, after] = generating_sglang().map(|page| read(&page));
+    assert_eq!(after.work - before.work, 3.0);
+    assert!(after.shows_work_since(&before) && !after.shows_work_since(&after));
+}
+
+#[test]
+fn a_second_gpu_of_the_same_rank_adds_nothing() {
+    let [page, _] = generating_sglang();
+    let of_gpu = page.lines().filter(|line| line.contains("tp_rank=\"0\""));
+    let second_gpu = Vec::from_iter(of_gpu)
+        .join("\n")
+        .replace("tp_rank=\"0\"", "tp_rank=\"1\"");
+
+    let (one, two) = (read(&page), read(&format!("{page}\n{second_gpu}")));
+    assert_eq!((one.work, one.load), (two.work, two.load));
+    assert_eq!(two.load.kv_tokens, 2048);
+}
+
+#[test]
+fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
+    let sample = read(&recorded("vllm/metrics/v0.32.0-nixl-unused.txt"));
+    let shared: EngineLoad = postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
+    assert_eq!(shared.connector, KvConnector::Nixl);
+}
