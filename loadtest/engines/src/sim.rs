@@ -8,7 +8,8 @@
 //!
 //! - Metrics change only when a step ends, so an engine looks idle in a long prompt's first step.
 //! - `x-data-parallel-rank` names a rank; otherwise the least loaded one is taken. A rank that does
-//!   not exist gets 400, but a stream gets status 200 and an error event.
+//!   not exist gets 400, but a stream gets status 200 and an error event. `/v1/responses` ignores
+//!   the header.
 //! - `response.created` is sent before the prompt is computed.
 //!
 //! A request's [`MEDIA_DELAY_HEADER`] stands for the time in which vLLM's front end prepares its media.

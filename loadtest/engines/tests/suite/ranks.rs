@@ -63,6 +63,26 @@ async fn requests_that_name_no_rank_go_to_idle_ranks_in_turn() {
 }
 
 #[tokio::test]
+async fn the_responses_api_ignores_the_rank() {
+    let engine = two_ranks().await;
+    let body = json!({"input": "hi ".repeat(60), "max_output_tokens": 1}).to_string();
+    for expected in [false, false, true] {
+        let header = ("x-data-parallel-rank", "1");
+        let response = send_with(
+            engine.address(),
+            "POST",
+            "/v1/responses",
+            header,
+            body.clone(),
+        )
+        .await;
+        let answer: Value = text(response).await.parse().unwrap();
+        let cached = &answer["usage"]["input_tokens_details"]["cached_tokens"];
+        assert_eq!(cached.as_u64().unwrap() > 0, expected);
+    }
+}
+
+#[tokio::test]
 async fn a_rank_that_does_not_exist_is_refused_and_in_a_stream_with_status_200() {
     let engine = two_ranks().await;
     let mut body = chat("hi", 1);

@@ -71,7 +71,7 @@ impl<'a> CachedPrefixes<'a> {
         // Where the index is complete, the memory only bridges the time until the engine's events come.
         let recalls = targets.iter().zip(&evidence).map(|(target, known)| Recall {
             engine: target.engine,
-            placement: target.placement(),
+            placement: target.remembered_at(),
             age_max: if known.is_complete {
                 self.memory.speculation()
             } else {

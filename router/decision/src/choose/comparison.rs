@@ -38,6 +38,22 @@ struct Table<'a> {
     candidates: Vec<Candidate>,
 }
 
+impl Table<'_> {
+    /// The tokens that a request for this target need not compute, whichever rank the engine gives it to.
+    fn assured_tokens(&self, position: usize) -> u32 {
+        let own = self.candidates[position].cached_tokens();
+        if !self.targets[position].ignores_rank {
+            return own;
+        }
+
+        let siblings = &self.candidates[ranks::of_same_engine(&self.targets, position)];
+        siblings
+            .iter()
+            .map(Candidate::cached_tokens)
+            .fold(own, u32::min)
+    }
+}
+
 impl<'a> Comparison<'a> {
     pub(super) fn new(
         chooser: &'a Chooser,
@@ -72,7 +88,8 @@ impl<'a> Comparison<'a> {
         begin_attempt: impl FnOnce(&Arc<Engine>, u32) -> Option<Attempt>,
     ) -> Result<Assignment, Refused> {
         let history = &self.chooser.history;
-        let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings);
+        let route = ranks::route_of(self.request.parsed.path);
+        let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings, route);
         let targets: Vec<_> = engines.iter().flat_map(targets_of).collect();
 
         // The lock is held until the request is recorded, so that a burst does not follow its first
@@ -94,8 +111,11 @@ impl<'a> Comparison<'a> {
         let missing_tokens = self
             .prompt
             .prompt_tokens
-            .saturating_sub(candidate.cached_tokens());
+            .saturating_sub(table.assured_tokens(best));
         let rank = self.rank_to_name(&table, best);
+        if target.ignores_rank && self.request.parsed.is_scored() {
+            target.engine.sent_without_rank(route);
+        }
         let source = self.sources.source_for(target.engine, candidate);
 
         let mut predicted = self.predictions(&table, &selection, rank.is_some());
@@ -190,7 +210,7 @@ impl<'a> Comparison<'a> {
     /// The rank of the best target, if the picker's choice of it beats the engine's own.
     fn rank_to_name(&self, table: &Table<'_>, best: usize) -> Option<Rank> {
         let target = &table.targets[best];
-        let rank = target.rank?;
+        let rank = target.rank.filter(|_| !target.ignores_rank)?;
 
         let siblings = ranks::of_same_engine(&table.targets, best);
         let placements = table.targets[siblings.clone()]

@@ -33,9 +33,10 @@ pub(super) fn find(
         return None;
     }
 
+    let route = ranks::route_of(request.parsed.path);
     let mut targets = Vec::new();
     for engine in engines {
-        targets.extend(ranks::targets(engine, &prompt.holdings));
+        targets.extend(ranks::targets(engine, &prompt.holdings, route));
     }
     let mut candidates = vec![Candidate::default(); targets.len()];
     let prefixes = CachedPrefixes::new(prompt, &request.hashes, &history.prefixes);

@@ -1,14 +1,17 @@
 //! Data-parallel ranks. Each is a candidate of its own, and an engine without ranks is one candidate.
 //!
 //! Naming a rank switches the engine's own balancing off, so it is named only where the picker knows
-//! more than the engine.
+//! more than the engine. Older engines ignore the name on some routes. Their ranks are candidates all the
+//! same, so that a conversation stays with the engine, but the engine chooses among them.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use common_engine::RankRoute;
 use router_cost::{Candidate, Load, Policy};
 use router_monitor::{Engine, EngineLoad};
+use router_openai::ApiPath;
 use smallvec::{SmallVec, smallvec};
 
 use crate::history::Placement;
@@ -30,6 +33,8 @@ pub(super) struct Target<'a> {
     pub(super) engine: &'a Arc<Engine>,
     /// `None`: the engine as a whole.
     pub(super) rank: Option<Rank>,
+    /// The engine would ignore the name of `rank` on the request's route.
+    pub(super) ignores_rank: bool,
     /// With the time of its sample.
     pub(super) load: Option<(Load, Instant)>,
 }
@@ -41,18 +46,36 @@ impl Target<'_> {
             rank: self.rank.map(|rank| rank.id),
         }
     }
+
+    /// Where the picker remembers the prompts that it has sent to this target.
+    pub(super) fn remembered_at(&self) -> Placement {
+        if self.ignores_rank {
+            Placement::whole(self.engine.id)
+        } else {
+            self.placement()
+        }
+    }
+}
+
+pub(super) fn route_of(path: ApiPath) -> RankRoute {
+    match path {
+        ApiPath::Responses => RankRoute::Responses,
+        _ => RankRoute::Other,
+    }
 }
 
 /// One target for each rank of the engine, or one for all of it if its ranks cannot be named.
 pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
     holdings: &Holdings,
+    route: RankRoute,
 ) -> SmallVec<[Target<'a>; 1]> {
     let sample = engine.load();
     let sample = sample.as_deref();
     let target = |rank, load: Option<Load>| Target {
         engine,
         rank,
+        ignores_rank: false,
         load: load.zip(sample.map(|sample| sample.sampled_at)),
     };
     let whole = || smallvec![target(None, sample.map(|sample| sample.load))];
@@ -62,12 +85,16 @@ pub(super) fn targets<'a>(
         return whole();
     };
 
+    let ignores_rank = !engine.obeys_rank_on(route);
     let mut targets = SmallVec::new();
     for (id, load) in ranks {
         let Some(number) = engine.rank_number(id, lowest) else {
             return whole();
         };
-        targets.push(target(Some(Rank { id, number }), load));
+        targets.push(Target {
+            ignores_rank,
+            ..target(Some(Rank { id, number }), load)
+        });
     }
     targets
 }

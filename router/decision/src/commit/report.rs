@@ -147,7 +147,12 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
     let placement = choice.decode.placement();
     let holdings = &prompt.holdings;
     let row = holdings.of(placement)?;
-    let several_ranks = holdings.is_rank_unknown(placement);
+
+    // The index lacks a rank that has published nothing yet.
+    let sample = choice.decode.engine().last_load();
+    let has_ranks = sample.is_some_and(|sample| sample.ranks.len() > 1);
+    let several_ranks =
+        holdings.is_rank_unknown(placement) || (has_ranks && placement.rank.is_none());
     prediction(request.parsed.path, row, &holdings.keys, several_ranks)
 }
 

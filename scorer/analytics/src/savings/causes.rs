@@ -68,7 +68,8 @@ struct Answered<'a> {
     checkpoints: &'a [PromptCheckpoint],
     prompt: u32,
     cached: u32,
-    /// What another endpoint held, if that is more than the picker expected of the chosen one.
+    /// What another endpoint held, if that is more than the picker expected of the chosen one. Where
+    /// the engine chose the rank, at least what its best rank held.
     elsewhere: u32,
     block: u32,
     /// `cached` is no estimate from the text.
@@ -357,11 +358,15 @@ impl<'a> Answered<'a> {
 
         let is_counted = tokens.reported || result.predicted_tokens.is_some();
         let prediction = decision.prediction.as_ref();
+        let at_other_endpoint = if most > expected { most } else { 0 };
+        let at_best_rank = prediction
+            .filter(|prediction| prediction.several_ranks)
+            .map_or(0, |prediction| prediction.confirmed_tokens.min(prompt));
         Some(Self {
             checkpoints,
             prompt,
             cached: tokens.cached?,
-            elsewhere: if most > expected { most } else { 0 },
+            elsewhere: at_other_endpoint.max(at_best_rank),
             block: prediction.map_or(BLOCK_TOKENS, |prediction| prediction.block_size.max(1)),
             is_exact: decision.is_by_tokens() || (is_counted && most == expected),
             own: Use::of_request(decision, result, tokens),

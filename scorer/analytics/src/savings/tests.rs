@@ -107,6 +107,18 @@ fn every_computed_token_has_its_cause() {
 }
 
 #[test]
+fn a_prefix_at_a_rank_that_the_engine_did_not_choose_is_held_elsewhere() {
+    let mut second = decision("s1 u1 a1", 10_000, [2, 0]);
+    second.result.as_mut().unwrap().cached_tokens = Some(0);
+    let prediction = second.prediction.as_mut().unwrap();
+    prediction.confirmed_tokens = 512;
+    prediction.several_ranks = true;
+
+    let reports = vec![decision("s1 u1", 0, [0, 0]), second];
+    assert_eq!(explained(reports), "512 held by another engine; 256 new");
+}
+
+#[test]
 fn failures_and_races_are_no_evictions() {
     let request = |at_ms| decision("s1 u1", at_ms, [0, 0]);
     let mut failed = request(0);

@@ -64,7 +64,10 @@ async fn begin(
     if let Some(delay) = header(MEDIA_DELAY_HEADER).and_then(|delay| delay.parse().ok()) {
         tokio::time::sleep(Duration::from_millis(delay)).await;
     }
-    let rank = choose_rank(&shared, &params, header("x-data-parallel-rank"))?;
+
+    // vLLM reads the header on this route only from 0.33 on.
+    let named_rank = header("x-data-parallel-rank").filter(|_| !matches!(api, Api::Responses));
+    let rank = choose_rank(&shared, &params, named_rank)?;
     let extras = check(&shared, rank, &params, &prompt)?;
     let received = apart::receive(&shared, &mut params, &prompt).await?;
     let other = received.is_wrong.then(|| vec![0; prompt.len()]);
