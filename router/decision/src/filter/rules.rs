@@ -42,6 +42,7 @@ pub(super) fn decode_engines<'a>(
     }
 
     keep_serving_model(&mut eligible, monitor, &requirements.model)?;
+    keep_best(&mut eligible, Engine::has_unlisted_role);
     keep_healthiest(&mut eligible, requirements.purpose)?;
     Ok(eligible)
 }

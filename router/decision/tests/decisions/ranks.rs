@@ -1,11 +1,12 @@
 //! Data-parallel ranks as candidates.
 
+use common_engine::{EngineKind, Identity, TransferRole};
 use router_cost::Load;
 use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 
-use crate::pool::{Picker, chat, patient, pool, row, rows};
+use crate::pool::{Picker, chat, patient, pool, post, row, rows};
 use crate::scorer_double::ScorerDouble;
 use crate::tracking::answering;
 
@@ -50,6 +51,44 @@ async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
             "{ranks:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn no_rank_is_named_on_a_route_on_which_the_version_ignores_it() {
+    let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 40)])).await;
+    let responses = || post("/v1/responses", r#"{"model":"m","input":"hi"}"#);
+    for (version, request, names_rank) in [
+        ("0.32.0", responses(), false),
+        ("0.32.0", chat(), true),
+        ("0.33.0", responses(), true),
+    ] {
+        let picker = picker(&scorer, &[(0, 0), (1, 0)]);
+        picker.engine(A).identified(Identity {
+            kind: EngineKind::Vllm,
+            version: Some(version.to_owned()),
+            ..Identity::default()
+        });
+
+        let routed = picker.route(request).await.ok().unwrap();
+        assert_eq!(!routed.set_headers.is_empty(), names_rank, "{version}");
+    }
+}
+
+#[tokio::test]
+async fn an_engine_with_a_role_that_the_pool_lacks_comes_last() {
+    const B: &str = "10.0.0.2:8000";
+    let scorer = answering(rows(vec![row(A, 0, 40), row(B, 0, 0)])).await;
+    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
+    let picker = Picker::with(view, &[&scorer], patient());
+    let decodes = Identity {
+        role: Some(TransferRole::Decode),
+        ..Identity::default()
+    };
+
+    picker.engine(A).identified(decodes.clone());
+    assert_eq!(picker.first(chat()).await, B);
+    picker.engine(B).identified(decodes);
+    assert_eq!(picker.first(chat()).await, A);
 }
 
 #[tokio::test]
