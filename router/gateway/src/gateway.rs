@@ -272,6 +272,7 @@ impl Gateway {
         let body = self.bodies.read(body).await?;
 
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        self.refuse_unloading(&request).await?;
         request.apply_key(key, clusters);
         request.models = allowed.map(AllowedModels::list);
         if let Some(protocol) = upgrade_to {

@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 pub(crate) mod headers;
+mod keep_alive;
 pub(crate) mod multimodal;
 pub(crate) mod path;
 pub(crate) mod steering;

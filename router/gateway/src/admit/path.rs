@@ -1,6 +1,8 @@
 //! Brings a path into the one form that is both checked and sent, and classifies it: answered by the
 //! gateway, by an engine, or administration.
 
+use std::iter;
+
 use common_engine::EngineKind;
 use http::Method;
 use http::uri::PathAndQuery;
@@ -124,20 +126,41 @@ fn is_inference(method: &Method, first: &str, rest: &str) -> bool {
         ("api", _) if is_openai_below_api(rest, is_get) => true,
         ("api", _) => method != Method::DELETE && is_inference_below_api(rest),
         (_, "") => PLAIN_API.contains(&first),
+        _ if is_administration_path(first, rest) => false,
         _ => API.contains(&first) && !rest.split('/').any(is_administration),
     }
 }
 
 /// The lists of all kinds count for every engine, because its kind may not be known yet.
 fn is_administration(segment: &str) -> bool {
-    // Some servers ignore case, or what follows a `;`, a `.` or a space.
-    let is_end = |char: char| !char.is_ascii_alphanumeric() && char != '_';
-    let name = segment.split(is_end).next().unwrap_or_default();
-
     let mut listed = EngineKind::KNOWN
         .iter()
         .flat_map(|kind| kind.traits().administration);
-    segment.starts_with("..") || listed.any(|listed| listed.eq_ignore_ascii_case(name))
+    segment.starts_with("..") || listed.any(|listed| is_spelling_of(listed, segment))
+}
+
+fn is_administration_path(first: &str, rest: &str) -> bool {
+    let begins_with = |listed: &&str| {
+        let mut segments = iter::once(first).chain(rest.split('/'));
+        let is_next = |name| {
+            segments
+                .next()
+                .is_some_and(|segment| is_spelling_of(name, segment))
+        };
+        listed.split('/').all(is_next)
+    };
+
+    EngineKind::KNOWN
+        .iter()
+        .flat_map(|kind| kind.traits().administration_paths)
+        .any(begins_with)
+}
+
+/// Some servers ignore case, or what follows a `;`, a `.` or a space.
+fn is_spelling_of(name: &str, segment: &str) -> bool {
+    let is_end = |char: char| !char.is_ascii_alphanumeric() && char != '_';
+    let beginning = segment.split(is_end).next().unwrap_or_default();
+    beginning.eq_ignore_ascii_case(name)
 }
 
 /// LM Studio and Lemonade serve OpenAI's routes below `/api/v0` and `/api/v1`.
@@ -240,6 +263,10 @@ mod tests {
             "/v1/load_lora_adapter%3Fx",
             "/v1/fault_tolerance/apply",
             "/inference/v1/abort_requests",
+            "GET /v1/stream?conv_id=a",
+            "DELETE /v1/Stream/a",
+            "/v1/streams/lookup",
+            "/v1/chat/completions/control",
             "/collective_rpc",
             "/update_weights_from_disk",
             "/hicache/storage-backend/clear",
@@ -268,6 +295,7 @@ mod tests {
             "/v1/audio/transcriptions",
             "/v1/messages/count_tokens",
             "/v1/realtime",
+            "GET /v1/audio/speech/stream",
             "/v1/models/q:predict",
             "/v1/a_route_of_next_year",
             "/v2/rerank",

@@ -44,6 +44,30 @@ async fn engines_get_no_header_that_steers_them() {
 }
 
 #[tokio::test]
+async fn only_administration_may_unload_ollamas_model() {
+    let engine = TestEngine::start("q", good).await;
+    for (administration, keep_alive, expected) in [
+        (false, "0", "403"),
+        (false, "\"5m\"", "200"),
+        (true, "0", "200"),
+    ] {
+        let settings = GatewaySettings {
+            administration,
+            ..Default::default()
+        };
+        let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+        let body = format!(r#"{{"model":"q","keep_alive":{keep_alive}}}"#);
+        for line in ["POST /api/generate", "POST /api/embed/"] {
+            assert_eq!(
+                &gateway.ask(line, "", &body).await[9..12],
+                expected,
+                "{line} {body}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_key_reaches_only_its_models() {
     // The first choice serves the other model, under any name.
     let (secret, open) = (

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::encoding::{BodyDecoder, Coding, is_encoded, parse_body};
 use crate::request::body::{string_end, value_after_key};
+use crate::request::keep_alive::unloads_model;
 use crate::{CLIENT_HEADER, Headers, Refused, RefusedKind};
 
 /// The headers that name tenant, priority and model. A key with attributes overrules them.
@@ -86,6 +87,8 @@ pub struct Steering {
     pub models: Vec<String>,
     /// The body is an object without `model`, so engines choose their own, whatever else it names.
     pub lacks_model: bool,
+    /// Ollama would unload the model when the request ends.
+    pub unloads_model: bool,
     /// A field that makes the engine connect somewhere.
     connecting: Option<&'static str>,
 }
@@ -155,7 +158,10 @@ impl Steering {
             self.lacks_model = false;
         }
 
-        // Ollama ignores the case of names.
+        // Ollama ignores the case of names, and takes the Kelvin sign for a k.
+        if depth == 1 && name.to_lowercase() == "keep_alive" {
+            self.unloads_model |= unloads_model(value);
+        }
         if (depth == 1 && name.eq_ignore_ascii_case("model")) || ADAPTER_FIELDS.contains(&&*name) {
             match String::deserialize(&mut serde_json::Deserializer::from_slice(value)) {
                 Ok(model) if self.models.len() < MODELS_MAX => self.models.push(model),
@@ -208,6 +214,40 @@ mod tests {
         ] {
             assert_eq!(found(body), None, "{body}");
         }
+    }
+
+    #[test]
+    fn a_keep_alive_that_unloads_is_found_in_every_spelling() {
+        let unloads = |field: &str| {
+            let body = format!(r#"{{"model":"q",{field}}}"#);
+            Steering::of(body.as_bytes()).unwrap().unloads_model
+        };
+        let with = |value| unloads(&format!(r#""keep_alive": {value}"#));
+
+        for value in [
+            "0",
+            "-0.0",
+            "1e-9",
+            r#""0""#,
+            r#""0s""#,
+            r#""-0h0m""#,
+            r#""1ns""#,
+            r#"".5s""#,
+        ] {
+            assert!(with(value), "{value}");
+        }
+        for value in [
+            "-1",
+            "300",
+            "null",
+            r#""5m""#,
+            r#""-1m""#,
+            r#""0h1s""#,
+            r#""soon""#,
+        ] {
+            assert!(!with(value), "{value}");
+        }
+        assert!(unloads(r#""\u212aEEP_alive":0"#) && !unloads(r#""options":{"keep_alive":0}"#));
     }
 
     #[test]

@@ -1,0 +1,35 @@
+//! A request to Ollama can unload its model for all clients, which is administration.
+
+use std::time::Instant;
+
+use router_openai::{Refused, RefusedKind, Steering};
+
+use crate::gateway::Gateway;
+use crate::send::request::EngineRequest;
+
+/// The routes that read `keep_alive`.
+const PATHS: [&str; 4] = [
+    "/api/chat",
+    "/api/embed",
+    "/api/embeddings",
+    "/api/generate",
+];
+
+impl Gateway {
+    pub(crate) async fn refuse_unloading(&self, request: &EngineRequest) -> Result<(), Refused> {
+        let path = request.path.path().trim_end_matches('/');
+        if self.settings.administration || !PATHS.contains(&path) {
+            return Ok(());
+        }
+
+        let headers = request.deciding_headers();
+        let deadline = Instant::now() + self.settings.decision_timeout;
+        let reading = Steering::read(&self.decoder, &headers, &request.body, deadline);
+        if Box::pin(reading).await?.unloads_model {
+            let message = "this `keep_alive` unloads the model for all clients, which needs \
+                           `gateway.administration`: leave it out";
+            return Err(Refused::new(RefusedKind::Forbidden, message));
+        }
+        Ok(())
+    }
+}
