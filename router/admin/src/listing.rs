@@ -66,6 +66,9 @@ pub struct EndpointListing {
     pub is_bypassed: bool,
     /// `None` if the engine's metrics are missing or stale.
     pub load: Option<ListedLoad>,
+    /// Why there is no load, unless the engine's metrics may simply be switched off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_load: Option<ListedCause>,
     /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.
     #[serde(default)]
     pub state: String,

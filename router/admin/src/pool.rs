@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
 use common_server::audit::Caller;
+use common_server::diagnosis::Level;
 use ipnet::IpNet;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
@@ -104,6 +105,7 @@ impl PoolAdmin {
             is_p2p_source: engine_use.is_source,
             is_bypassed: engine.is_bypassed_for_prefill(),
             load: listed_load(&engine),
+            no_load: listed_scrape_trouble(&engine),
             state: state.to_owned(),
             cause,
             kind,
@@ -131,6 +133,15 @@ fn listed_load(engine: &Engine) -> Option<ListedLoad> {
         waiting: sample.load.waiting,
         running: sample.load.running,
         kv_usage: sample.load.kv_usage,
+    })
+}
+
+fn listed_scrape_trouble(engine: &Engine) -> Option<ListedCause> {
+    let (seen, advice) = engine.scrape_trouble()?.explain();
+    engine.load().is_none().then(|| ListedCause {
+        level: Level::Warning,
+        seen: seen.to_owned(),
+        advice: advice.to_owned(),
     })
 }
 

@@ -21,6 +21,10 @@ pub struct GatewaySettings {
     /// A file with the API key that engines require; read again when it changes. None: the client's
     /// key is forwarded, unless `gateway.keys` is set.
     pub engine_key: Option<PathBuf>,
+    /// A file with SGLang's `--admin-api-key`; read again when it changes. It is sent with the
+    /// [commands of `kvatlas pool`](engines.md#administer-engines), by a picker too, and with
+    /// administration that has the header `x-kvatlas-engines`.
+    pub engine_admin_key: Option<PathBuf>,
     /// Removed from the beginning of paths, such as `/llm`.
     pub path_prefix: String,
     /// Also forward the engines' administration routes: weights, caches, adapters, profiling.
@@ -67,6 +71,7 @@ impl Default for GatewaySettings {
             certificates: None,
             keys: None,
             engine_key: None,
+            engine_admin_key: None,
             path_prefix: String::new(),
             administration: false,
             hand_over: false,

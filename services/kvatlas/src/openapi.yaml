@@ -658,6 +658,7 @@ components:
             properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, terminating: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, bypassed: *flag, state: *text, kind: *text, version: *textOrNull,
               ranks: {type: array, items: *count}, models: *texts, base_models: *texts, pool: *text, cluster: *text, disagreement: *text,
               load: {type: [object, "null"], properties: {waiting: *count, running: *count, kv_usage: *number}},
+              no_load: {type: object, properties: {level: *level, seen: *text, advice: *text}},
               peer: {type: object, properties: {region: *textOrNull, round_trip_ms: {type: [number, "null"]}, ranks: *count}},
               cause: {type: [object, "null"], properties: {level: *level, seen: *text, advice: *text}}}
     Query:

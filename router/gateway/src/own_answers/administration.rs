@@ -52,10 +52,13 @@ impl Gateway {
         };
         let selector = head.headers.get(ENGINES_HEADER).map(HeaderValue::as_bytes);
         let selector = String::from_utf8_lossy(selector.unwrap_or_default());
-        let selection = self
+        let mut selection = self
             .engines
             .select(&selector, may_use)
             .map_err(|error| Refused::new(RefusedKind::BadRequest, error.to_string()))?;
+        if *route != Route::Administration {
+            selection.withhold_admin_key();
+        }
 
         let request = |_: &Engine| {
             let mut request = Request::new(body.clone());

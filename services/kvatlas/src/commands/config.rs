@@ -155,6 +155,7 @@ fn unreadable_key_files(config: &Config) -> Vec<String> {
     let mut files = vec![
         ("access.token_file", &config.access.token_file),
         ("epp.scrape.key_file", &config.epp.scrape.key_file),
+        ("gateway.engine_admin_key", &config.gateway.engine_admin_key),
         ("scorer.engines.key_file", &config.scorer.engines.key_file),
     ];
     files.extend(

@@ -157,14 +157,22 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
         Some(metrics) => metrics.path,
         None => compat::metrics_path(endpoint)?,
     };
+    let seen = format!("no load from {url}{path} at {}", endpoint.address);
+    let (seen, advice) = match &endpoint.no_load {
+        Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),
+        None => (
+            seen,
+            "start SGLang with --enable-metrics, llama-server with --metrics, TensorRT-LLM with \
+             return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the key that \
+             engines want",
+        ),
+    };
     Some(Diagnosis {
         level: Level::Warning,
         subject,
-        seen: format!("no load from {url}{path} at {}", endpoint.address),
+        seen,
         expected: "metrics, without which only KVAtlas's own requests count as load".to_owned(),
-        advice: "start SGLang with --enable-metrics, llama-server with --metrics; \
-                 epp.scrape.key_file names the key that engines want"
-            .to_owned(),
+        advice: advice.to_owned(),
     })
 }
 
@@ -173,6 +181,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn metrics_that_are_switched_on_get_the_advice_for_their_failure() {
+        let endpoint = json!({
+            "name": "a", "address": "127.0.0.1:1", "url": "", "listed_by": "pool", "drained": false,
+            "requests": 0, "state": "up", "kind": "sglang", "models": ["q"],
+            "no_load": {"level": "warning", "seen": "too slow", "advice": "wait longer"},
+        });
+        let found = diagnose_engine(&serde_json::from_value(endpoint).unwrap()).unwrap();
+        assert!(found.seen.ends_with(": too slow") && found.advice == "wait longer");
+    }
 
     #[test]
     fn bypassed_prefill_engines_are_one_finding_with_the_remedy() {

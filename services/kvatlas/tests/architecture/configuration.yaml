@@ -236,6 +236,7 @@ gateway:
   certificates: null
   keys: null
   engine_key: null
+  engine_admin_key: null
   path_prefix: ''
   administration: false
   hand_over: false
