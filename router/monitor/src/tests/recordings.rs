@@ -41,6 +41,12 @@ fn a_second_gpu_of_the_same_rank_adds_nothing() {
 }
 
 #[test]
+fn a_vllm_that_only_offloads_has_an_unknown_connector() {
+    let sample = read(&recorded("vllm/metrics/v0.32.0-offloading.txt"));
+    assert_eq!(sample.connector, KvConnector::Unknown);
+}
+
+#[test]
 fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
     let sample = read(&recorded("vllm/metrics/v0.32.0-nixl-unused.txt"));
     let shared: EngineLoad = postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
