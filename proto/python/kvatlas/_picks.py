@@ -91,7 +91,7 @@ class Pick:
         self._endpoint = self.endpoints[0]
         self.headers: dict[str, str] = answer["headers"]  # To send to the first endpoint, such as its rank.
         self.source: dict[str, Any] | None = answer.get("source")  # Where it is to fetch a prefix: `address`, `tokens`.
-        self.prefill: dict[str, Any] | None = answer.get("prefill")  # An SGLang engine that gets the request too: `url`.
+        self.prefill: dict[str, Any] | None = answer.get("prefill")  # An SGLang that gets the request too: `url`.
         self.model: str = answer["model"]
         self.reason: str = answer["reason"]
         self.mode: str = answer["mode"]
