@@ -1,8 +1,9 @@
 //! Keeps unused connections to an engine, and repeats a request that meets a closing one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// The unused connections to one engine.
 #[derive(Debug)]

@@ -7,6 +7,8 @@ mod connector;
 mod description;
 mod identity;
 mod idle;
+#[cfg(feature = "in-memory")]
+mod in_memory;
 mod kind;
 mod location;
 mod rank_header;
@@ -18,6 +20,8 @@ pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};
 pub use hyper::body::Bytes;
 pub use identity::{EventSource, Identity, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
+#[cfg(feature = "in-memory")]
+pub use in_memory::connect_in_memory;
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};
 pub use rank_header::{RankHeaderSince, RankRoute, Release};

@@ -17,6 +17,11 @@ use common_server::config::host_port;
 use common_server::listener::prepare;
 use common_server::tls::system_authorities;
 
+#[cfg(not(feature = "in-memory"))]
+use self::{TcpStream as Transport, connect_tcp as connect_transport};
+#[cfg(feature = "in-memory")]
+use crate::in_memory::{Transport, connect_transport};
+
 /// Identifies an engine. Engines behind one ingress share the address, and those behind one host
 /// name share the URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -36,8 +41,7 @@ impl EngineLocation {
     /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it. The certificate's
     /// authority must be trusted by this machine, or be in the file that `SSL_CERT_FILE` names.
     pub async fn connect(&self) -> io::Result<EngineStream> {
-        let stream = TcpStream::connect(self.address).await?;
-        prepare(&stream)?;
+        let stream = connect_transport(self.address).await?;
         if !self.url.is_https() {
             return Ok(Either::Left(stream));
         }
@@ -49,7 +53,13 @@ impl EngineLocation {
 }
 
 /// A connection to an engine.
-pub type EngineStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub type EngineStream = Either<Transport, Box<TlsStream<Transport>>>;
+
+pub(crate) async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    prepare(&stream)?;
+    Ok(stream)
+}
 
 static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
     let mut trusted = RootCertStore::empty();

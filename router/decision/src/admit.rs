@@ -7,11 +7,12 @@ mod request_queue;
 mod waiting;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use router_discovery::Strategy;
 use router_monitor::{Engines, PromptSize, Roster};
 use router_openai::{BodyDecoder, Refused, Steering};
+use tokio::time::Instant;
 
 use self::flow_control::{Admission, Arrival, FlowControl, QueueTopic};
 use crate::history::tenants::TenantPermit;

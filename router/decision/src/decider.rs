@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use common_server::telemetry::{SPANS, adopt_parent};
 use proto_api::v1::ModelBacklog;
 use router_monitor::{Engine, Engines};
 use router_openai::{Refused, RefusedKind};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 

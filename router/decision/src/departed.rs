@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1::RemoveEndpointRequest;
 use router_discovery::{Departure, PoolView};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::Scorers;
 

@@ -17,11 +17,11 @@ mod rules;
 mod shortlist;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use router_cost::Policy;
 use router_monitor::{Engine, Engines};
 use router_openai::{Refused, RefusedKind};
+use tokio::time::Instant;
 
 use self::absent_models::AbsentModels;
 use self::capacity::CapacityCounter;

@@ -14,9 +14,9 @@ mod prediction;
 mod summary;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use router_monitor::{Attempt, Engine, PromptSize};
+use tokio::time::Instant;
 
 use crate::history::in_flight::InFlightGuard;
 use crate::history::memory::PendingPrefix;

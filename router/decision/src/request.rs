@@ -6,7 +6,6 @@ pub(crate) mod prompt_hashes;
 mod requirements;
 
 use std::ops::Range;
-use std::time::Instant;
 
 use bytes::Bytes;
 use router_discovery::PoolView;
@@ -15,6 +14,7 @@ use router_openai::{
     RefusedKind, TransferBodies, is_encoded, is_steering, parse_body, plain_path, text_bytes,
 };
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 use crate::RouteRequest;

@@ -21,11 +21,12 @@ pub use api::{ScorerApi, ScorerRequest};
 pub(crate) use reporter::DecisionReport;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_live::{Member, ScorerAddresses};
 use proto_api::{Failure, FailureKind, v1};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

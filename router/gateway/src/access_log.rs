@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use router_openai::{RefusedKind, Usage, truncated};
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::admit::api_keys::KeyOwner;

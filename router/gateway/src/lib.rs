@@ -24,5 +24,5 @@ pub use access_log::{GatewayStats, KeyStats};
 pub use admit::api_keys::{Keys, KeysError};
 pub use gateway::Gateway;
 pub use key_metrics::KeyCollector;
-pub use server::{PROTOCOLS, serve};
+pub use server::{PROTOCOLS, serve, serve_connections};
 pub use settings::GatewaySettings;

@@ -13,11 +13,11 @@ pub(crate) mod upstream;
 
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Instant;
 
 use router_decision::{RANK_HEADER, RequestEvent, Routed, model_away, no_prefill};
 use router_monitor::{Attempt, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
+use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::subset::allows;

@@ -5,15 +5,17 @@ mod self_wakes;
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::ready;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::{BoundPort, Connection, ListenerSettings};
-use futures::StreamExt;
+use common_server::listener::{BoundPort, ListenerSettings};
+use futures::{Stream, StreamExt};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -45,6 +47,28 @@ pub async fn serve(
     gateway: Arc<Gateway>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Infallible> {
+    let listen = |stop| {
+        let accepted = port.listen(CONNECTIONS, stop).connections(1, Duration::MAX);
+        // The listener yields no errors. A connection without an address is already closed.
+        accepted.filter_map(|connection| async {
+            let connection = connection.ok()?;
+            Some((connection.client().address()?, connection))
+        })
+    };
+    serve_connections(listen, gateway, shutdown).await;
+    Ok(())
+}
+
+/// As [`serve`], over any transport. `listen` yields each connection with its client's address, and
+/// must end when its token is cancelled.
+pub async fn serve_connections<Accepted, Connection>(
+    listen: impl FnOnce(CancellationToken) -> Accepted,
+    gateway: Arc<Gateway>,
+    shutdown: impl Future<Output = ()>,
+) where
+    Accepted: Stream<Item = (SocketAddr, Connection)>,
+    Connection: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     // Requests that are still open during the drain need their searches too.
     let _searches = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&gateway).run_searches()));
 
@@ -54,13 +78,8 @@ pub async fn serve(
         stop: CancellationToken::new(),
     });
     let connections = TaskTracker::new();
-    let listener = port.listen(CONNECTIONS, server.stop.clone());
-    let accepted = listener.connections(1, Duration::MAX);
-    let accept = accepted.for_each(|connection| {
-        // The listener yields no errors.
-        if let Ok(connection) = connection {
-            connections.spawn(Arc::clone(&server).serve_connection(connection));
-        }
+    let accept = listen(server.stop.clone()).for_each(|(client, connection)| {
+        connections.spawn(Arc::clone(&server).serve_connection(client, connection));
         ready(())
     });
 
@@ -86,7 +105,6 @@ pub async fn serve(
         let open = connections.len() + upgraded.len();
         tracing::warn!(open, after = ?drain_timeout, "answers are cut off");
     }
-    Ok(())
 }
 
 fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
@@ -110,12 +128,11 @@ struct Server {
 }
 
 impl Server {
-    async fn serve_connection(self: Arc<Self>, connection: Connection) {
-        let Some(client) = connection.client().address() else {
-            // The connection is already closed.
-            return;
-        };
-
+    async fn serve_connection(
+        self: Arc<Self>,
+        client: SocketAddr,
+        connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) {
         let service = service_fn(|request| {
             let gateway = Arc::clone(&self.gateway);
             // hyper reserves a future's size for as long as the connection lasts. The memory of a

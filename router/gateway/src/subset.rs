@@ -5,11 +5,10 @@ mod named_model;
 pub(crate) mod search;
 pub(crate) mod stored;
 
-use std::time::Instant;
-
 use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, Roster};
 use router_openai::{Refused, RefusedKind, Steering, names_model, parse_body, truncated};
+use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;

@@ -10,7 +10,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
-use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use common_engine::{
@@ -19,6 +18,7 @@ use common_engine::{
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use self::alternation::Alternation;
 pub use self::drain::Drain;

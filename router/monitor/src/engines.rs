@@ -8,7 +8,7 @@ mod shared;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{Descriptions, EngineDescription, ModelList};
@@ -18,6 +18,7 @@ use quick_cache::sync::Cache;
 use router_cost::COMPARED_WHOLE_MAX;
 use router_discovery::PoolView;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
 pub use self::keys::EngineKeys;

@@ -21,9 +21,10 @@ mod attempt;
 mod state;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_server::backoff::Backoff;
+use tokio::time::Instant;
 
 pub use self::attempt::{Attempt, Outcome, PromptSize};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};

@@ -6,11 +6,10 @@ mod series;
 mod served;
 mod text;
 
-use std::time::Instant;
-
 use common_engine::{EngineKind, KvConnector};
 use router_cost::{Adapters, Load};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 pub use self::error::ScrapeTrouble;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};

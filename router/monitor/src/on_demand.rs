@@ -15,12 +15,12 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::EngineKind;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::{Engine, EngineId, Engines};
 

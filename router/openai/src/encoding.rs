@@ -2,14 +2,13 @@
 //! the last two, so the decision must too. A compressed body is inflated only for reading.
 
 use std::io::{self, Write};
-use std::time::Instant;
 
 use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
 use proto_api::json_in_utf8;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use zstd::stream::write::Decoder;
 
 use crate::Headers;
@@ -81,7 +80,7 @@ impl BodyDecoder {
             None
         };
 
-        let Ok(Ok(permit)) = timeout_at(until.into(), self.0.acquire()).await else {
+        let Ok(Ok(permit)) = timeout_at(until, self.0.acquire()).await else {
             return unchanged();
         };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
@@ -13,6 +13,7 @@ use router_monitor::{AllowedClusters, Roster};
 use router_openai::{Headers, parse_body};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::clusters::clusters_in;

@@ -287,7 +287,7 @@ impl Ticket {
                 let TicketEndpoint { engine, picked } = &self.endpoints[self.serving];
                 let may_be_rank = picked.rank.is_some() && !engine.accepts_ranks();
                 if is_trusted && status == 400 && may_be_rank {
-                    engine.rank_refused(self.placed_at.into_std());
+                    engine.rank_refused(self.placed_at);
                 }
 
                 self.respond(status, is_trusted);

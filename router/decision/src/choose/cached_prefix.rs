@@ -5,11 +5,11 @@
 //! that it includes the request that was chosen a moment ago.
 
 use std::iter;
-use std::time::Instant;
 
 use proto_api::v1;
 use router_cost::Candidate;
 use router_monitor::Engine;
+use tokio::time::Instant;
 
 use super::ranks::Target;
 use crate::history::Placement;

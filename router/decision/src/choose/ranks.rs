@@ -6,13 +6,13 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
 use common_engine::RankRoute;
 use router_cost::{Candidate, Load, Policy};
 use router_monitor::{Engine, EngineLoad};
 use router_openai::ApiPath;
 use smallvec::{SmallVec, smallvec};
+use tokio::time::Instant;
 
 use crate::history::Placement;
 use crate::prefix::Holdings;

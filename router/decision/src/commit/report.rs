@@ -1,11 +1,12 @@
 //! A decision as scorers get it, for `kvatlas why` and `kvatlas report`. It contains no prompt, and no
 //! header but the request's id and tenant.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use proto_api::v1;
 use router_cost::Policy;
 use router_openai::{ApiPath, RefusedKind, truncated};
+use tokio::time::Instant;
 
 use super::{Decision, Requester};
 use crate::admit::Admitted;

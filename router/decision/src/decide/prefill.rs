@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
 use common_engine::EngineKind;
 use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::Bootstrap;
+use tokio::time::Instant;
 
 use crate::Scorers;
 use crate::history::in_flight::InFlightGuard;

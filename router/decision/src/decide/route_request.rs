@@ -1,10 +1,11 @@
 //! A request as a front end hands it over.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use router_openai::Headers;
+use tokio::time::Instant;
 
 use crate::{Subset, stable_hash};
 

@@ -4,7 +4,7 @@
 //! [`Requirements`] and change of the pool, and caches the result.
 
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use router_cost::{COMPARED_WHOLE_MAX, Policy, draw};
 use router_monitor::{Engine, EngineId, Engines, Roster, SleepCounts};
 use router_openai::Refused;
 use smallvec::SmallVec;
+use tokio::time::Instant;
 
 use super::rules;
 use crate::request::{Purpose, Requirements};

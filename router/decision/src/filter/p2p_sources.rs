@@ -3,10 +3,11 @@
 //! A P2P source that does not answer costs its request 30 s, so only engines that are up are eligible.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::EngineKind;
 use router_monitor::{Drain, Engine, Roster};
+use tokio::time::Instant;
 
 use super::rules;
 use crate::FetchSettings;

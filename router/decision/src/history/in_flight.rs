@@ -6,11 +6,11 @@
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use router_cost::{Candidate, InFlight, Ledger, Load, Policy, PrefillEnd, SentRequest};
 use router_monitor::{Engine, EngineId};
+use tokio::time::Instant;
 
 use super::Placement;
 use crate::live::NewsBell;
@@ -28,7 +28,7 @@ pub(crate) struct InFlightTracker {
 pub(crate) struct LockedRecords<'a> {
     tracker: &'a Arc<InFlightTracker>,
     pub(crate) ledger: MutexGuard<'a, Ledger<EngineId>>,
-    pub(crate) now: Instant,
+    pub(crate) now: std::time::Instant,
     /// A candidate has another request of the conversation in flight.
     pub(crate) is_conversation_running: bool,
 }
@@ -60,7 +60,7 @@ impl InFlightTracker {
         LockedRecords {
             tracker: self,
             ledger: self.ledger.lock(),
-            now: Instant::now(),
+            now: Instant::now().into_std(),
             is_conversation_running: false,
         }
     }
@@ -73,6 +73,7 @@ impl LockedRecords<'_> {
         endpoint: Placement,
         sampled_at: Option<Instant>,
     ) -> InFlight {
+        let sampled_at = sampled_at.map(Instant::into_std);
         self.ledger.in_flight(endpoint, sampled_at, self.now)
     }
 

@@ -16,7 +16,7 @@ use std::hash::BuildHasher;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
@@ -24,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use proto_api::v1;
 use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use self::recipients::{Recipient, Recipients};
 use super::Placement;

@@ -1,11 +1,12 @@
 //! What metrics, scorers and the log learn of a request.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1;
 use router_monitor::Engine;
 use router_openai::RefusedKind;
+use tokio::time::Instant;
 
 use super::machine::Ending;
 use super::observer::End;

@@ -80,7 +80,7 @@ impl RequestsTopic {
 
     fn write(&mut self, states: &[RequestState<EngineId>], news: &mut PickerNews) {
         self.refresh();
-        let now = Instant::now();
+        let now = tokio::time::Instant::now().into_std();
         news.requests = states.iter().map(|state| self.encode(state, now)).collect();
     }
 

@@ -1,10 +1,11 @@
 //! Passes engines' metrics samples between pickers, so that each engine is read by one of them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1::PickerNews;
 use router_cost::NEWS_INTERVAL;
 use router_monitor::{EngineKeys, SampleExchange};
+use tokio::time::Instant;
 
 use super::{ChangesLost, Origin, Topic};
 use crate::PickerSettings;
@@ -60,7 +61,7 @@ impl Topic for SamplesTopic {
     fn read(&mut self, news: &PickerNews, origin: Origin) {
         if news.sample_format == SampleExchange::FORMAT {
             self.exchange
-                .incoming(origin.picker, &news.samples, origin.sent_at);
+                .incoming(origin.picker, &news.samples, origin.sent_at.into());
         }
     }
 

@@ -1,12 +1,11 @@
 //! Asks a scorer about one prompt, and interprets the answer.
 
-use std::time::Instant;
-
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRouting, Strategy};
 use router_openai::{ApiPath, truncated_to, with_hashed_media};
+use tokio::time::Instant;
 
 use super::scored::{ScoredPrompt, TextMatch};
 use super::{PrefixMatcher, compat};

@@ -8,12 +8,13 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use proto_api::{Failure, FailureKind, v1};
+use tokio::time::Instant;
 
 use super::node::{ScorerFailure, ScorerNode};
 use super::{ScoreError, ScorerClient, ScorerRequest};
@@ -100,7 +101,7 @@ impl<'a> Call<'a> {
                         return Err(error);
                     }
                 }
-                () = tokio::time::sleep_until(due_at.into()) => match next {
+                () = tokio::time::sleep_until(due_at) => match next {
                     Next::Hedge(_) => {
                         self.send_hedge();
                         next = Next::FailOver;

@@ -2,14 +2,14 @@
 //! engines' metrics samples by this call.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_live::{LinkState, Member};
 use common_server::backoff::Backoff;
 use hashbrown::HashMap;
 use proto_api::v1;
 use router_monitor::{Engines, SampleExchange};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{ScorerClient, Scorers};
 use crate::PickerSettings;

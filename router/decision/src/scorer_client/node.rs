@@ -4,12 +4,13 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_server::backoff::Backoff;
 use futures::FutureExt;
 use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
+use tokio::time::Instant;
 
 use super::api::{ScorerApi, ScorerRequest};
 

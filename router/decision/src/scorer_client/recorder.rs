@@ -2,13 +2,13 @@
 //! for its lifetime.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_server::backoff::Backoff;
 use futures::{StreamExt, stream};
 use proto_api::v1;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::ScorerClient;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use proto_api::v1::score_request::Input;
@@ -12,6 +12,7 @@ use router_decision::{
 };
 use router_discovery::Strategy;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::pool::{Picker, patient, pool, post};
 use crate::scorer_double::Does;

@@ -1,7 +1,7 @@
 //! A pool, a decider, and requests to it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::ModelList;
 use proto_api::v1;
@@ -13,6 +13,7 @@ use router_monitor::Outcome;
 use router_monitor::{Engine, EngineLoad, Engines, MonitorSettings};
 use router_openai::{Headers, Refused};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::scorer_double::ScorerDouble;
 use crate::within;

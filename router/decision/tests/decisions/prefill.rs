@@ -1,13 +1,14 @@
 //! Prompts that a prefill endpoint computes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 use router_openai::{Headers, Immediate};
+use tokio::time::Instant;
 
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, row, rows};

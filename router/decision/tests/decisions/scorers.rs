@@ -1,9 +1,10 @@
 //! With several scorers, any failure still gives an answer or an error in time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1;
 use router_decision::{PickerSettings, ScoreError, ScorerRequest, Scorers};
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::scorer_double::{Does, ScorerDouble};

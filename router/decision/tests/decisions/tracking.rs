@@ -1,11 +1,12 @@
 //! Precise routing: by what engines announced.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1;
 use router_decision::{End, Mode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::eventually;

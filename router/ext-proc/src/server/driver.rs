@@ -3,14 +3,14 @@
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use router_decision::{End, RouteRequest, Routed};
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Code, Status};
 
@@ -111,7 +111,7 @@ impl StreamDriver {
             }
             message = incoming.next(), if self.listening => self.received(message),
             () = self.answers.closed() => StreamInput::Other(Event::Reset),
-            () = sleep_until(wake_at.into()), if deadline.is_some() => StreamInput::TimedOut,
+            () = sleep_until(wake_at), if deadline.is_some() => StreamInput::TimedOut,
         }
     }
 

@@ -1,8 +1,7 @@
 //! A request to Ollama can unload its model for all clients, which is administration.
 
-use std::time::Instant;
-
 use router_openai::{Refused, RefusedKind, Steering};
+use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::send::request::EngineRequest;

@@ -1,7 +1,7 @@
 //! Keeps browsers and other clients on the gateway: its own answers allow the origins that the
 //! engines allow, and an engine's redirect to itself names the gateway.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::BaseUrl;
@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri}
 use http_body_util::Full;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::gateway::Gateway;
 

@@ -182,16 +182,17 @@ impl Silence {
 
 #[cfg(test)]
 mod tests {
+    use common_engine::EngineLocation;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::TcpListener;
 
     use super::*;
 
     #[tokio::test]
     async fn a_request_on_a_connection_that_has_just_ended_fails_without_waiting() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
-        let stream = EngineStream::Left(stream.unwrap());
+        let location = EngineLocation::of(listener.local_addr().unwrap());
+        let stream = location.connect().await.unwrap();
         let (mut engine, _) = listener.accept().await.unwrap();
         let mut connection = EngineConnection::over(stream).await.unwrap();
 

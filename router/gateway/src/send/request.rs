@@ -1,6 +1,6 @@
 //! A client's request, as engines get it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
@@ -16,6 +16,7 @@ use router_decision::{
 };
 use router_monitor::AllowedClusters;
 use router_openai::Headers;
+use tokio::time::Instant;
 
 use crate::access_log::REQUEST_ID;
 

@@ -12,7 +12,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
@@ -24,7 +24,7 @@ use router_decision::{
 };
 use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::{TransferBodies, UsageTap};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::connection::EngineError;
 use super::tries::{AfterPrefill, AfterTransfer, Try, Verdict};

@@ -5,7 +5,7 @@
 //! A search is paid for when it starts, and runs to its end even if its client leaves.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::EngineKey;
 use futures::StreamExt;
@@ -16,7 +16,7 @@ use router_monitor::{AllowedClusters, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::gateway::Gateway;
 

@@ -7,7 +7,7 @@
 
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
@@ -17,6 +17,7 @@ use router_decision::{OtherPickers, names_conversation};
 use router_monitor::{Engine, EngineId, Roster};
 use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use super::search::{Location, Query};
 use crate::gateway::Gateway;

@@ -127,7 +127,7 @@ async fn an_engine_that_refuses_the_adapter_is_not_expected_to_load_it() {
     let roster = gateway.engines.current();
     let mut engines = roster.engines.iter();
     let other = engines.find(|it| it.lists("sql") == Some(false)).unwrap();
-    other.answered_for_model("sql", 404, std::time::Instant::now());
+    other.answered_for_model("sql", 404, tokio::time::Instant::now());
     assert!(!other.loads_on_demand("sql"));
     assert_eq!(loading_on_demand(&gateway), 2);
 }

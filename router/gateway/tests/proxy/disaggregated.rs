@@ -5,7 +5,7 @@ mod memory;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::EngineKind::{self, Sglang, Vllm};
 use router_decision::{Decider, PickerSettings, Scorers};
@@ -15,7 +15,7 @@ use router_monitor::{EngineLoad, Engines, MonitorSettings};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::world::{Asked, PATIENCE, TestGateway, read, until};
 

@@ -49,7 +49,7 @@ fn decider(pool: Arc<Engines>, picker: PickerSettings) -> Decider {
 
 fn request(path: &str, regions: Option<&str>) -> RouteRequest {
     let regions = regions.map(|it| (REGIONS_HEADER.to_owned(), it.to_owned()));
-    let arrived = std::time::Instant::now();
+    let arrived = tokio::time::Instant::now();
     RouteRequest {
         request_id: String::new(),
         path: path.to_owned(),

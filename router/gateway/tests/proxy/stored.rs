@@ -1,9 +1,10 @@
 //! Objects that only one engine has, and how much work the search for them may cause.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use router_gateway::{GatewaySettings, Keys};
+use tokio::time::Instant;
 
 use crate::peers::peer;
 use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, nobody};

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use common_engine::{Answer, CallError, EngineKey, ModelList};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use http::{HeaderValue, StatusCode};
 use router_discovery::{LOAD_PATH, PeerSettings};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{ClusterLoad, Engine, EngineLoad, MeanLoad};
 

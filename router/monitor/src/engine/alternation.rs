@@ -4,7 +4,9 @@
 //! scrapes that step back again and again, without a failure in between, come from several engines.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::{Engine, EngineLoad};
 

@@ -1,7 +1,9 @@
 //! The times by which a drained engine stops being a P2P source.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::Engine;
 

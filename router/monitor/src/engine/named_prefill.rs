@@ -3,7 +3,9 @@
 //! A sidecar of the decode engine has to act on that header. Without one every request still succeeds,
 //! so only the prefill engine's metrics show the mistake.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::Engine;
 

@@ -3,9 +3,10 @@
 //! Most engines count from 0 behind their address. An engine that refuses such a number gets its
 //! global numbers. If it refuses those too, no rank is named for a while.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::RankRoute;
+use tokio::time::Instant;
 
 use crate::Engine;
 

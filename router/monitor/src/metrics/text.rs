@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::time::Instant;
 
 use common_engine::{ConnectorMetrics, EngineKind, MetricNames};
 use router_cost::Load;
+use tokio::time::Instant;
 
 use super::capacity::Capacity;
 use super::series::{labels, number};

@@ -1,11 +1,11 @@
 //! Checks one engine's models, health and identity.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::{EngineClient, EngineKind, Identity, ModelList};
 use http::StatusCode;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::Engine;
 

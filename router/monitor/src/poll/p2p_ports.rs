@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use common_engine::EngineLocation;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -60,7 +60,8 @@ impl Engine {
     async fn probe_p2p_port(&self, port: u16) {
         let mut address = self.id.address;
         address.set_port(port);
-        let probe = timeout(self.shared.settings.timeout, TcpStream::connect(address)).await;
+        let location = EngineLocation::of(address);
+        let probe = timeout(self.shared.settings.timeout, location.connect()).await;
 
         let is_refused =
             matches!(probe, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);

@@ -10,10 +10,10 @@
 //! [`OWN_ANSWER_TTL`], to each engine in turn.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{Engine, Engines};
 

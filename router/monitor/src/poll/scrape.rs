@@ -2,12 +2,12 @@
 
 use std::error::Error;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::{EngineClient, EngineKind};
 use common_server::backoff::Backoff;
 use http::StatusCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::metrics::{self, ScrapeError};
 use crate::{Engine, EngineLoad, MonitorSettings, ScrapeTrouble};

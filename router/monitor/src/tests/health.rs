@@ -1,6 +1,8 @@
 //! The state machine, on a clock of its own.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::health::{Activity, Health, PoolEvidence};
 use crate::{Cause, HealthTier, Outcome};

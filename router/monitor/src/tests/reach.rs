@@ -1,11 +1,12 @@
 //! A picker that reads no engine, and so must find out whether it reaches any.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::engine::{Answer, Engine};
 use super::polls::{quick, view};

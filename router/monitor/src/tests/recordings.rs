@@ -1,8 +1,7 @@
 //! The metrics of real engines.
 
-use std::time::Instant;
-
 use common_engine::KvConnector;
+use tokio::time::Instant;
 
 use crate::{EngineLoad, metrics};
 

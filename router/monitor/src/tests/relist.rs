@@ -1,11 +1,11 @@
 //! The work that clients' requests start at engines is bounded, whatever the clients do.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
 use http::HeaderValue;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick, unasked};

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt;
 use router_cost::Load;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick, view};

@@ -1,8 +1,7 @@
 //! What is read from metrics, whatever their form.
 
-use std::time::Instant;
-
 use router_cost::{AdapterId, AdapterState, SentRequests};
+use tokio::time::Instant;
 
 use super::engine::vllm;
 use crate::EngineLoad;

@@ -1,10 +1,10 @@
 //! Sleeping engines are polled together, and no more often than the limits allow.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick};

@@ -1,10 +1,10 @@
 //! The headers and fields by which a client could steer the picker or an engine.
 
 use std::borrow::Cow;
-use std::time::Instant;
 
 use bytes::Bytes;
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::encoding::{BodyDecoder, Coding, is_encoded, parse_body};
 use crate::request::body::{string_end, value_after_key};

@@ -149,7 +149,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 SERVER,
                 ENGINE,
             ],
-            &[],
+            &["proto-api"],
         ),
         "router-pick-api" => (
             &[

@@ -1,8 +1,7 @@
 //! The endpoints that were sent one prefix. Most prefixes have one, and a system prompt has all.
 
-use std::time::Instant;
-
 use hashbrown::HashTable;
+use tokio::time::Instant;
 
 #[derive(Clone, Copy)]
 pub(super) struct Recipient {

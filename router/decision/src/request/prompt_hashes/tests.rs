@@ -1,8 +1,9 @@
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::PromptCheckpoint;
 use router_discovery::PoolView;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::*;
 use crate::Subset;
