@@ -37,7 +37,7 @@ struct Waiting {
     drains: Option<Arc<v1::DrainNews>>,
     has_unsent_drains: bool,
     /// Each with the time of its arrival.
-    envelopes: VecDeque<(std::time::Instant, v1::Envelope)>,
+    envelopes: VecDeque<(Instant, v1::Envelope)>,
     bytes: usize,
     /// The least time after any message, or for an urgent one after the last urgent one.
     pause: Duration,
@@ -77,9 +77,7 @@ impl Outbox {
         let is_due_sooner = waiting.envelopes.is_empty() || (envelope.urgent && !waiting.is_urgent);
         waiting.is_urgent |= envelope.urgent;
         waiting.bytes += counted_bytes(&envelope);
-        waiting
-            .envelopes
-            .push_back((std::time::Instant::now(), envelope));
+        waiting.envelopes.push_back((Instant::now(), envelope));
 
         if waiting.bytes <= WAITING_BYTES_MAX {
             if is_due_sooner {

@@ -243,7 +243,7 @@ impl Keeper {
                 let event = LinkEvent::Received {
                     link: Arc::clone(link),
                     message,
-                    received_at: std::time::Instant::now(),
+                    received_at: Instant::now().into_std(),
                 };
                 // This fails only while the process stops.
                 let _ = self.shared.events.send(event).await;

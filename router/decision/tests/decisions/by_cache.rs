@@ -1,5 +1,4 @@
-//! Admission by cache, and the signal for autoscalers. The queues run on virtual time, but contexts fade on
-//! real time, and so stay live here.
+//! Admission by cache, and the signal for autoscalers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +58,8 @@ async fn crowded(count: usize, flow_control: FlowControlSettings) -> Vec<Picker>
     set_cache(&pickers, LARGE_CACHE);
     for _ in 0..20 {
         serve(&pickers[0], "resident").await.unwrap();
+        // Other pickers tell by the times that a turn follows the one before.
+        sleep(Duration::from_millis(1)).await;
     }
 
     set_cache(&pickers, SMALL_CACHE);
@@ -90,6 +91,45 @@ async fn serve(picker: &Picker, conversation: &str) -> Result<u64, Refused> {
         .observer
         .on(RequestEvent::Unobserved(Outcome::Abandoned));
     Ok(began.elapsed().as_secs())
+}
+
+/// The conversations take turns during `work`, so that their contexts do not fade.
+async fn during_turns<T>(
+    picker: &Picker,
+    conversations: &[&str],
+    work: impl Future<Output = T>,
+) -> T {
+    let turns = async {
+        loop {
+            sleep(Duration::from_secs(6)).await;
+            for conversation in conversations {
+                serve(picker, conversation).await.unwrap();
+            }
+        }
+    };
+    tokio::select! {
+        result = work => result,
+        never = turns => never,
+    }
+}
+
+/// Other newcomers keep entering during `work`, so that the engine has neither room nor time for more.
+async fn while_crowded(pickers: &[Picker], work: impl Future<Output = ()>) {
+    let newcomers = async {
+        for number in 0..u32::MAX {
+            // They come between two passes over the queue, which never see the large cache.
+            sleep(Duration::from_millis(20_001)).await;
+            set_cache(pickers, 100 * LARGE_CACHE);
+            for _turn in 0..5 {
+                serve(&pickers[0], &number.to_string()).await.unwrap();
+            }
+            set_cache(pickers, SMALL_CACHE);
+        }
+    };
+    tokio::select! {
+        () = work => {}
+        () = newcomers => {}
+    }
 }
 
 fn need(picker: &Picker, model: &str) -> Option<ModelNeed> {
@@ -130,13 +170,16 @@ async fn a_refused_conversation_keeps_its_age_at_every_picker() {
     let began = Instant::now();
 
     let mut refusals = 0;
-    while let Err(refused) = serve(&pickers[refusals % pickers.len()], "new").await {
-        assert_eq!(refused.kind, RefusedKind::Saturated);
-        assert!(refused.to_string().contains("caches had no room"));
-        refusals += 1;
-        assert!(refusals < 10, "it has starved");
-        sleep(Duration::from_secs(1)).await;
-    }
+    let retrying = async {
+        while let Err(refused) = serve(&pickers[refusals % pickers.len()], "new").await {
+            assert_eq!(refused.kind, RefusedKind::Saturated);
+            assert!(refused.to_string().contains("caches had no room"));
+            refusals += 1;
+            assert!(refusals < 10, "it has starved");
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    while_crowded(&pickers, retrying).await;
     assert_eq!((refusals, began.elapsed().as_secs()), (7, 480));
 }
 
@@ -153,7 +196,8 @@ async fn room_for_one_admits_one_and_a_full_queue_refuses() {
         set_cache(&pickers, 2 * SMALL_CACHE);
     };
 
-    let (outcomes, ()) = join(join_all(serving), growing).await;
+    let serving = during_turns(&pickers[0], &["resident", "first"], join_all(serving));
+    let (outcomes, ()) = join(serving, growing).await;
     let message = |at: usize| outcomes[at].as_ref().unwrap_err().to_string();
     assert_eq!(outcomes[0].as_ref().ok(), Some(&5));
     assert!(message(1).contains("no room for another conversation"));
@@ -183,10 +227,13 @@ async fn a_request_that_may_not_be_held_is_refused_and_ages_between_its_tries() 
     let began = Instant::now();
 
     let decider = &pickers[0].decider;
-    while decider.decide_unheld(chat("m", "new")).await.is_err() {
-        assert!(began.elapsed().as_secs() < 600, "it has starved");
-        sleep(Duration::from_secs(100)).await;
-    }
+    let retrying = async {
+        while decider.decide_unheld(chat("m", "new")).await.is_err() {
+            assert!(began.elapsed().as_secs() < 600, "it has starved");
+            sleep(Duration::from_secs(100)).await;
+        }
+    };
+    while_crowded(&pickers, retrying).await;
     assert_eq!(began.elapsed().as_secs(), 500);
 }
 
