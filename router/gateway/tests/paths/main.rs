@@ -1,0 +1,114 @@
+//! A seeded test over paths: real gateways in virtual time, with engines and links that have faults.
+//!
+//! ```text
+//!  seed ─▶ scenario ─▶ run ─▶ traces ─▶ invariants ─▶ report
+//!
+//!  client ─▶ cluster ─▶ network ─▶ engine ─▶ inference
+//!               ▲──── peer ──┘
+//! ```
+//! A seed fixes the fleet, the traffic and the faults, but not the router's jitter and tie-breaks.
+
+mod client;
+mod cluster;
+mod engine;
+mod faults;
+mod fixed;
+mod fleet;
+mod inference;
+mod invariants;
+mod network;
+mod recordings;
+mod report;
+mod run;
+mod scenario;
+mod scorer;
+mod trace;
+mod wire;
+mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use client::ClientResult;
+use fleet::Setup;
+use report::Report;
+use scenario::Scenario;
+
+#[test]
+fn the_first_seeds_keep_the_invariants() {
+    for seed in 0..16 {
+        let report = Report::of_run(Scenario::of_seed(seed));
+        assert!(report.violations.is_empty(), "seed {seed}\n{report}");
+    }
+}
+
+/// Faults on paths that no request takes would show nothing.
+#[test]
+fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
+    let mut visits = Vec::new();
+    for seed in 0..16 {
+        let mut scenario = Scenario::of_seed(seed);
+        scenario.faults.clear();
+        for trace in run::run(&scenario) {
+            assert_eq!(trace.result, ClientResult::Served, "\n{scenario}{trace}");
+            visits.extend(trace.visits);
+        }
+    }
+
+    assert!(visits.iter().any(|visit| visit.crossing.is_some()));
+    visits.retain(|visit| visit.helper.is_some());
+    for setup in [
+        Setup::VllmDisaggregated,
+        Setup::VllmP2p,
+        Setup::SglangDisaggregated,
+    ] {
+        assert!(
+            visits.iter().any(|visit| visit.engine.setup == setup),
+            "{setup:?}"
+        );
+    }
+}
+
+/// `KVATLAS_SEEDS` is `17`, `0..10000` or `0..`. No seed begins after `KVATLAS_MINUTES`, by default 60.
+#[test]
+#[ignore = "takes an hour; a command of its own"]
+#[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
+#[expect(clippy::print_stdout, reason = "the result of a command")]
+fn many_seeds() {
+    let seeds = std::env::var("KVATLAS_SEEDS").map_or(0..u64::MAX, |text| parse_seeds(&text));
+    let minutes = std::env::var("KVATLAS_MINUTES").map_or(60, |text| text.parse().unwrap());
+    let end = Instant::now() + Duration::from_secs(60 * minutes);
+
+    let mut done = 0;
+    let mut failed = 0;
+    let mut seeds_by_fault = BTreeMap::<_, BTreeSet<u64>>::new();
+    for seed in seeds.take_while(|_| Instant::now() < end) {
+        let report = Report::of_run(Scenario::of_seed(seed));
+        done += 1;
+        if !report.violations.is_empty() {
+            println!("seed {seed}\n{report}");
+            failed += 1;
+        }
+
+        for fault in report.violations.into_keys().flat_map(|(_, faults)| faults) {
+            seeds_by_fault.entry(fault).or_default().insert(seed);
+        }
+    }
+
+    for (fault, seeds) in seeds_by_fault {
+        let first = Vec::from_iter(seeds.iter().take(5));
+        println!("{:5} seeds: {fault}, first {first:?}", seeds.len());
+    }
+    println!("{done} seeds, {failed} with a violation");
+    assert_eq!(failed, 0);
+}
+
+fn parse_seeds(text: &str) -> Range<u64> {
+    let seed = |text: &str| text.parse::<u64>().expect("a seed");
+    match text.split_once("..") {
+        Some((first, "")) => seed(first)..u64::MAX,
+        Some((first, end)) => seed(first)..seed(end),
+        None => seed(text)..seed(text) + 1,
+    }
+}
