@@ -1,62 +1,65 @@
 //! Reads server-sent events: their lines, and how a stream begins.
 
 use memchr::{memchr2, memmem};
+use serde::de::IgnoredAny;
+
+use super::first_events::progress_of;
 
 /// What a piece of a response's body says about the engine's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// Nothing but what engines send before they compute.
+    /// Only events that also precede a failure, or an unfinished event.
     None,
     /// The engine has generated something.
     Token,
-    /// A stream has begun with status 200, and its first event is an error with this status.
+    /// A stream has begun with status 200, and has an error with this status before any token.
     Error(u16),
 }
 
 impl Progress {
-    /// Judges a piece of an event stream that has had no token yet.
-    pub fn of_opening(piece: &[u8]) -> Self {
-        let mut is_opening_event = false;
-        for line in piece.split(|byte| matches!(byte, b'\n' | b'\r')) {
-            if line.starts_with(b"event:") {
-                is_opening_event = names_opening_event(line);
-            } else if let Some(data) = line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
-                if !is_opening_event && !names_opening_event(head(data)) {
-                    return error_status(data).map_or(Self::Token, Self::Error);
+    /// Judges a stream that has had no token yet. `opening` begins between two events, and may end
+    /// anywhere.
+    pub fn of_opening(opening: &[u8]) -> Self {
+        let mut name = "";
+        let mut rest = opening;
+
+        while let Some(end) = memchr2(b'\n', b'\r', rest) {
+            let (line, after) = rest.split_at(end);
+            rest = after.strip_prefix(b"\r\n").unwrap_or_else(|| &after[1..]);
+
+            if line.is_empty() {
+                name = "";
+            } else if let Some(value) = line.strip_prefix(b"event:") {
+                name = str::from_utf8(value.trim_ascii()).unwrap_or_default();
+            } else if let Some(data) = line.strip_prefix(b"data:") {
+                let progress = progress_of(name, data.trim_ascii());
+                if progress != Self::None {
+                    return progress;
                 }
-            } else if !line.is_empty() && !line.starts_with(b":") {
+            } else if !may_be_field(line) {
                 return Self::Token;
             }
         }
-        Self::None
+
+        // The last line of a stream may have no line end.
+        match rest.strip_prefix(b"data:") {
+            Some(data) if is_whole_object(data) => progress_of(name, data),
+            _ if may_be_field(rest) => Self::None,
+            _ => Self::Token,
+        }
     }
 }
 
-/// `/v1/responses` sends these events before the engine computes anything.
-fn names_opening_event(text: &[u8]) -> bool {
-    memmem::find(text, b"response.created").is_some()
-        || memmem::find(text, b"response.in_progress").is_some()
+fn is_whole_object(data: &[u8]) -> bool {
+    data.ends_with(b"}") && serde_json::from_slice::<IgnoredAny>(data).is_ok()
 }
 
-/// The start of an event's data, which shows its type.
-fn head(data: &[u8]) -> &[u8] {
-    const HEAD_BYTES: usize = 40;
-    &data[..data.len().min(HEAD_BYTES)]
-}
-
-/// `None` unless the event is an error. Only an event that begins like one is parsed.
-fn error_status(data: &[u8]) -> Option<u16> {
-    memmem::find(head(data), b"\"error\"")?;
-
-    let event: serde_json::Value = serde_json::from_slice(data).ok()?;
-    if event["error"].is_null() {
-        return None;
-    }
-
-    match event["error"]["code"].as_u64() {
-        Some(status @ 400..600) => Some(status as u16),
-        _ => Some(500),
-    }
+/// Whether a line or its start belongs to an event stream. Any other output counts as a token.
+fn may_be_field(line: &[u8]) -> bool {
+    ["data:", "event:", "id:", "retry:", ":"]
+        .into_iter()
+        .map(str::as_bytes)
+        .any(|field| line.starts_with(field) || field.starts_with(line))
 }
 
 /// The unfinished event of a stream that has had no token yet. `response.created` repeats the
