@@ -92,10 +92,20 @@ impl<'a> ParsedRequest<'a> {
         }
 
         let sent_body = route.body.as_ref().filter(|body| !body.is_empty());
-        let path = match sent_body {
+        let mut path = match sent_body {
             Some(_) => ApiPath::of(&route.path),
             None => ApiPath::Unknown,
         };
+
+        // SGLang's decode engine needs a prefill engine on these routes too.
+        let mut is_invocation = false;
+        if sent_body.is_some()
+            && !view.prefill_endpoints.is_empty()
+            && let Some(cloud_path) = ApiPath::of_cloud_route(&route.path)
+        {
+            path = cloud_path;
+            is_invocation = cloud_path == ApiPath::Generate;
+        }
 
         let mut body = None;
         if let Some(sent_body) = sent_body
@@ -104,6 +114,12 @@ impl<'a> ParsedRequest<'a> {
             let until = route.scoring_deadline().unwrap_or_else(Instant::now);
             let text = decoder.read(&route.headers, sent_body, until).await;
             body = ParsedBody::parse(text, route, path, view, parsing).await?;
+        }
+
+        if is_invocation {
+            path = body
+                .as_ref()
+                .map_or(ApiPath::Unknown, ParsedBody::invoked_path);
         }
 
         // No model rule applies to a body that is not read.
@@ -247,7 +263,7 @@ impl<'a> ParsedRequest<'a> {
             ApiPath::Completion | ApiPath::OllamaGenerate => &[Member::Prompt],
             ApiPath::Responses => &[Member::Input],
             ApiPath::Generate => &[Member::TokenIds, Member::Text, Member::Prompt],
-            ApiPath::Named | ApiPath::Unknown => &[],
+            ApiPath::Vertex | ApiPath::Named | ApiPath::Unknown => &[],
         };
 
         let (_, fields) = self.text()?;
@@ -310,6 +326,17 @@ impl<'a> ParsedRequest<'a> {
 }
 
 impl<'a> ParsedBody<'a> {
+    /// The API to which engines pass this body of SageMaker's `/invocations`.
+    fn invoked_path(&self) -> ApiPath {
+        if self.fields.at(Member::Messages).is_some() {
+            ApiPath::Chat
+        } else if self.fields.at(Member::Prompt).is_some() {
+            ApiPath::Completion
+        } else {
+            ApiPath::Named
+        }
+    }
+
     /// `None` if the request is routed without its body having been read. Such a body is refused
     /// instead where it could bypass the rules of an InferenceModel.
     async fn parse(

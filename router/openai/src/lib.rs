@@ -11,6 +11,7 @@
 //! | read the fields for the decision | [`BodyFields`] | `request` |
 //! | refuse the request | [`Refused`], [`Immediate`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodies`] | `transfer_bodies` |
+//! | add the prefill engine's part to the response | [`PrefillHalf`], [`AnswerJoiner`] | `response` |
 //! | follow the response | [`UsageTap`], [`Progress`], [`ModelNameRestorer`] | `response` |
 
 mod encoding;
@@ -27,8 +28,9 @@ pub use request::headers::{CLIENT_HEADER, Headers};
 pub use request::multimodal::{MEDIA_BYTES, text_bytes, with_hashed_media};
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
+pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::Progress;
 pub use response::usage::{Usage, UsageTap};
 pub use text::{truncated, truncated_to};
-pub use transfer_bodies::{Bootstrap, TransferBodies};
+pub use transfer_bodies::{Bootstrap, TransferBodies, sglang_refusal_of_path};

@@ -1,6 +1,7 @@
 //! What an engine answers. Responses are read while they stream through, in bounded memory.
 
 mod first_events;
+pub(crate) mod halves;
 pub(crate) mod model_name;
 pub(crate) mod sse;
 pub(crate) mod usage;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value, json};
 
-use crate::ApiPath;
+use crate::{ApiPath, Refused, RefusedKind, plain_path};
 
 const PARAMS: &str = "kv_transfer_params";
 
@@ -27,6 +27,16 @@ const NEED_ONE_ENGINE: [&str; 8] = [
 
 /// Tools that vLLM calls itself. It then sends itself another prompt with the same fields.
 const SERVER_TOOLS: [&str; 4] = ["code_interpreter", "container", "mcp", "web_search_preview"];
+
+/// With one of these, SGLang answers with a row for each token. The decode engine's rows of the prompt
+/// are missing or another request's.
+const ROWS_OF_PROMPT: [&str; 2] = ["return_indexer_topk", "return_routed_experts"];
+
+/// SGLang computes a prompt on these routes, but takes no bootstrap fields there.
+const PATHS_WITHOUT_BOOTSTRAP: [&str; 2] = ["/v1/decisions", "/v1/score"];
+
+/// The member of a body for Vertex AI that has the options of `/generate`.
+const VERTEX_OPTIONS: &str = "parameters";
 
 /// A request's body, by its top-level members. They keep their bytes unless they are replaced. The
 /// bodies that are made of it have no content encoding.
@@ -50,6 +60,51 @@ impl TransferBodies {
     pub fn read(body: &[u8], path: ApiPath) -> Option<Self> {
         let members = serde_json::from_slice(body).ok()?;
         Some(Self { members, path })
+    }
+
+    pub(crate) fn path(&self) -> ApiPath {
+        self.path
+    }
+
+    /// Why SGLang's two engines cannot answer as one engine would. Ask before anything is sent: older
+    /// versions hang with `n` above 1.
+    #[must_use]
+    pub fn sglang_refusal(&self) -> Option<Refused> {
+        if self.asks_sglang_for_several() {
+            return Some(unsupported("`n` above 1", "send a request for each sample"));
+        }
+
+        let cause = "the decode engine lacks the prompt's rows";
+        if let Some(name) = ROWS_OF_PROMPT.iter().find(|name| is_on(&self.option(name))) {
+            return Some(unsupported(&format!("`{name}`"), cause));
+        }
+
+        // The other APIs return only the last token's hidden states.
+        let has_all_states = self.path.is_native() && is_on(&self.option("return_hidden_states"));
+        has_all_states.then(|| unsupported("`return_hidden_states: true`", cause))
+    }
+
+    fn asks_sglang_for_several(&self) -> bool {
+        let is_several = |count: &Value| number_in(count).is_some_and(|count| count > 1.0);
+        match self.path {
+            ApiPath::Chat | ApiPath::Completion => is_several(&self.option("n")),
+            ApiPath::Generate | ApiPath::Vertex => match self.option("sampling_params") {
+                Value::Array(batch) => batch.iter().any(|sampling| is_several(&sampling["n"])),
+                sampling => is_several(&sampling["n"]),
+            },
+            _ => false,
+        }
+    }
+
+    /// Whether the client asks SGLang for log probabilities that only the prefill engine has. An
+    /// earlier answer of the decode engine must then wait for the prefill engine's.
+    #[must_use]
+    pub fn needs_prefill_answer(&self) -> bool {
+        match self.path {
+            ApiPath::Generate | ApiPath::Vertex => is_on(&self.option("return_logprob")),
+            ApiPath::Completion => is_on(&self.option("echo")) && is_on(&self.option("logprobs")),
+            _ => false,
+        }
     }
 
     /// Whether vLLM makes one sequence of the request, and the same one on every engine.
@@ -154,9 +209,37 @@ impl TransferBodies {
         };
 
         [
-            self.with(unstreamed(changes(prefill.rank))),
-            self.with(changes(decode_rank)),
+            self.with_options(unstreamed(changes(prefill.rank))),
+            self.with_options(changes(decode_rank)),
         ]
+    }
+
+    /// As [`Self::value`], wherever the route has SGLang's options.
+    fn option(&self, name: &str) -> Value {
+        match self.path {
+            ApiPath::Vertex => self.value(VERTEX_OPTIONS)[name].clone(),
+            _ => self.value(name),
+        }
+    }
+
+    /// As [`Self::with`], wherever the route has SGLang's options.
+    fn with_options(&self, changes: Value) -> Bytes {
+        if self.path != ApiPath::Vertex {
+            return self.with(changes);
+        }
+
+        let mut options = self
+            .value(VERTEX_OPTIONS)
+            .as_object()
+            .cloned()
+            .unwrap_or_default();
+        for (name, value) in changes.as_object().into_iter().flatten() {
+            match value {
+                Value::Null => options.shift_remove(name),
+                _ => options.insert(name.clone(), value.clone()),
+            };
+        }
+        self.with(json!({VERTEX_OPTIONS: options}))
     }
 
     /// Null if the member is missing or cannot be parsed.
@@ -185,6 +268,38 @@ impl TransferBodies {
         // This cannot fail, because the names are strings and the values are JSON.
         serde_json::to_vec(&members).unwrap_or_default().into()
     }
+}
+
+/// The refusal for a route that SGLang cannot serve with disaggregated prefill.
+#[must_use]
+pub fn sglang_refusal_of_path(path: &str) -> Option<Refused> {
+    let path = plain_path(path);
+    let cause = "the route cannot name a prefill engine";
+    PATHS_WITHOUT_BOOTSTRAP
+        .contains(&path.as_ref())
+        .then(|| unsupported(&path, cause))
+}
+
+fn unsupported(feature: &str, detail: &str) -> Refused {
+    let message = format!("SGLang with disaggregated prefill cannot serve {feature}: {detail}");
+    Refused::new(RefusedKind::BadRequest, message)
+}
+
+/// Reads a flag or a count as leniently as SGLang does. A batch may have a value for each prompt.
+fn is_on(option: &Value) -> bool {
+    const TRUE: [&str; 5] = ["true", "t", "yes", "y", "on"];
+    match option {
+        Value::Bool(flag) => *flag,
+        Value::Array(batch) => batch.iter().any(is_on),
+        Value::String(text) if TRUE.iter().any(|word| text.eq_ignore_ascii_case(word)) => true,
+        _ => number_in(option).is_some_and(|number| number > 0.0),
+    }
+}
+
+fn number_in(option: &Value) -> Option<f64> {
+    option
+        .as_f64()
+        .or_else(|| option.as_str()?.trim().parse().ok())
 }
 
 /// Without a stream, an engine's refusal has a status.
@@ -242,6 +357,44 @@ mod tests {
         assert_eq!(sent.unwrap(), expected);
         for answer in ["{}", r#"{"kv_transfer_params":null}"#, "<html>"] {
             assert_eq!(bodies.decode(answer.as_bytes()), None, "{answer}");
+        }
+    }
+
+    #[test]
+    fn sglang_is_refused_what_its_two_engines_cannot_answer() {
+        for (path, body, is_refused) in [
+            ("/v1/completions", r#"{"n":1,"prompt":["a","b"]}"#, false),
+            ("/v1/chat/completions", r#"{"n":"2"}"#, true),
+            ("/v1/completions", r#"{"return_routed_experts":true}"#, true),
+            ("/v1/completions", r#"{"return_hidden_states":true}"#, false),
+            ("/generate", r#"{"sampling_params":{"n":2}}"#, true),
+            ("/generate", r#"{"sampling_params":[{},{"n":2}]}"#, true),
+            (
+                "/generate",
+                r#"{"return_hidden_states":[false,true]}"#,
+                true,
+            ),
+            ("/generate", r#"{"return_hidden_states":"last"}"#, false),
+            ("/generate", r#"{"return_indexer_topk":true}"#, true),
+        ] {
+            assert_eq!(
+                bodies(path, body).sglang_refusal().is_some(),
+                is_refused,
+                "{body}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_log_probabilities_wait_for_the_prefill_engine() {
+        for (path, body, waits) in [
+            ("/generate", r#"{"return_logprob":[false,true]}"#, true),
+            ("/generate", r#"{"return_logprob":false}"#, false),
+            ("/v1/completions", r#"{"echo":"true","logprobs":1}"#, true),
+            ("/v1/completions", r#"{"echo":true,"logprobs":0}"#, false),
+            ("/v1/completions", r#"{"logprobs":1}"#, false),
+        ] {
+            assert_eq!(bodies(path, body).needs_prefill_answer(), waits, "{body}");
         }
     }
 

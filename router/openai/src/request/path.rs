@@ -19,6 +19,8 @@ pub enum ApiPath {
     OllamaChat,
     /// Scored as a completion.
     OllamaGenerate,
+    /// SGLang's `/generate` in Vertex AI's envelope. Only [`Self::of_cloud_route`] returns it.
+    Vertex,
     /// Another body that names a model: routed by load.
     Named,
     /// Anything else: routed by load, and not read.
@@ -66,17 +68,30 @@ impl ApiPath {
         }
     }
 
+    /// Classifies the routes of SageMaker and Vertex AI, which [`Self::of`] leaves unread. SageMaker's
+    /// is `Generate` until its body shows whether it is a chat or a completion.
+    pub fn of_cloud_route(path: &str) -> Option<Self> {
+        match plain_path(path).as_ref() {
+            "/invocations" => Some(Self::Generate),
+            "/vertex_generate" => Some(Self::Vertex),
+            _ => None,
+        }
+    }
+
     /// Whether the path is an engine's own, and none of OpenAI's or Anthropic's.
     pub fn is_native(self) -> bool {
         matches!(
             self,
-            Self::Generate | Self::OllamaChat | Self::OllamaGenerate
+            Self::Generate | Self::OllamaChat | Self::OllamaGenerate | Self::Vertex
         )
     }
 
     /// Whether scorers get the client's own body.
     pub fn is_scored_as_sent(self) -> bool {
-        !matches!(self, Self::Generate | Self::OllamaGenerate | Self::Named)
+        !matches!(
+            self,
+            Self::Generate | Self::OllamaGenerate | Self::Vertex | Self::Named
+        )
     }
 }
 
