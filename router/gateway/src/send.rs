@@ -9,6 +9,7 @@ mod plain;
 pub(crate) mod request;
 mod transfers;
 mod tries;
+mod unsupported;
 pub(crate) mod upstream;
 
 use std::mem::take;
@@ -72,6 +73,13 @@ impl Gateway {
         // The decision knows the subset only by addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(subset, engine));
 
+        if let Some(refused) = self
+            .refusal_if_disaggregated(request.path.path(), &routed)
+            .await
+        {
+            return Err(reported(refused, &mut routed));
+        }
+
         let mut sender = Sender::new(self, request, subset, routed);
         let result = sender.run().await;
         sender.blame_suspects(result.as_ref().ok().map(|(_, status)| *status));
@@ -81,7 +89,10 @@ impl Gateway {
             Ok((_, 404)) if self.engines.away(&routed.model).is_some() => {
                 Err(reported(model_away(&routed.model), &mut routed))
             }
-            Ok((answer, _)) => Ok((answer, routed)),
+            Ok((answer, _)) => match answer.prefill_half.as_ref().and_then(|half| half.refusal()) {
+                Some(refused) => Err(reported(refused, &mut routed)),
+                None => Ok((answer, routed)),
+            },
             Err(refused) => Err(reported(refused, &mut routed)),
         }
     }
@@ -221,7 +232,9 @@ impl<'a> Sender<'a> {
             Err(EngineError::Ended(_) | EngineError::BrokenOff(_)) => Err(Failure::Cut),
             Err(EngineError::TimedOut) => Err(Failure::TimedOut),
             Err(EngineError::Silent(limit)) => Err(Failure::Silent(*limit)),
-            Err(EngineError::Malformed(_)) => Err(Failure::Malformed),
+            Err(EngineError::Malformed(_) | EngineError::TooLongToJoin(_)) => {
+                Err(Failure::Malformed)
+            }
             Err(EngineError::NoPrefill) => Err(Failure::NoPrefill),
         }
     }

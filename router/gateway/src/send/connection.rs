@@ -16,6 +16,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use router_openai::TooLongToJoin;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// Why a response is missing or incomplete.
@@ -35,6 +36,8 @@ pub(crate) enum EngineError {
     TimedOut,
     #[error("no prefill engine works")]
     NoPrefill,
+    #[error(transparent)]
+    TooLongToJoin(#[from] TooLongToJoin),
 }
 
 pub(crate) struct EngineConnection {

@@ -23,7 +23,7 @@ use router_decision::{
     needs_prefill,
 };
 use router_monitor::{Attempt, Engine, PromptSize};
-use router_openai::{TransferBodies, UsageTap};
+use router_openai::{PREFILL_BYTES_MAX, PrefillHalf, TransferBodies, UsageTap};
 use tokio::time::{Instant, timeout};
 
 use super::connection::EngineError;
@@ -44,9 +44,6 @@ pub(super) const STEP_MAX: Duration = Duration::from_secs(8);
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
 /// until then, and has taken it in after this time.
 const INTAKE_TIME: Duration = Duration::from_secs(5);
-
-/// A longer answer of a prefill engine is not kept.
-const PREFILL_BYTES_MAX: usize = 16 << 20;
 
 enum PrefillFailure {
     Status(Box<EngineAnswer>),
@@ -116,11 +113,13 @@ impl Sender<'_> {
         self.report_sending(current);
 
         let source = transfers.source.as_ref();
+        let mut prefill_answer = None;
         let body = match &mut transfers.prefill {
             Some(prefill) => {
                 // The decode engine is not judged by the time that the prefill engine takes.
                 drop(self.routed.observer.take_attempt());
-                let body = self.prefill_at_vllm(prefill, source, bodies).await?;
+                let (body, answer) = self.prefill_at_vllm(prefill, source, bodies).await?;
+                prefill_answer = Some(answer);
                 self.begin_decode_attempt(transfers.is_streamed);
                 body
             }
@@ -136,7 +135,7 @@ impl Sender<'_> {
         };
         let answered = self.send_transfer(current, body, helper, transfers).await;
         if self.tries.on_transfer(self.result_of(engine, &answered)) == AfterTransfer::Keep {
-            return Some(answered);
+            return Some(with_prefill_half(answered, bodies, prefill_answer).await);
         }
 
         let cause = match answered {
@@ -198,13 +197,13 @@ impl Sender<'_> {
         watched(answered, is_lost).await
     }
 
-    /// Has the prompt computed, and returns the decode engine's body.
+    /// Has the prompt computed, and returns the decode engine's body and the prefill engine's answer.
     async fn prefill_at_vllm(
         &mut self,
         prefill: &mut Prefill,
         mut source: Option<&P2pSource>,
         bodies: &TransferBodies,
-    ) -> Option<Bytes> {
+    ) -> Option<(Bytes, Vec<u8>)> {
         let answer = loop {
             let mut attempt = prefill.attempt();
             let body = bodies.prefill(source.map(P2pSource::params));
@@ -239,7 +238,7 @@ impl Sender<'_> {
                 "the prefill engine hands nothing over"
             );
         }
-        body
+        Some((body?, answer))
     }
 
     /// Each of the two engines waits for the other, so neither is judged by the time until the prompt
@@ -274,12 +273,20 @@ impl Sender<'_> {
             });
 
             // Yields the decode engine's answer if that comes before the prefill engine's.
+            let mut prefill_answer = None;
             let first = async {
-                tokio::select! {
+                let decoded = tokio::select! {
                     biased;
-                    prefilled = &mut prefilled => prefilled.map(|_| None),
-                    decoded = &mut decoded => Ok(Some(decoded)),
+                    prefilled = &mut prefilled => {
+                        prefill_answer = Some(prefilled?);
+                        return Ok(None);
+                    }
+                    decoded = &mut decoded => decoded,
+                };
+                if matches!(decoded, Ok((_, ..300))) && bodies.needs_prefill_answer() {
+                    prefill_answer = Some((&mut prefilled).await?);
                 }
+                Ok(Some(decoded))
             };
             let is_lost = || prefill.engine.is_down() || !engine.answers();
             let early_answer = match watched(first, is_lost).await {
@@ -302,12 +309,15 @@ impl Sender<'_> {
 
             if let Some(answer) = early_answer {
                 // The prefill engine's answer is about to end. To close it would abort its request.
-                tokio::spawn(timeout(STEP_MAX, prefilled));
-                return Ok(answer);
+                if prefill_answer.is_none() {
+                    tokio::spawn(timeout(STEP_MAX, prefilled));
+                }
+                return with_prefill_half(Ok(answer), bodies, prefill_answer).await;
             }
 
             self.begin_decode_attempt(is_streamed);
-            return watched(decoded, || self.routed.observer.has_timed_out()).await;
+            let answered = watched(decoded, || self.routed.observer.has_timed_out()).await;
+            return with_prefill_half(answered, bodies, prefill_answer).await;
         }
     }
 
@@ -319,7 +329,6 @@ impl Sender<'_> {
     ) -> impl Future<Output = Result<Vec<u8>, PrefillFailure>> + use<> {
         let mut request = self.request_with(body, false);
         let headers = request.headers_mut();
-        headers.remove(ACCEPT_ENCODING);
         for name in RANK_HEADERS {
             headers.remove(name);
         }
@@ -397,6 +406,8 @@ impl Sender<'_> {
     fn request_with(&self, body: Bytes, names_rank: bool) -> Request<Full<Bytes>> {
         let mut request = self.request.build(&self.changes, true, names_rank);
         request.headers_mut().remove(CONTENT_ENCODING);
+        // The gateway reads these answers.
+        request.headers_mut().remove(ACCEPT_ENCODING);
         request.map(|_| Full::new(body))
     }
 
@@ -413,6 +424,17 @@ impl Sender<'_> {
     fn is_gone(&self, helper: &Engine) -> bool {
         helper.is_down() || self.gateway.engines.current().get(helper.id).is_none()
     }
+}
+
+async fn with_prefill_half(
+    mut answered: Answered,
+    bodies: &TransferBodies,
+    prefill_answer: Option<Vec<u8>>,
+) -> Answered {
+    if let (Ok((answer, ..300)), Some(prefill_answer)) = (&mut answered, prefill_answer) {
+        answer.prefill_half = PrefillHalf::read(bodies, prefill_answer.into()).await;
+    }
+    answered
 }
 
 fn cached_tokens_in(json: &[u8]) -> Option<u64> {

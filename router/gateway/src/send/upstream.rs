@@ -13,7 +13,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use router_monitor::{Engine, EngineId};
-use router_openai::Progress;
+use router_openai::{PrefillHalf, Progress};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
@@ -43,6 +43,8 @@ pub(crate) struct EngineAnswer {
     pub(crate) response: Response<Incoming>,
     /// The beginning of the body, if it was read already.
     pub(crate) opening: Bytes,
+    /// What a prefill engine adds to this answer.
+    pub(crate) prefill_half: Option<Box<PrefillHalf>>,
     pub(crate) connection: Box<EngineConnection>,
     pub(crate) upstream: Arc<Upstream>,
 }
@@ -163,6 +165,7 @@ impl Upstream {
         Ok(EngineAnswer {
             response: connection.send(request, settings.silence_timeout).await?,
             opening: Bytes::new(),
+            prefill_half: None,
             connection,
             upstream: Arc::clone(self),
         })
