@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use http::{HeaderMap, Response};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{End, RequestEvent, ResponseObserver, Routed};
-use router_openai::{ModelNameRestorer, Progress, RefusedKind, UsageTap};
+use router_openai::{AnswerJoiner, ModelNameRestorer, Progress, RefusedKind, UsageTap};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
@@ -39,6 +39,8 @@ pub(crate) struct PassingBody {
     opening: Bytes,
     upstream: Arc<Upstream>,
     observer: Option<Box<dyn ResponseObserver>>,
+    /// `None` where no prefill engine has a part in the answer.
+    joiner: Option<Box<AnswerJoiner>>,
     usage: UsageTap,
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
@@ -88,11 +90,17 @@ impl PassingBody {
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
         let usage = UsageTap::for_response(header);
         let model_name = model_name.and_then(|name| name.for_response(header));
-        if model_name.is_some() {
+        let joiner = answer
+            .prefill_half
+            .filter(|_| head.status.is_success())
+            .and_then(|half| AnswerJoiner::for_response(half, header))
+            .map(Box::new);
+        if model_name.is_some() || joiner.is_some() {
             head.headers.remove(CONTENT_LENGTH);
         }
 
         let body = Self {
+            joiner,
             usage,
             model_name,
             events: EventStream::of(&head.headers, settings.comment_interval),
@@ -112,23 +120,20 @@ impl PassingBody {
 
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         if let Some(failure) = self.failure.take() {
-            self.upstream.engine.check_soon();
-            self.report(RequestEvent::BrokeOff);
+            if matches!(failure, EngineError::TooLongToJoin(_)) {
+                tracing::warn!(engine = %self.upstream.engine, %failure, "the answer is broken off");
+            } else {
+                self.upstream.engine.check_soon();
+                self.report(RequestEvent::BrokeOff);
+            }
             self.finish(Ending::BrokenOff);
             return Poll::Ready(Some(Err(failure)));
         }
-        let Some(connection) = &mut self.connection else {
+        if self.connection.is_none() {
             return Poll::Ready(None);
-        };
+        }
 
-        let polled = if self.opening.is_empty() {
-            connection.poll_frame(&mut self.incoming, cx)
-        } else {
-            let opening = std::mem::take(&mut self.opening);
-            Poll::Ready(Some(Ok(Frame::data(opening))))
-        };
-
-        match polled {
+        match self.poll_joined(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let Some(data) = frame.data_ref() {
                     self.observe(data);
@@ -152,6 +157,38 @@ impl PassingBody {
                 Poll::Pending
             }
             Poll::Pending => self.poll_silence(cx),
+        }
+    }
+
+    /// The engine's answer, with the prefill engine's half if there is one.
+    fn poll_joined(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        let Some(connection) = &mut self.connection else {
+            return Poll::Ready(None);
+        };
+
+        let mut poll_engine = || {
+            if self.opening.is_empty() {
+                return connection.poll_frame(&mut self.incoming, cx);
+            }
+            let opening = std::mem::take(&mut self.opening);
+            Poll::Ready(Some(Ok(Frame::data(opening))))
+        };
+        let Some(joiner) = &mut self.joiner else {
+            return poll_engine();
+        };
+
+        loop {
+            if let Some(piece) = joiner.next_piece()? {
+                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            }
+            if joiner.is_finished() {
+                return Poll::Ready(None);
+            }
+
+            match ready!(poll_engine()) {
+                Some(frame) => joiner.feed(frame?.into_data().unwrap_or_default()),
+                None => joiner.end(),
+            }
         }
     }
 
@@ -291,6 +328,7 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Own(body) => body.is_end_stream(),
+            Self::Engine(body) if body.joiner.is_some() => false,
             Self::Engine(body) => {
                 let restorer = body.model_name.as_ref();
                 let is_holding = restorer.is_some_and(ModelNameRestorer::is_holding);
@@ -302,7 +340,11 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Own(body) => body.size_hint(),
-            Self::Engine(body) if body.model_name.is_some() || !body.opening.is_empty() => {
+            Self::Engine(body)
+                if body.model_name.is_some()
+                    || body.joiner.is_some()
+                    || !body.opening.is_empty() =>
+            {
                 SizeHint::default()
             }
             Self::Engine(body) => body.incoming.size_hint(),

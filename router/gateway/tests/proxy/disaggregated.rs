@@ -1,5 +1,6 @@
 //! Prefill and decode apart, with engines whose every answer the test gives.
 
+mod halves;
 mod memory;
 
 use std::net::SocketAddr;
@@ -67,7 +68,9 @@ async fn serve(stream: TcpStream, test: mpsc::Sender<Asked>, health: u16) {
     match asked.head.split(' ').nth(1).unwrap() {
         "/v1/models" => asked.answer(200, CLOSE, r#"{"data":[{"id":"q"}]}"#).await,
         "/health" | "/ready" => asked.answer(health, CLOSE, "").await,
-        "/v1/completions" => drop(test.send(asked).await),
+        "/v1/completions" | "/generate" | "/invocations" | "/vertex_generate" => {
+            drop(test.send(asked).await)
+        }
         _ => asked.answer(404, CLOSE, "").await,
     }
 }
