@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
-use hyper::{Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
@@ -63,6 +63,7 @@ impl EngineKey {
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: StatusCode,
+    pub headers: HeaderMap,
     pub body: Bytes,
 }
 
@@ -92,7 +93,7 @@ type Connection = SendRequest<Full<Bytes>>;
 pub struct EngineClient {
     location: Arc<EngineLocation>,
     key: EngineKey,
-    header: Option<Arc<(HeaderName, HeaderValue)>>,
+    headers: Vec<(HeaderName, HeaderValue)>,
     get_bytes_max: usize,
     idle: Arc<IdleConnections<Connection>>,
 }
@@ -103,7 +104,7 @@ impl EngineClient {
         Self {
             location: Arc::new(location),
             key,
-            header: None,
+            headers: Vec::new(),
             get_bytes_max: GET_BYTES_MAX,
             idle: Arc::new(IdleConnections::new(IDLE_TIMEOUT, IDLE_CONNECTIONS_MAX)),
         }
@@ -121,7 +122,7 @@ impl EngineClient {
     /// Sends this header with every request.
     #[must_use]
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
-        self.header = Some(Arc::new((name, value)));
+        self.headers.push((name, value));
         self
     }
 
@@ -226,7 +227,7 @@ impl EngineClient {
         if let Some(key) = self.key.header() {
             request = request.header(AUTHORIZATION, key);
         }
-        if let Some((name, value)) = self.header.as_deref() {
+        for (name, value) in &self.headers {
             request = request.header(name, value);
         }
 
@@ -268,6 +269,7 @@ async fn answer_to(
     })?;
     Ok(Answer {
         status: head.status,
+        headers: head.headers,
         body: body.to_bytes(),
     })
 }

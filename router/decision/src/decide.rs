@@ -9,6 +9,7 @@ mod subset;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use router_monitor::PickerLoad;
 use router_openai::{Refused, RefusedKind};
 
 use crate::{OtherPickers, ScoreError};
@@ -37,6 +38,11 @@ pub trait Decide: Send + Sync + 'static {
     /// `None` if there can be no other pickers.
     fn other_pickers(&self) -> Option<&OtherPickers> {
         None
+    }
+
+    /// What the pickers add to the load that a gateway reports for its cluster.
+    fn picker_load(&self) -> PickerLoad {
+        PickerLoad::default()
     }
 
     /// [`Scorers::sample_keys`](crate::Scorers::sample_keys), for a gateway's peers.

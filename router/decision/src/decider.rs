@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use common_server::telemetry::{SPANS, adopt_parent};
 use proto_api::v1::ModelBacklog;
-use router_monitor::{Engine, Engines};
+use router_monitor::{Engine, Engines, PickerLoad};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -236,7 +236,7 @@ impl Decider {
     pub fn in_flight(&self) -> impl Fn(&Engine) -> u32 + Send + Sync + 'static + use<> {
         let tracker = Arc::clone(&self.history.in_flight);
         move |engine| {
-            let placement = Placement::whole(engine.id);
+            let placement = Placement::whole(engine.candidate_id());
             tracker.lock().in_flight(placement, None).requests
         }
     }
@@ -261,7 +261,7 @@ impl Decider {
     /// The in-flight requests of this picker alone at an engine.
     pub fn own_in_flight(&self, engine: &Engine) -> u32 {
         let records = self.history.in_flight.lock();
-        records.ledger.own_requests(engine.id) as u32
+        records.ledger.own_requests(engine.candidate_id()) as u32
     }
 
     /// What the pickers would lose if the engine went.
@@ -345,6 +345,29 @@ impl Decide for Decider {
 
     fn other_pickers(&self) -> Option<&OtherPickers> {
         Some(&self.others)
+    }
+
+    fn picker_load(&self) -> PickerLoad {
+        let roster = self.engines.current();
+        let requests_at = self.in_flight();
+        let without_metrics = roster
+            .engines
+            .iter()
+            .filter(|engine| engine.load().is_none());
+        let in_flight = without_metrics.map(|engine| (engine.id, requests_at(engine)));
+
+        // Requests that wait for a model to start are in nobody's way.
+        let mut backlogs = self.backlogs.of_all_pools();
+        backlogs.retain(|model, _| !self.filter.absent_models.contains(model));
+
+        let flow_control = &self.settings.flow_control;
+        PickerLoad {
+            limits: self.settings.policy,
+            has_tenant_limits: flow_control.tenant_requests.is_some()
+                || flow_control.cluster_tenant_requests.is_some(),
+            backlogs,
+            in_flight: in_flight.collect(),
+        }
     }
 
     async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {

@@ -56,7 +56,7 @@ impl History {
     }
 }
 
-/// Where a request is computed.
+/// Where a request is computed. The engine goes by its `candidate_id`.
 pub(crate) type Placement = router_cost::Placement<EngineId>;
 
 /// The engines that last got a request for each LoRA adapter, the newest first.

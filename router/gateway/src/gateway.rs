@@ -22,6 +22,7 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
 use crate::admit::api_keys::Keys;
 use crate::admit::body::BodyMemory;
+use crate::admit::circles::CircleGuard;
 use crate::admit::key_line::AllowedModels;
 use crate::admit::path::{Route, path_for_engine};
 use crate::own_answers::administration::ENGINES_HEADER;
@@ -47,6 +48,7 @@ pub struct Gateway {
     /// For the requests of keys that may use only some models.
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: Origins,
+    circles: CircleGuard,
     requests: Arc<Semaphore>,
     pub(crate) samples: SamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
@@ -91,6 +93,7 @@ impl Gateway {
             keys,
             bodies: BodyMemory::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: Arc::new(Semaphore::new(settings.requests_max)),
+            circles: CircleGuard::default(),
             samples: SamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
@@ -267,12 +270,14 @@ impl Gateway {
             return Box::pin(answer).await.map(Responder::Own);
         }
 
+        let via = self.circles.admit(&head.headers, &self.engines)?;
         let permit = self.request_permit()?;
         let has_listed = self.list_models_with_clients_key(&head.headers).await;
         let body = self.bodies.read(body).await?;
 
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
         self.refuse_unloading(&request).await?;
+        via.write(&mut request.headers);
         request.apply_key(key, clusters);
         request.models = allowed.map(AllowedModels::list);
         if let Some(protocol) = upgrade_to {
@@ -285,6 +290,7 @@ impl Gateway {
 
         let subset = self.subset(&request, allowed, location.engine()).await?;
         let (answer, mut routed) = self.send(&request, &subset).await?;
+        self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }

@@ -12,7 +12,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use router_decision::unknown_model;
-use router_monitor::{AllowedClusters, Cause, Engine};
+use router_monitor::{AllowedClusters, Cause, Engine, GATEWAYS_HEADER};
 use router_openai::{Immediate, Refused};
 use serde_json::Value;
 
@@ -24,34 +24,20 @@ use crate::respond::body::ResponseBody;
 
 impl Gateway {
     pub(crate) fn health(&self) -> Response<Bytes> {
-        let reason = self.unready_reason();
-
-        let mut response = typed(reason.unwrap_or("ok\n").into(), "text/plain");
-        if reason.is_some() {
-            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-        }
-        response
-    }
-
-    fn unready_reason(&self) -> Option<&'static str> {
         if !(self.ready)() {
-            return Some(
+            return unhealthy(
                 "starting or stopping: /readyz on the port for operators says what is awaited\n",
             );
         }
+        let Some(chain) = self.engines.chain_from_engine() else {
+            return unhealthy("no engine answers\n");
+        };
 
-        // Failed requests alone must not take the gateway out of its load balancer.
-        let works =
-            |engine: &Arc<Engine>| engine.answers() && engine.cause() != Some(Cause::Unhealthy);
-        let has_engines = |peer: &Engine| peer.mean_load("").is_some_and(|load| load.ranks > 0);
-
-        let roster = self.engines.current();
-        let can_serve = roster.engines.iter().any(works)
-            || roster
-                .peers
-                .iter()
-                .any(|peer| has_engines(peer) && works(peer));
-        (!can_serve).then_some("no engine answers\n")
+        let mut response = typed("ok\n".into(), "text/plain");
+        if let Ok(chain) = HeaderValue::try_from(chain.to_string()) {
+            response.headers_mut().insert(GATEWAYS_HEADER, chain);
+        }
+        response
     }
 
     /// The union of what engines list, or for [`Route::Model`] one model of it.
@@ -117,6 +103,12 @@ pub(crate) fn finish(
     line.answered(response.status(), response.headers_mut());
     line.bytes = response.body().len() as u64;
     response.map(|body| ResponseBody::Own(Full::new(body)))
+}
+
+fn unhealthy(reason: &'static str) -> Response<Bytes> {
+    let mut response = typed(reason.into(), "text/plain");
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
 }
 
 fn json(value: &Value) -> Response<Bytes> {

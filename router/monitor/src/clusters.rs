@@ -1,10 +1,16 @@
-//! Several clusters: the peers of this cluster, the load that clusters report to each other, and the
-//! clusters that a request may go to.
+//! Several clusters: the peers of this cluster, the load that clusters report to each other, the
+//! clusters that a request may go to, and circles of gateways.
 
+mod addresses;
 mod allowed;
+mod circles;
 mod load;
+mod own_load;
 mod peer;
 
 pub use allowed::AllowedClusters;
-pub use load::{ClusterLoad, MeanLoad};
+pub(crate) use circles::CircleEvidence;
+pub use circles::{CircleError, GATEWAYS_HEADER, GatewayChain};
+pub use load::{ClusterLoad, LoadNotes, MeanLoad};
+pub use own_load::PickerLoad;
 pub use peer::Peer;

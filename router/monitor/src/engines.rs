@@ -126,6 +126,7 @@ impl Engines {
         }
 
         let roster = Arc::new(before.next(view, &self.shared));
+        self.shared.circles.forget_departed(&roster);
         away.retain(|_, model| model.left_at.elapsed() < AWAY_FOR);
         for engine in before.all() {
             let is_kept = roster

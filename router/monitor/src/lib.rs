@@ -29,7 +29,10 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use clusters::{AllowedClusters, ClusterLoad, MeanLoad, Peer};
+pub use clusters::{
+    AllowedClusters, CircleError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
+    Peer, PickerLoad,
+};
 pub use engine::{Drain, Engine, EngineId};
 pub use engines::{
     Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,

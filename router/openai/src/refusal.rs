@@ -75,6 +75,8 @@ pub enum RefusedKind {
     NotCached,
     /// `Prefer: reserve-endpoint`. The message is the endpoint's address.
     Reserved,
+    /// The request goes round in a circle of gateways.
+    LoopDetected,
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
@@ -82,7 +84,7 @@ type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of the declaration: counters are indexed by it.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::BadRequest,
         Self::TooLarge,
         Self::Saturated,
@@ -99,6 +101,7 @@ impl RefusedKind {
         Self::EngineSilent,
         Self::NotCached,
         Self::Reserved,
+        Self::LoopDetected,
     ];
 
     const fn codes(self) -> RefusalCodes {
@@ -123,6 +126,7 @@ impl RefusedKind {
             Self::EngineSilent => (504, "engine_silent", SERVICE, None),
             Self::NotCached => (412, "not_cached", CLIENT, None),
             Self::Reserved => (204, "reserved", CLIENT, None),
+            Self::LoopDetected => (508, "loop_detected", SERVICE, None),
         }
     }
 
@@ -247,7 +251,7 @@ mod tests {
     fn every_kind_has_the_status_of_the_table() {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
-            400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204,
+            400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204, 508,
         ];
         assert_eq!(statuses, expected);
     }

@@ -56,7 +56,7 @@ impl Assignment {
 
     pub(crate) fn placement(&self) -> Placement {
         Placement {
-            engine: self.engine().id,
+            engine: self.engine().candidate_id(),
             rank: self.rank.map(|rank| rank.id),
         }
     }

@@ -1,8 +1,8 @@
 //! A peer as a candidate. It costs what its mean engine would, and the round trip to it.
 
 use proto_api::v1;
-use router_cost::Candidate;
-use router_monitor::{Engine, Peer};
+use router_cost::{Candidate, Load};
+use router_monitor::{Engine, MeanLoad, Peer};
 
 use super::ranks::Target;
 use crate::prefix::ScoredPrompt;
@@ -17,13 +17,20 @@ pub(super) fn apply(
     let first_peer = targets.partition_point(|target| target.engine.peer().is_none());
     let (own, peers) = candidates.split_at_mut(first_peer);
 
-    for (target, candidate) in targets[first_peer..].iter().zip(peers) {
+    let targets = &targets[first_peer..];
+    if targets.is_empty() {
+        return;
+    }
+
+    let means = Vec::from_iter(targets.iter().map(|target| target.engine.mean_load(model)));
+    let measured = MeasuredLoads::of(own, &means);
+
+    for ((target, candidate), mean) in targets.iter().zip(peers).zip(means) {
         let peer = target.engine;
 
-        let mean = peer.mean_load(model);
         let ranks = mean.map_or(1, |mean| mean.ranks);
         let round_trip = peer.peer().and_then(Peer::round_trip).unwrap_or_default();
-        candidate.load = mean.map(|mean| mean.load());
+        candidate.load = mean.map(|mean| expected_load(&mean, &measured));
         candidate.spread_over(ranks, round_trip, own);
 
         // The peer's sample of keys may know more than this picker remembers having sent there.
@@ -36,6 +43,47 @@ pub(super) fn apply(
         candidate.reusable_tokens = candidate.reusable_tokens.max(tokens);
         candidate.prefix = candidate.prefix.max(share);
     }
+}
+
+/// Sums over the candidates that have metrics.
+#[derive(Default)]
+struct MeasuredLoads {
+    requests: f64,
+    waiting: f64,
+    kv_usage: f64,
+}
+
+impl MeasuredLoads {
+    fn of(own: &[Candidate], peers: &[Option<MeanLoad>]) -> Self {
+        let own = own.iter().filter_map(|candidate| candidate.load);
+        let peers = peers.iter().flatten().filter(|mean| mean.has_metrics());
+
+        let mut sums = Self::default();
+        for load in own.chain(peers.map(MeanLoad::load)) {
+            sums.requests += f64::from(load.waiting) + f64::from(load.running);
+            sums.waiting += f64::from(load.waiting);
+            sums.kv_usage += load.kv_usage;
+        }
+        sums
+    }
+}
+
+/// The load that a request may meet at a peer's mean rank.
+fn expected_load(mean: &MeanLoad, measured: &MeasuredLoads) -> Load {
+    let mut load = mean.load();
+    let deferred = mean.notes.deferred.round() as u32;
+    load.waiting = load.waiting.saturating_add(deferred);
+
+    // A peer without metrics knows only how many requests its engines have. They are taken to wait as often,
+    // and to need as much KV cache, as the requests elsewhere.
+    if !mean.has_metrics() && measured.requests > 0.0 {
+        let scale = f64::from(load.running) / measured.requests;
+        let waiting = (scale * measured.waiting) as u32;
+        load.waiting = load.waiting.saturating_add(waiting);
+        load.running = load.running.saturating_sub(waiting);
+        load.kv_usage = (scale * measured.kv_usage).min(1.0);
+    }
+    load
 }
 
 /// For `kvatlas why`; `None` for an engine of this cluster.

@@ -42,7 +42,7 @@ pub(super) struct Target<'a> {
 impl Target<'_> {
     pub(super) fn placement(&self) -> Placement {
         Placement {
-            engine: self.engine.id,
+            engine: self.engine.candidate_id(),
             rank: self.rank.map(|rank| rank.id),
         }
     }
@@ -50,7 +50,7 @@ impl Target<'_> {
     /// Where the picker remembers the prompts that it has sent to this target.
     pub(super) fn remembered_at(&self) -> Placement {
         if self.ignores_rank {
-            Placement::whole(self.engine.id)
+            Placement::whole(self.engine.candidate_id())
         } else {
             self.placement()
         }

@@ -6,7 +6,6 @@ use router_cost::Policy;
 use router_monitor::Engine;
 
 use super::Shortlist;
-use super::clusters::is_full;
 use super::eligible_set::Group;
 use crate::admit::Capacity;
 use crate::history::Placement;
@@ -83,14 +82,9 @@ impl CapacityCounter<'_> {
             // Nothing else can serve the request, and it need not wait to fail.
             return usize::MAX;
         };
-        if is_full(&mean, self.limits) {
-            return 0;
-        }
+        let reported = mean.requests_until_saturated(self.limits);
 
-        let per_rank = self.limits.saturated_waiting as f32 + 1.0 - mean.waiting;
-        let reported = (per_rank * mean.ranks.max(1) as f32) as usize;
-
-        let placement = Placement::whole(peer.id);
+        let placement = Placement::whole(peer.candidate_id());
         let sent = self
             .in_flight
             .lock()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use router_cost::Policy;
-use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, MeanLoad, Peer, Roster};
+use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Peer, Roster};
 use router_openai::{Refused, RefusedKind, truncated};
 
 use super::rules;
@@ -63,10 +63,11 @@ impl ClusterFilter {
             Ok(engines) => fitness_of_own(engines, &requirements.model),
             Err(_) => Fitness::Failing,
         };
-        let peers: Vec<_> = peers
+        let mut peers: Vec<_> = peers
             .into_iter()
             .map(|peer| (peer, fitness_of_peer(peer, requirements, &self.limits)))
             .collect();
+        keep_best_addresses(&mut peers);
         let best = peers
             .iter()
             .map(|(_, fitness)| *fitness)
@@ -165,16 +166,20 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
 
     match peer.health_tier() {
         _ if lacks_model => Fitness::Unlisted,
-        HealthTier::Healthy if names_model && !is_full(&load, limits) => Fitness::Serves,
+        HealthTier::Healthy if names_model && !load.is_full(limits) => Fitness::Serves,
         HealthTier::Healthy | HealthTier::Doubted => Fitness::IfNeeded,
         HealthTier::LastResort | HealthTier::Excluded => Fitness::Failing,
     }
 }
 
-/// Whether a peer's mean engine is saturated.
-pub(super) fn is_full(mean: &MeanLoad, limits: &Policy) -> bool {
-    let load = mean.load();
-    load.waiting > limits.saturated_waiting || load.kv_usage > limits.saturated_kv_usage
+/// Leaves one address of each peer, so that a cluster is one candidate. Chance decides among equally good
+/// addresses, which spreads the requests over the peer's gateways.
+fn keep_best_addresses(peers: &mut Vec<(&Arc<Engine>, Fitness)>) {
+    peers.sort_by_cached_key(|&(peer, fitness)| {
+        let quality = (!peer.answers(), fitness, peer.health_tier());
+        (&peer.endpoint.name, quality, rand::random::<u32>())
+    });
+    peers.dedup_by(|(one, _), (other, _)| one.endpoint.name == other.endpoint.name);
 }
 
 /// The refusal for a request whose regions have no cluster.

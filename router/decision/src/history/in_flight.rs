@@ -79,7 +79,7 @@ impl LockedRecords<'_> {
 
     /// [`InFlight::prefill_work`] at a rank, or at its engine if no request has named the rank.
     pub(crate) fn prefill_work(&mut self, engine: &Engine, rank: u32) -> u64 {
-        let whole = Placement::whole(engine.id);
+        let whole = Placement::whole(engine.candidate_id());
         let at_rank = Placement {
             rank: Some(rank),
             ..whole
@@ -95,13 +95,13 @@ impl LockedRecords<'_> {
 
     /// See [`router_cost::SentRequests::conversations`].
     pub(crate) fn conversations(&mut self, engine: &Engine) -> (u32, f64) {
-        let record = self.ledger.record(Placement::whole(engine.id));
+        let record = self.ledger.record(Placement::whole(engine.candidate_id()));
         record.map_or((0, 0.0), |record| record.conversations(self.now))
     }
 
     /// A conversation's context stops counting at an engine, unless its request is sent there.
     pub(crate) fn resume(&mut self, engine: &Engine, conversation: u64, prompt_tokens: u32) {
-        let whole = Placement::whole(engine.id);
+        let whole = Placement::whole(engine.candidate_id());
         self.ledger
             .resume(whole, conversation, prompt_tokens, self.now);
     }
@@ -147,7 +147,7 @@ impl LockedRecords<'_> {
             tracker.has_seen_token.load(Relaxed) || !tracker.has_missed_token.load(Relaxed);
 
         let placement = Placement {
-            engine: engine.id,
+            engine: engine.candidate_id(),
             rank,
         };
         let number = self.ledger.send(placement, request, self.now);

@@ -102,7 +102,7 @@ impl PrefixMemory {
         hashes: Vec<u64>,
     ) -> PendingPrefix {
         let placement = Placement {
-            engine: engine.id,
+            engine: engine.candidate_id(),
             rank,
         };
         self.known().add_pending(placement, &hashes, Instant::now());
@@ -227,16 +227,16 @@ impl PendingPrefix {
 
     /// The request goes to another engine, or to this one without its rank.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
-        if engine.id != self.placement.engine {
+        if engine.candidate_id() != self.placement.engine {
             self.refused();
-            self.redirect_route(engine.id);
+            self.redirect_route(engine.candidate_id());
         }
 
         let mut known = self.memory.known();
         known.remove_pending(self.placement, &self.hashes);
 
         self.engine = Arc::clone(engine);
-        self.placement = Placement::whole(engine.id);
+        self.placement = Placement::whole(engine.candidate_id());
         known.add_pending(self.placement, &self.hashes, Instant::now());
     }
 

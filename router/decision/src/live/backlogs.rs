@@ -41,12 +41,20 @@ impl Backlogs {
 
     /// By the name that the requests ask for.
     pub(crate) fn of_pool(&self, pool: &str) -> BTreeMap<String, Backlog> {
+        self.sum(|part| part.pool == pool)
+    }
+
+    pub(crate) fn of_all_pools(&self) -> BTreeMap<String, Backlog> {
+        self.sum(|_| true)
+    }
+
+    fn sum(&self, counts: impl Fn(&ModelBacklog) -> bool) -> BTreeMap<String, Backlog> {
         let own = (self.own)();
         let others = self.others.lock();
 
         let mut sums = BTreeMap::<String, Backlog>::new();
         for part in own.iter().chain(others.values().flatten()) {
-            if part.pool == pool {
+            if counts(part) {
                 *sums.entry(part.model.clone()).or_default() += Backlog {
                     queued: part.queued,
                     held: part.held,

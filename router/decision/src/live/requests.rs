@@ -130,7 +130,7 @@ impl RequestsTopic {
         };
         let placement = |at: &v1::EngineRank| {
             Some(Placement {
-                engine: self.keys.engine(at.engine)?.id,
+                engine: self.keys.engine(at.engine)?.candidate_id(),
                 rank: at.rank,
             })
         };

@@ -50,7 +50,8 @@ impl EngineNames {
 
         let mut names = HashMap::new();
         for engine in roster.all() {
-            if let Ok(name) = format!("{}{engine}", self.prefix).parse() {
+            let address = engine.candidate_id().address;
+            if let Ok(name) = format!("{}{address}", self.prefix).parse() {
                 names.insert(engine.id, name);
             }
         }

@@ -134,7 +134,7 @@ impl TextMatch {
         };
 
         for engine in eligible {
-            let share = text_match.share(Placement::whole(engine.id));
+            let share = text_match.share(Placement::whole(engine.candidate_id()));
             text_match.best_share = text_match.best_share.max(share);
         }
         text_match

@@ -59,7 +59,7 @@ impl Gateway {
             return self.key_sample(query).await;
         }
 
-        let mut load = self.engines.cluster_load();
+        let mut load = self.engines.cluster_load(&self.decide.picker_load());
         if let Some(allowed) = key.and_then(|key| key.models.as_ref()) {
             load.models.retain(|model, _| allowed.has(model));
         }

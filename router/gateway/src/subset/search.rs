@@ -4,6 +4,7 @@
 //! background task starts all searches of the fleet, within a budget, and requests only wait for them.
 //! A search is paid for when it starts, and runs to its end even if its client leaves.
 
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::admit::circles::VIA_HEADER;
 use crate::gateway::Gateway;
 
 /// How long an engine may take to say whether it has an object.
@@ -83,7 +85,6 @@ impl Location {
 }
 
 /// An object, and how one client may look for it.
-#[derive(Hash)]
 pub(super) struct Query {
     pub(super) id: String,
     /// An engine that has the object answers a `GET` for one of these.
@@ -95,6 +96,16 @@ pub(super) struct Query {
     pub(super) is_poll: bool,
     /// A miss counts only while the engines stay the same.
     pub(super) generation: u64,
+    /// The request's [`VIA_HEADER`]. An endpoint may be a gateway, which would search this one in turn.
+    pub(super) via: Option<HeaderValue>,
+}
+
+/// Leaves `via` out, which differs for every request.
+impl Hash for Query {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.id, &self.paths, &self.key, &self.clusters).hash(state);
+        (self.is_poll, self.generation).hash(state);
+    }
 }
 
 /// The searches that wait for the background task.
@@ -229,11 +240,14 @@ impl Gateway {
         }
 
         let has_own_key = engine.peer().is_some_and(|peer| self.has_other_key(peer));
-        let client = match &query.key {
+        let mut client = match &query.key {
             _ if has_own_key => engine.client().clone(),
             Some(key) => engine.client().with_key(EngineKey::Header(key.clone())),
             None => engine.client().with_key(EngineKey::None),
         };
+        if let Some(via) = &query.via {
+            client = client.with_header(VIA_HEADER, via.clone());
+        }
         let limit = match engine.peer() {
             Some(_) => PEER_LOOKUP_TIMEOUT,
             None => LOOKUP_TIMEOUT,

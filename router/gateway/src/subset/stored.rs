@@ -20,6 +20,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::search::{Location, Query};
+use crate::admit::circles::VIA_HEADER;
 use crate::gateway::Gateway;
 use crate::send::request::EngineRequest;
 
@@ -110,6 +111,7 @@ impl Gateway {
             clusters: request.clusters.clone(),
             is_poll: request.method == Method::GET,
             generation: self.engines.generation(),
+            via: request.headers.get(VIA_HEADER).cloned(),
         };
         Box::pin(self.find_object(query, request, &roster)).await
     }

@@ -2,10 +2,14 @@
 
 mod adapters;
 mod administration;
+mod circles;
 mod disaggregated;
 mod engine_faults;
+mod fleet;
 mod guard;
+mod peer_addresses;
 mod peer_limits;
+mod peer_load;
 mod peers;
 mod stored;
 mod world;

@@ -14,20 +14,12 @@ use router_monitor::{Engines, MonitorSettings};
 use router_openai::Refused;
 use tokio::sync::{Notify, watch};
 
+use crate::fleet::eventually;
 use crate::good;
 use crate::peers::{CHAT, cluster, mock_peer, peer};
 use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, until, until_end, view_of};
 
 const FAR: &str = r#"{"model":"far"}"#;
-
-async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !is_so().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap();
-}
 
 /// A pool in `eu` that changes with the sender.
 fn pool(view: PoolView) -> (watch::Sender<Arc<PoolView>>, Arc<Engines>) {

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::take;
-use std::sync::Arc;
 
 use common_engine::EngineKind;
-use router_cost::Load;
+use router_cost::{Load, Policy};
 use serde::{Deserialize, Serialize};
 
-use crate::{Engine, Engines, HealthTier};
+use crate::Engine;
 
 /// What a gateway answers at [`LOAD_PATH`](router_discovery::LOAD_PATH). Other versions read it, so fields are
 /// only added.
@@ -21,23 +20,30 @@ pub struct ClusterLoad {
     pub(crate) gateway: Option<u64>,
     /// Changes with the list of models, which is long and so is read only then.
     pub models_hash: u64,
+    /// The cluster's own limit. Release 4c3813dc leaves it out, and has no [`LoadNotes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) saturated_waiting: Option<u32>,
     pub all: MeanLoad,
     /// By the name of a base model.
     pub models: BTreeMap<String, MeanLoad>,
     /// The values of `models` instead, for a reader that has their names. A quarter of the bytes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    short: Vec<ShortLoad>,
+    pub(super) short: Vec<ShortLoad>,
+    /// The notes of those models that have any, by their position in `short`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) short_notes: BTreeMap<usize, LoadNotes>,
 }
 
-/// The fields of a [`MeanLoad`] in their order, as a JSON array.
+/// The first fields of a [`MeanLoad`], as a JSON array. Release 4c3813dc refuses any other length.
 type ShortLoad = (u32, f32, f32, f32, u32, u32);
 
 /// The mean load of the data-parallel ranks that take requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MeanLoad {
-    /// Also those whose load is unknown. They count as the mean of the others.
+    /// Also those whose load is unknown.
     pub ranks: u32,
+    /// The requests that any new one waits behind, at the engines and in the gateways.
     pub waiting: f32,
     pub running: f32,
     pub kv_usage: f32,
@@ -45,18 +51,66 @@ pub struct MeanLoad {
     pub reply_tokens: u32,
     /// The capacity of the largest KV cache; 0: unknown.
     pub kv_tokens: u32,
-    /// Whether any engine has reported its load.
+    #[serde(skip_serializing_if = "is_default")]
+    pub notes: LoadNotes,
+    /// The reader's copy of [`ClusterLoad::saturated_waiting`].
     #[serde(skip)]
-    is_known: bool,
+    pub(super) saturated_waiting: Option<u32>,
+}
+
+/// What a cluster says about a load beside its means. A cluster with room and metrics says none of it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadNotes {
+    /// For each rank, the requests that only some new ones wait behind: those of tenants at their limit,
+    /// and those that admission by cache holds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub deferred: f32,
+    /// By the cluster's own limits.
+    #[serde(skip_serializing_if = "is_default")]
+    pub saturated: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub holds_newcomers: bool,
+    /// Engines without metrics. Their in-flight requests count as running.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unknown_ranks: u32,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl MeanLoad {
-    fn of<'a>(engines: impl IntoIterator<Item = &'a Arc<Engine>>) -> Self {
-        let mut sum = LoadSum::default();
-        for engine in engines {
-            sum.add(engine);
+    /// Whether any engine reports its queue and its KV cache.
+    #[must_use]
+    pub fn has_metrics(&self) -> bool {
+        self.ranks > self.notes.unknown_ranks
+    }
+
+    /// Whether a new request had better go elsewhere. `limits` are for a peer that reports none.
+    #[must_use]
+    pub fn is_full(&self, limits: &Policy) -> bool {
+        self.is_saturated(limits) || self.notes.holds_newcomers
+    }
+
+    /// For all ranks together. Deferred requests take none of it, because only the peer knows whether a
+    /// request would join them.
+    #[must_use]
+    pub fn requests_until_saturated(&self, limits: &Policy) -> usize {
+        if self.is_saturated(limits) {
+            return 0;
         }
-        sum.mean()
+
+        let waiting_max = self.saturated_waiting.unwrap_or(limits.saturated_waiting);
+        let per_rank = waiting_max as f32 + 1.0 - self.waiting;
+        (per_rank * self.ranks.max(1) as f32) as usize
+    }
+
+    fn is_saturated(&self, limits: &Policy) -> bool {
+        match self.saturated_waiting {
+            Some(_) => self.notes.saturated,
+            None => limits.is_saturated(&self.load()),
+        }
     }
 
     fn to_short(self) -> ShortLoad {
@@ -70,7 +124,7 @@ impl MeanLoad {
         )
     }
 
-    fn from_short(short: ShortLoad) -> Self {
+    fn from_short(short: ShortLoad, notes: LoadNotes) -> Self {
         let (ranks, waiting, running, kv_usage, reply_tokens, kv_tokens) = short;
         Self {
             ranks,
@@ -79,7 +133,8 @@ impl MeanLoad {
             kv_usage,
             reply_tokens,
             kv_tokens,
-            is_known: false,
+            notes,
+            saturated_waiting: None,
         }
     }
 
@@ -101,7 +156,7 @@ impl MeanLoad {
     /// attract requests.
     #[must_use]
     pub fn as_metrics(&self) -> String {
-        if !self.is_known {
+        if !self.has_metrics() {
             return String::new();
         }
         let Some(names) = &EngineKind::Vllm.traits().metrics else {
@@ -124,60 +179,6 @@ impl MeanLoad {
     }
 }
 
-/// The sums from which a [`MeanLoad`] is made.
-#[derive(Default)]
-struct LoadSum {
-    ranks: u32,
-    /// The ranks whose load is known, and is in the next three sums.
-    sampled_ranks: u32,
-    waiting: f64,
-    running: f64,
-    kv_usage: f64,
-    /// The engines that know the length of their replies, which is in `reply_tokens`.
-    replying_engines: u32,
-    reply_tokens: f64,
-    largest_kv_tokens: u32,
-}
-
-impl LoadSum {
-    fn add(&mut self, engine: &Engine) {
-        let Some(sample) = engine.load() else {
-            self.ranks += 1;
-            return;
-        };
-        let load = sample.load;
-        let ranks = sample.ranks.len().max(1) as u32;
-
-        self.ranks += ranks;
-        self.sampled_ranks += ranks;
-        self.waiting += f64::from(load.waiting);
-        self.running += f64::from(load.running);
-        self.kv_usage += load.kv_usage * f64::from(ranks);
-        self.largest_kv_tokens = self.largest_kv_tokens.max(load.kv_tokens);
-
-        self.reply_tokens += load.reply_tokens;
-        if load.reply_tokens > 0.0 {
-            self.replying_engines += 1;
-        }
-    }
-
-    fn mean(&self) -> MeanLoad {
-        // Two decimals keep the answer short. Rounding up keeps a busy pool from looking idle.
-        let ranks = f64::from(self.sampled_ranks.max(1));
-        let per_rank = |sum: f64| ((100.0 * sum / ranks).ceil() / 100.0) as f32;
-
-        MeanLoad {
-            ranks: self.ranks,
-            waiting: per_rank(self.waiting),
-            running: per_rank(self.running),
-            kv_usage: per_rank(self.kv_usage),
-            reply_tokens: (self.reply_tokens / f64::from(self.replying_engines.max(1))) as u32,
-            kv_tokens: self.largest_kv_tokens,
-            is_known: self.sampled_ranks > 0,
-        }
-    }
-}
-
 impl ClusterLoad {
     /// Stands for the names in `models`. Versions that hash differently exchange the long form.
     #[must_use]
@@ -192,23 +193,35 @@ impl ClusterLoad {
     /// For a reader whose last answer has the same [`names_hash`](Self::names_hash).
     pub fn shorten(&mut self) {
         self.gateway = None;
-        self.short = take(&mut self.models)
-            .into_values()
-            .map(MeanLoad::to_short)
-            .collect();
+        for (position, load) in take(&mut self.models).into_values().enumerate() {
+            self.short.push(load.to_short());
+            if !is_default(&load.notes) {
+                self.short_notes.insert(position, load.notes);
+            }
+        }
     }
 
     /// Undoes [`shorten`](Self::shorten).
     pub(crate) fn take_names_of(&mut self, last: &Self) {
         self.gateway = self.gateway.or(last.gateway);
-        for (name, short) in last.models.keys().zip(take(&mut self.short)) {
+
+        let named = last.models.keys().zip(take(&mut self.short));
+        for (position, (name, short)) in named.enumerate() {
+            let notes = self.short_notes.remove(&position).unwrap_or_default();
             self.models
-                .insert(name.clone(), MeanLoad::from_short(short));
+                .insert(name.clone(), MeanLoad::from_short(short, notes));
         }
     }
 
     /// The load for a model or an adapter that `engine` lists.
     pub(crate) fn of_model(&self, engine: &Engine, model: &str) -> MeanLoad {
+        MeanLoad {
+            saturated_waiting: self.saturated_waiting,
+            ..self.find(engine, model)
+        }
+    }
+
+    fn find(&self, engine: &Engine, model: &str) -> MeanLoad {
         let models = engine.models();
         let Some(listed) = models.as_ref().and_then(|models| models.find(model)) else {
             return self.all;
@@ -221,55 +234,57 @@ impl ClusterLoad {
     }
 }
 
-impl Engines {
-    /// The load of this cluster's own engines.
-    pub fn cluster_load(&self) -> ClusterLoad {
-        let roster = self.current();
-        let works = |engine: &&Arc<Engine>| engine.health_tier() < HealthTier::LastResort;
-        let lists: Vec<_> = roster
-            .engines
-            .iter()
-            .filter(|engine| engine.answers())
-            .filter_map(|engine| Some((engine, engine.models()?)))
-            .collect();
-
-        // A base model without a working engine stays in the answer, with no ranks.
-        let mut by_model = BTreeMap::<_, Vec<_>>::new();
-        let mut contexts = BTreeMap::new();
-        for (engine, list) in &lists {
-            for model in list.iter() {
-                contexts.entry(&model.id).or_insert(model.context);
-                if model.parent.is_none() {
-                    let engines = by_model.entry(&model.id).or_default();
-                    if works(engine) {
-                        engines.push(*engine);
-                    }
-                }
-            }
-        }
-
-        let mut hasher = DefaultHasher::new();
-        contexts.hash(&mut hasher);
-        let mean = |(model, engines): (&String, Vec<_>)| (model.clone(), MeanLoad::of(engines));
-        ClusterLoad {
-            region: self.region().map(str::to_owned),
-            gateway: Some(self.shared.id),
-            models_hash: hasher.finish(),
-            all: MeanLoad::of(roster.engines.iter().filter(works)),
-            models: by_model.into_iter().map(mean).collect(),
-            short: Vec::new(),
-        }
-    }
-
-    /// The region of this cluster.
-    pub fn region(&self) -> Option<&str> {
-        self.shared.settings.region.as_deref()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The parts of release 4c3813dc's type that are strict.
+    #[derive(Deserialize)]
+    struct ReleasedLoad {
+        #[serde(default)]
+        short: Vec<(u32, f32, f32, f32, u32, u32)>,
+    }
+
+    const RELEASED: &str = r#"{"region":null,"models_hash":1,"all":{"ranks":2,"waiting":6.0},
+        "models":{"a":{"ranks":1,"waiting":3.0},"b":{"ranks":1,"waiting":9.0}}}"#;
+
+    #[test]
+    fn notes_travel_in_both_forms_and_outside_the_released_arrays() {
+        let mut long: ClusterLoad = serde_json::from_str(RELEASED).unwrap();
+        long.saturated_waiting = Some(1);
+        long.models.get_mut("b").unwrap().notes = LoadNotes {
+            deferred: 1.5,
+            saturated: true,
+            holds_newcomers: true,
+            unknown_ranks: 1,
+        };
+        let mut short = long.clone();
+        short.shorten();
+
+        for form in [&long, &short] {
+            let sent = serde_json::to_vec(form).unwrap();
+            let released: ReleasedLoad = serde_json::from_slice(&sent).unwrap();
+            assert_eq!(released.short, form.short);
+
+            let mut read: ClusterLoad = serde_json::from_slice(&sent).unwrap();
+            read.take_names_of(&long);
+            assert_eq!(read, long);
+        }
+    }
+
+    #[test]
+    fn a_released_gateway_is_judged_by_the_readers_limits() {
+        let short = r#"{"region":null,"models_hash":1,"all":{"ranks":2,"waiting":6.0},"models":{},
+            "short":[[1,3.0,0.0,0.0,0,0],[1,9.0,0.0,0.0,0,0]]}"#;
+        let long = serde_json::from_str(RELEASED).unwrap();
+        let mut read: ClusterLoad = serde_json::from_str(short).unwrap();
+        read.take_names_of(&long);
+        assert_eq!(read, long);
+
+        let limits = Policy::default();
+        assert_eq!(read.models["a"].requests_until_saturated(&limits), 3);
+        assert!(read.models["b"].is_full(&limits) && read.models["b"].has_metrics());
+    }
 
     #[test]
     fn the_short_form_has_the_same_loads_in_a_quarter_of_the_bytes() {
@@ -281,7 +296,7 @@ mod tests {
                 kv_usage: 0.75,
                 reply_tokens: 256,
                 kv_tokens: 300_000,
-                is_known: false,
+                ..MeanLoad::default()
             };
             (format!("Qwen/Qwen3-Coder-{ranks}B-A3B-Instruct"), load)
         };

@@ -11,10 +11,11 @@ use arc_swap::ArcSwapOption;
 use common_engine::{Answer, CallError, EngineKey, ModelList};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use http::{HeaderValue, StatusCode};
+use parking_lot::Mutex;
 use router_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::{Instant, sleep};
 
-use crate::{ClusterLoad, Engine, EngineLoad, MeanLoad};
+use crate::{ClusterLoad, Engine, EngineId, EngineLoad, MeanLoad};
 
 /// The pause between two queries. The mean of many engines changes slowly.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -32,6 +33,8 @@ const SELF_ADVICE: &str =
 pub struct Peer {
     pub settings: Arc<PeerSettings>,
     pub(crate) key: EngineKey,
+    /// See [`Engine::candidate_id`].
+    pub(super) candidate_id: Mutex<Option<EngineId>>,
     sample: ArcSwapOption<PeerSample>,
     is_lost: AtomicBool,
     pub(crate) requests: AtomicU64,
@@ -55,6 +58,7 @@ impl Peer {
         Box::new(Self {
             settings: Arc::clone(settings),
             key: settings.key(),
+            candidate_id: Mutex::default(),
             sample: ArcSwapOption::empty(),
             is_lost: AtomicBool::new(false),
             requests: AtomicU64::new(0),
@@ -93,6 +97,11 @@ impl Peer {
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.requests.load(Relaxed)
+    }
+
+    /// The process that has answered.
+    pub(super) fn gateway_id(&self) -> Option<u64> {
+        self.sample.load().as_ref()?.load.gateway
     }
 
     fn diagnose(&self, failure: Option<LoadFailure>) {

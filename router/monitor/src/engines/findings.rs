@@ -47,7 +47,9 @@ impl Engines {
                 by_engine.insert(engine.endpoint.name.as_str(), finding);
             }
         }
-        by_subject.into_values().filter_map(merged).collect()
+
+        let of_engines = by_subject.into_values().filter_map(merged);
+        of_engines.chain(self.circle_finding()).collect()
     }
 }
 

@@ -42,6 +42,8 @@ impl EngineKeys {
             let key = self.compute_key(engine);
             self.by_key.insert(key, Arc::clone(engine));
             self.by_id.insert(engine.id, key);
+            // A peer may go by an address that it has given up.
+            self.by_id.entry(engine.candidate_id()).or_insert(key);
         }
         self.roster = roster;
         true

@@ -94,6 +94,7 @@ impl Roster {
             pools: Vec::new(),
             by_id,
         };
+        roster.assign_candidate_ids(self);
         roster.pools = roster.split_by_pool();
         roster
     }

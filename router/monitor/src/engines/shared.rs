@@ -10,6 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::MonitorSettings;
+use crate::clusters::CircleEvidence;
 use crate::health::PoolEvidence;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
@@ -20,8 +21,9 @@ const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Random, so that a gateway recognises its own load.
+    /// Random, so that a gateway recognises its own load, and requests that it has passed on.
     pub(crate) id: u64,
+    pub(crate) circles: CircleEvidence,
     pub(crate) settings: MonitorSettings,
     pub(crate) scrapes: AtomicU64,
     pub(crate) scrapes_shared: AtomicU64,

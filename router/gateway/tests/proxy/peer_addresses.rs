@@ -1,0 +1,121 @@
+//! A peer is one candidate, however many addresses its name has.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use router_decision::{Decide, PickerSettings, RouteRequest, Routed, Subset};
+use router_discovery::PoolView;
+use router_openai::{Headers, Refused};
+
+use crate::fleet::{Site, eventually};
+use crate::peers::{mock_peer, peer};
+use crate::world::{PATIENCE, TestEngine, nobody, view_of};
+
+/// The lowest address comes first.
+async fn addresses(name: &str, count: usize) -> Vec<(&str, SocketAddr)> {
+    let mut addresses = Vec::new();
+    for _ in 0..count {
+        let gateway = TestEngine::start("", |asked| mock_peer(asked, 0)).await;
+        addresses.push((name, gateway.address));
+    }
+    addresses.sort_unstable();
+    addresses
+}
+
+async fn decide(site: &Site, prompt: &str) -> Result<Routed, Refused> {
+    let arrived = Instant::now();
+    let request = RouteRequest {
+        request_id: String::new(),
+        path: "/v1/completions".to_owned(),
+        headers: Headers::default(),
+        body: Some(format!(r#"{{"model":"far","prompt":"{prompt}"}}"#).into()),
+        tokens: None,
+        subset: Subset::Whole,
+        client: None,
+        arrived,
+        deadline: arrived + PATIENCE,
+    };
+    site.decider.decide(request).await
+}
+
+#[tokio::test]
+async fn a_decision_names_one_address_and_uses_all_that_answer() {
+    let site = Site::with(PickerSettings {
+        choices: 3,
+        ..PickerSettings::default()
+    })
+    .await;
+    let mut ohio = addresses("ohio", 3).await;
+    site.list(&[], &ohio).await;
+
+    let dead = nobody().await;
+    ohio.push(("ohio", dead));
+    let peers = ohio.iter().map(|(name, at)| peer(name, *at, None, None));
+    site.views
+        .send_replace(Arc::new(view_of(&[], peers.collect())));
+
+    let mut used = BTreeSet::new();
+    eventually(async || {
+        let routed = decide(&site, "hello").await.unwrap();
+        assert_eq!(routed.endpoints.len(), 1);
+        used.insert(routed.endpoints[0].id.address);
+        used.len() == 3
+    })
+    .await;
+    assert!(!used.contains(&dead));
+}
+
+#[tokio::test]
+async fn addresses_do_not_multiply_the_capacity() {
+    let mut picker = PickerSettings::default();
+    picker.flow_control.enabled = true;
+    picker.flow_control.timeout = Duration::from_millis(1);
+    let site = Site::with(picker).await;
+    site.list(&[], &addresses("ohio", 3).await).await;
+
+    // A new load in the middle of a burst lets more requests through.
+    eventually(async || {
+        let burst = futures::future::join_all((0..18).map(|_| decide(&site, "hello"))).await;
+        burst.iter().flatten().count() == 6
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn requests_and_prefixes_outlast_the_address_that_got_them() {
+    let site = Site::start().await;
+    let ohio = addresses("ohio", 3).await;
+    site.list(&[], &ohio[..1]).await;
+    let prompt = "a long prompt ".repeat(3_000);
+    let _first = decide(&site, &prompt).await.unwrap();
+
+    let idle = addresses("idle", 1).await;
+    site.list(&[], &[ohio[1], ohio[2], idle[0]]).await;
+    let roster = site.gateway.engines.current();
+    let in_flight = roster
+        .peers
+        .iter()
+        .map(|peer| site.decider.own_in_flight(peer));
+    assert_eq!(Vec::from_iter(in_flight), [1, 1, 0]);
+
+    let second = decide(&site, &prompt).await.unwrap();
+    assert_eq!(second.endpoints[0].endpoint.name, "ohio");
+}
+
+#[tokio::test]
+async fn a_drained_address_does_not_count_the_later_requests_of_the_others() {
+    for position in 0..2 {
+        let site = Site::start().await;
+        site.list(&[], &addresses("ohio", 2).await).await;
+        let mut view = PoolView::clone(&site.views.borrow());
+        view.drained.push(view.peers.remove(position));
+        site.views.send_replace(Arc::new(view));
+
+        let _open = decide(&site, "hello").await.unwrap();
+        let roster = site.gateway.engines.current();
+        assert_eq!(site.decider.own_in_flight(&roster.drained[0]), 0);
+        assert_eq!(site.decider.own_in_flight(&roster.peers[0]), 1);
+    }
+}

@@ -1,0 +1,141 @@
+//! The load that a cluster reports, and what its peers make of it.
+
+use std::num::NonZeroU32;
+
+use router_decision::PickerSettings;
+use router_monitor::{MeanLoad, PickerLoad};
+use tokio::net::TcpStream;
+
+use crate::fleet::{Site, eventually};
+use crate::peers::CHAT;
+use crate::world::{Asked, TestEngine};
+
+/// Has model `q` and its adapter `lora`. Never answers a request of [`keep_open`].
+async fn loaded(mut asked: Asked, waiting: u32, running: u32) {
+    if asked.body.contains("endless") {
+        return endless(asked).await;
+    }
+    let body = if asked.head.starts_with("GET /v1/models") {
+        r#"{"data":[{"id":"q"},{"id":"lora","parent":"q"}]}"#.to_owned()
+    } else {
+        format!("vllm:num_requests_waiting {waiting}\nvllm:num_requests_running {running}\n")
+    };
+    asked.answer(200, "connection: close\r\n", &body).await;
+}
+
+async fn endless(_open: Asked) {
+    std::future::pending().await
+}
+
+async fn keep_open(site: &Site, model: &str, requests: usize) -> Vec<TcpStream> {
+    let body = format!(r#"{{"model":"{model}","user":"endless"}}"#);
+    futures::future::join_all((0..requests).map(|_| site.gateway.send(CHAT, "", &body))).await
+}
+
+/// The first peer's load for `q`, once it is as expected.
+async fn heard(reader: &Site, is_expected: impl Fn(&MeanLoad) -> bool) -> MeanLoad {
+    let mut load = None;
+    eventually(async || {
+        load = reader.gateway.engines.current().peers[0].mean_load("q");
+        load.as_ref().is_some_and(&is_expected)
+    })
+    .await;
+    load.unwrap()
+}
+
+/// A cluster of one engine, and a gateway with default settings that has it as a peer.
+async fn cluster_and_reader(engine: &TestEngine, picker: PickerSettings) -> (Site, Site) {
+    let cluster = Site::with(picker).await;
+    cluster.list(&[engine.address], &[]).await;
+    let reader = Site::start().await;
+    reader.list(&[], &[("far", cluster.address())]).await;
+    (cluster, reader)
+}
+
+#[tokio::test]
+async fn the_queue_of_flow_control_counts_for_the_base_model() {
+    let engine = TestEngine::start("", |asked| loaded(asked, 2, 2)).await;
+    let mut picker = PickerSettings::default();
+    picker.flow_control.enabled = true;
+    picker.policy.saturated_waiting = 1;
+    let (cluster, reader) = cluster_and_reader(&engine, picker).await;
+
+    let _open = keep_open(&cluster, "lora", 20).await;
+    heard(&reader, |load| {
+        load.load().waiting == 22 && load.notes.saturated
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_cluster_is_full_by_its_own_limits() {
+    let engine = TestEngine::start("", |asked| loaded(asked, 4, 2)).await;
+    for (its_limit, readers_limit, capacity) in [(1, 50, 0), (50, 1, 47)] {
+        let mut picker = PickerSettings::default();
+        picker.policy.saturated_waiting = its_limit;
+        let mut limits = picker.policy;
+        limits.saturated_waiting = readers_limit;
+        let (_cluster, reader) = cluster_and_reader(&engine, picker).await;
+
+        let load = heard(&reader, MeanLoad::has_metrics).await;
+        assert_eq!(load.requests_until_saturated(&limits), capacity);
+        assert_eq!(load.is_full(&limits), capacity == 0);
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_at_its_limit_makes_a_cluster_dear_but_not_full() {
+    let engine = TestEngine::start("", |asked| loaded(asked, 0, 1)).await;
+    let mut picker = PickerSettings::default();
+    picker.flow_control.enabled = true;
+    picker.flow_control.tenant_requests = NonZeroU32::new(1);
+    let (cluster, reader) = cluster_and_reader(&engine, picker).await;
+    let near = TestEngine::start("", |asked| loaded(asked, 8, 30)).await;
+    reader
+        .list(&[near.address], &[("far", cluster.address())])
+        .await;
+
+    let _open = keep_open(&cluster, "q", 61).await;
+    let load = heard(&reader, |load| load.notes.deferred >= 60.0).await;
+    assert!(!load.is_full(&reader.decider.settings().policy));
+    assert!(reader.gateway.chat().await.contains("waiting 8"));
+}
+
+#[tokio::test]
+async fn held_newcomers_make_only_their_model_full_and_leave_capacity_for_later_turns() {
+    let first = TestEngine::start("q", endless).await;
+    let second = TestEngine::start("other", endless).await;
+    let site = Site::start().await;
+    site.list(&[first.address, second.address], &[]).await;
+    site.gateway.engines.asked().await;
+
+    let mut pickers = PickerLoad::default();
+    pickers.backlogs.entry("q".to_owned()).or_default().held = 30;
+    let models = site.gateway.engines.cluster_load(&pickers).models;
+
+    assert!(models["q"].is_full(&pickers.limits));
+    assert!(!models["other"].is_full(&pickers.limits));
+    assert_eq!(models["q"].requests_until_saturated(&pickers.limits), 6);
+}
+
+#[tokio::test]
+async fn a_busy_cluster_without_metrics_is_not_taken_for_idle() {
+    let engine = TestEngine::start("q", endless).await;
+    let (cluster, reader) = cluster_and_reader(&engine, PickerSettings::default()).await;
+    let near = TestEngine::start("", |asked| loaded(asked, 6, 6)).await;
+    reader
+        .list(&[near.address], &[("far", cluster.address())])
+        .await;
+
+    let _open = keep_open(&cluster, "q", 60).await;
+    let load = heard(&reader, |load| load.load().running == 60).await;
+    assert!(!load.has_metrics());
+    assert!(reader.gateway.chat().await.contains("waiting 6"));
+    assert!(
+        !cluster
+            .gateway
+            .ask("GET /metrics", "", "")
+            .await
+            .contains("vllm:")
+    );
+}
