@@ -111,7 +111,7 @@ impl<'de> Deserialize<'de> for KvConnector {
 pub struct ConnectorMetrics {
     has_nixl: bool,
     has_mooncake: bool,
-    has_store: bool,
+    pub has_store: bool,
 }
 
 impl ConnectorMetrics {

@@ -234,6 +234,7 @@ impl Admitted<'_> {
         let prompt = PromptSize {
             tokens: missing_tokens,
             is_streamed: self.parsed.is_streamed(),
+            has_media: self.parsed.has_media(),
         };
         Some(self.parsed.is_scored().then_some(prompt))
     }

@@ -25,7 +25,7 @@ mod ranks;
 use std::sync::Arc;
 
 use router_cost::{Newcomer, Policy};
-use router_monitor::Engine;
+use router_monitor::{Engine, Path};
 use router_openai::{RESERVE, Refused, RefusedKind};
 
 use self::comparison::Comparison;
@@ -102,9 +102,13 @@ impl Chooser {
 
         let begin_attempt = |engine: &Arc<Engine>, missing_tokens| {
             let prompt = request.work(missing_tokens)?;
+            if let Some(path) = Path::to_peer(engine, request.model()) {
+                path.taken();
+            }
             Some(engine.attempt(prompt))
         };
-        let mut decode = comparison.assign(&eligible.decode, priority, begin_attempt)?;
+        let engines = self.prefill.with_open_path(request, eligible);
+        let mut decode = comparison.assign(&engines, priority, begin_attempt)?;
 
         if eligible.is_large_pool
             && let Some(adapter) = eligible.adapter

@@ -16,14 +16,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use router_cost::Policy;
-use router_monitor::Engine;
+use router_monitor::{Engine, ExpectedTransfer, TransferKind};
 use router_openai::{RefusedKind, truncated};
 
 use self::engine_request::{EngineRequest, EngineRequestRules};
 use self::routes::RouteRecorder;
 use crate::admit::Admitted;
 use crate::choose::{Assignment, Choice};
+use crate::decide::PrefillPrompt;
 use crate::filter::Eligible;
+use crate::history::History;
+use crate::history::in_flight::InFlightTracker;
 use crate::lifecycle::{Committed, observe};
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::scorer_client::DecisionReport;
@@ -37,6 +40,7 @@ pub(crate) use requester::Requester;
 
 pub(crate) struct Committer {
     scorers: Arc<Scorers>,
+    in_flight: Arc<InFlightTracker>,
     stats: Arc<DecisionStats>,
     routes: RouteRecorder,
     engine_request: EngineRequestRules,
@@ -59,10 +63,12 @@ impl Committer {
     pub(crate) fn new(
         settings: &PickerSettings,
         scorers: &Arc<Scorers>,
+        history: &History,
         stats: &Arc<DecisionStats>,
     ) -> Self {
         Self {
             scorers: Arc::clone(scorers),
+            in_flight: Arc::clone(&history.in_flight),
             stats: Arc::clone(stats),
             routes: RouteRecorder::new(settings, scorers, stats),
             engine_request: EngineRequestRules::new(settings),
@@ -90,9 +96,19 @@ impl Committer {
         let fetch = source
             .as_ref()
             .map(|source| (source.held_tokens, source.tokens));
+        let expected_transfer = source
+            .as_ref()
+            .map(|source| expected_fetch(source, choice.computing().engine()));
+
+        let prefill_prompt = || PrefillPrompt {
+            tokens: prompt.prompt_tokens,
+            has_media: request.parsed.has_media(),
+            in_flight: Arc::clone(&self.in_flight),
+            scorers: Arc::clone(&self.scorers),
+        };
         let prefill = choice
             .prefill
-            .map(|assignment| self.prefill(assignment, &prompt));
+            .map(|assignment| prefill(assignment, prefill_prompt()));
         let (sent_prefill, named_prefill) = if self.transfers_kv {
             (prefill, None)
         } else {
@@ -101,7 +117,10 @@ impl Committer {
         if let Some(prefill) = &named_prefill {
             prefill.engine.named_for_prefill();
         }
-        let transfers = transfers(&request, &changes, source, sent_prefill);
+
+        let may_prefill = self.transfers_kv && request.parsed.is_scored();
+        let sent_prompt = may_prefill.then(prefill_prompt);
+        let transfers = transfers(&request, &changes, source, sent_prefill, sent_prompt);
 
         let decode = choice.decode;
         let endpoints = decode
@@ -124,6 +143,7 @@ impl Committer {
             missing_tokens: decode.missing_tokens,
             predicted: decode.predicted,
             fetch,
+            expected_transfer,
             prefill: named_prefill,
             attempt: decode.attempt,
             in_flight: decode.in_flight,
@@ -204,20 +224,30 @@ impl Committer {
             stats.fetches.inc();
         }
     }
+}
 
-    fn prefill(&self, assignment: Assignment, prompt: &ScoredPrompt) -> Prefill {
-        Prefill {
-            engine: Arc::clone(assignment.engine()),
-            rank: assignment.rank.map(|rank| rank.number),
-            predicted: assignment.predicted_tokens(),
-            prompt_tokens: prompt.prompt_tokens,
-            fallbacks: assignment.predicted.into_iter().skip(1).collect(),
-            pending: Some((assignment.in_flight, assignment.pending_prefix)),
-            attempt: assignment.attempt,
-            rank_refused_at: None,
-            scorers: Arc::clone(&self.scorers),
-        }
+fn prefill(assignment: Assignment, prompt: PrefillPrompt) -> Prefill {
+    Prefill {
+        engine: Arc::clone(assignment.engine()),
+        rank: assignment.rank.map(|rank| rank.number),
+        predicted: assignment.predicted_tokens(),
+        fallbacks: assignment.predicted.into_iter().skip(1).collect(),
+        in_flight: assignment.in_flight,
+        pending_prefix: Some(assignment.pending_prefix),
+        attempt: assignment.attempt,
+        rank_refused_at: None,
+        prompt,
     }
+}
+
+fn expected_fetch(source: &P2pSource, reader: &Arc<Engine>) -> ExpectedTransfer {
+    ExpectedTransfer::new(
+        TransferKind::Fetch,
+        &source.engine,
+        reader,
+        source.held_tokens,
+        source.tokens,
+    )
 }
 
 fn transfers(
@@ -225,8 +255,9 @@ fn transfers(
     changes: &EngineRequest,
     source: Option<P2pSource>,
     prefill: Option<Prefill>,
+    prompt: Option<PrefillPrompt>,
 ) -> Option<Box<Transfers>> {
-    if source.is_none() && prefill.is_none() {
+    if source.is_none() && prompt.is_none() {
         return None;
     }
 
@@ -235,8 +266,10 @@ fn transfers(
         source,
         prefill,
         is_streamed: request.parsed.is_streamed(),
+        has_media: request.parsed.has_media(),
         body: changes.body.as_ref().unwrap_or(text).clone(),
         path: request.parsed.path,
+        prompt,
     }))
 }
 

@@ -15,8 +15,8 @@ use router_openai::{Refused, RefusedKind};
 use crate::{OtherPickers, ScoreError};
 
 pub use cluster_hop::{ClusterHop, REGIONS_HEADER};
-pub use prefill::{Prefill, needs_prefill};
-pub(crate) use prefill::{is_sglang, prefill_attempt};
+pub use prefill::{Prefill, can_transfer, needs_prefill};
+pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 pub use route_request::{KnownClient, RouteRequest, TokenPrompt};
 pub(crate) use routed::host_of;
 pub use routed::{

@@ -168,6 +168,10 @@ impl Decider {
 
     #[must_use]
     pub fn new(engines: Arc<Engines>, scorers: Arc<Scorers>, settings: PickerSettings) -> Self {
+        if settings.transfers_kv {
+            engines.check_connectors();
+        }
+
         let bell = Arc::default();
         let history = Arc::new(History::new(&settings, &bell));
         let stats = Arc::<DecisionStats>::default();
@@ -196,7 +200,7 @@ impl Decider {
             filter: Filter::new(&settings, &engines, &history),
             matcher: PrefixMatcher::new(&settings, &engines, &scorers, &history, &stats),
             chooser: Chooser::new(&settings, &history),
-            committer: Committer::new(&settings, &scorers, &stats),
+            committer: Committer::new(&settings, &scorers, &history, &stats),
             engines,
             scorers,
             history,

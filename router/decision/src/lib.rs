@@ -55,7 +55,7 @@ pub use admit::QueuedModel;
 pub use decide::{
     ClusterHop, Decide, KnownClient, P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS,
     REGIONS_HEADER, RouteRequest, Routed, SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt,
-    Transfers, allowed, needs_prefill,
+    Transfers, allowed, can_transfer, needs_prefill,
 };
 pub use decider::Decider;
 pub use departed::DepartureRemover;

@@ -15,7 +15,7 @@ mod summary;
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, PromptSize};
+use router_monitor::{Attempt, Engine, ExpectedTransfer, PromptSize};
 use tokio::time::Instant;
 
 use crate::history::in_flight::InFlightGuard;
@@ -51,6 +51,7 @@ pub(crate) struct Committed {
     pub(crate) predicted: Vec<(Arc<Engine>, Option<u32>)>,
     /// With a P2P source: the tokens that the first choice holds, and those that it should fetch.
     pub(crate) fetch: Option<(u32, u32)>,
+    pub(crate) expected_transfer: Option<ExpectedTransfer>,
 
     /// The prefill engine that a header names.
     pub(crate) prefill: Option<Prefill>,

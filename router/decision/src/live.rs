@@ -10,6 +10,7 @@
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
 //! | ages | `hold/ages.rs` | for how long refused requests have waited for room |
 //! | evictions | `hold/evictions.rs` | which contexts were found evicted |
+//! | trials | `live/trials.rs` | which unknown KV connectors no other picker should try |
 //!
 //! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
 
@@ -17,6 +18,7 @@ mod backlogs;
 mod questions;
 mod requests;
 mod samples;
+mod trials;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use tokio::time::{Instant, sleep_until};
 use self::backlogs::BacklogTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
+use self::trials::TrialsTopic;
 use crate::history::in_flight::InFlightTracker;
 use crate::{PickerSettings, Scorers, stable_hash};
 
@@ -122,6 +125,9 @@ pub(crate) fn start(
         scorers.stats().other_pickers_requests.clone(),
     )));
     topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
+    if settings.transfers_kv {
+        topics.push(Box::new(TrialsTopic::new(Arc::clone(engines))));
+    }
 
     let task = NewsTask {
         exchange,

@@ -190,6 +190,11 @@ impl<'a> ParsedRequest<'a> {
         }
     }
 
+    pub(crate) fn has_media(&self) -> bool {
+        self.text()
+            .is_some_and(|(_, fields)| fields.has_media_parts)
+    }
+
     /// Whether the request has a prompt that engines may have cached.
     pub(crate) fn is_scored(&self) -> bool {
         !matches!(self.path, ApiPath::Named | ApiPath::Unknown)

@@ -141,11 +141,6 @@ impl PoolEndpoint {
         role.is_some_and(|role| PREFILL_ROLES.contains(&role) && !DECODE_ROLES.contains(&role))
     }
 
-    /// The port in its label `sglang.ai/bootstrap-port`, or else SGLang's default.
-    pub fn bootstrap_port(&self) -> u16 {
-        self.configured_bootstrap_port().unwrap_or(8998)
-    }
-
     /// The port in its label `sglang.ai/bootstrap-port`.
     pub fn configured_bootstrap_port(&self) -> Option<u16> {
         self.labels.get(BOOTSTRAP_PORT)?.parse().ok()

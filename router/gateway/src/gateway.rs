@@ -31,7 +31,7 @@ use crate::own_answers::{self, refusal};
 use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers};
-use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
+use crate::send::peers::{CLUSTER_HEADER, REACHED_HEADER, allowed_clusters, take_passed_models};
 use crate::send::request::EngineRequest;
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
@@ -117,18 +117,24 @@ impl Gateway {
         request: Request<Incoming>,
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
-        let mut response = self.answer_anyone(client, request).await;
+        let mut reached = 0;
+        let mut response = self.answer_anyone(client, request, &mut reached).await;
 
         if is_from_peer && let Ok(name) = HeaderValue::from_str(&self.settings.cluster) {
             response.headers_mut().insert(CLUSTER_HEADER, name);
+            response
+                .headers_mut()
+                .insert(REACHED_HEADER, reached.into());
         }
         response
     }
 
+    /// `reached` is set to the number of engines that have received the request.
     async fn answer_anyone(
         &self,
         client: SocketAddr,
         mut request: Request<Incoming>,
+        reached: &mut usize,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
@@ -154,7 +160,7 @@ impl Gateway {
                     upgrade_to: upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
                 };
                 let span = line.span.clone();
-                self.serve(request, client, &mut line)
+                self.serve(request, client, &mut line, reached)
                     .instrument(span)
                     .await
             }
@@ -225,6 +231,7 @@ impl Gateway {
         mut request: ClientRequest<'_>,
         client: SocketAddr,
         line: &mut AccessLine,
+        reached: &mut usize,
     ) -> Result<Responder, Refused> {
         let route = request.route;
         if *route == Route::Health {
@@ -289,7 +296,7 @@ impl Gateway {
         request.may_list_models = !has_listed && location != Location::Nowhere;
 
         let subset = self.subset(&request, allowed, location.engine()).await?;
-        let (answer, mut routed) = self.send(&request, &subset).await?;
+        let (answer, mut routed) = self.send(&request, &subset, reached).await?;
         self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         Ok(Responder::Engine(answer, Box::new(routed), permit))

@@ -1,4 +1,4 @@
-//! Sends a request to the decision's first choice, and to other engines where that helps.
+//! Sends a request to the decision's first choice, and on other paths where that helps.
 //!
 //! [`tries`] has the rules. This file drives them: it performs each step, and reports what happened.
 
@@ -7,6 +7,7 @@ pub(crate) mod connection;
 pub(crate) mod peers;
 mod plain;
 pub(crate) mod request;
+mod suspects;
 mod transfers;
 mod tries;
 mod unsupported;
@@ -15,7 +16,7 @@ pub(crate) mod upstream;
 use std::mem::take;
 use std::sync::Arc;
 
-use router_decision::{RANK_HEADER, RequestEvent, Routed, model_away, no_prefill};
+use router_decision::{RANK_HEADER, RequestEvent, Routed, Transfers, model_away, no_prefill};
 use router_monitor::{Attempt, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
@@ -23,18 +24,35 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::subset::allows;
 use connection::EngineError;
-use peers::CLUSTER_HEADER;
+use peers::origin_of;
 use request::{Changes, EngineRequest};
-use tries::{Event, Failure, Next, Refusal, Reply, RequestFacts, Tries, Try, TryResult, Verdict};
+use suspects::Suspects;
+use tries::{
+    Destination, Failure, Next, Refusal, Reply, Report, RequestFacts, Side, Tries, Try, TryPath,
+    Verdict,
+};
 use upstream::EngineAnswer;
 
-/// Operators filter log lines by this name.
+/// Operators filter log lines by these names.
 const LOG_TARGET: &str = "router_gateway::attempts";
+const TRANSFERS_LOG_TARGET: &str = "router_gateway::transfers";
 
 /// An answer, and its status or that of an error in its first event.
 type Answer = (EngineAnswer, u16);
 
 type Answered = Result<Answer, EngineError>;
+
+type EnginePath = TryPath<Arc<Engine>>;
+
+type EngineTry = Try<Arc<Engine>>;
+
+/// How a try has ended.
+struct Tried {
+    side: Side,
+    answered: Answered,
+    /// The request at that side, unless the observer has it.
+    attempt: Option<Attempt>,
+}
 
 /// Sends one request.
 struct Sender<'a> {
@@ -45,20 +63,32 @@ struct Sender<'a> {
     routed: Routed,
     changes: Changes,
     tries: Tries<Arc<Engine>>,
-    tried: Vec<Arc<Engine>>,
-    /// The attempts with the verdict [`Verdict::Suspect`].
-    suspects: Vec<Attempt>,
-    /// When the request was sent with its rank.
-    rank_sent_at: Option<Instant>,
+    suspects: Suspects,
+    /// The answer that the client gets unless a better one comes.
+    kept: Option<Answer>,
+    /// The engines that have answered that they cannot serve the model.
+    refusers: Vec<Arc<Engine>>,
+    /// The gateway sends prompts to prefill engines itself, and the decision's best engines for that.
+    prefill_choices: Option<Vec<Arc<Engine>>>,
+    /// The decision has given the request a helper, and no try has gone without one yet.
+    has_planned_transfer: bool,
+    /// Set once it is known that SGLang's pairs cannot serve the request.
+    unsupported: Option<Refused>,
+    /// When engines that have had the request take its client's id again.
+    id_free_at: Vec<(Arc<Engine>, Instant)>,
+    /// When the request was sent with a rank that the engine then refused.
+    rank_refused_at: Option<Instant>,
     may_list_models: bool,
 }
 
 impl Gateway {
-    /// `subset` has the engines that may serve the request, or is empty if all may.
+    /// `subset` has the engines that may serve the request, or is empty if all may. `reached` is set to
+    /// the number of engines that have received it.
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
+        reached: &mut usize,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
         let mut routed = self.decide.decide(route).await?;
@@ -73,16 +103,9 @@ impl Gateway {
         // The decision knows the subset only by addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(subset, engine));
 
-        if let Some(refused) = self
-            .refusal_if_disaggregated(request.path.path(), &routed)
-            .await
-        {
-            return Err(reported(refused, &mut routed));
-        }
-
         let mut sender = Sender::new(self, request, subset, routed);
         let result = sender.run().await;
-        sender.blame_suspects(result.as_ref().ok().map(|(_, status)| *status));
+        *reached = sender.tries.reached_from_here();
 
         let mut routed = sender.routed;
         match result {
@@ -122,164 +145,211 @@ impl<'a> Sender<'a> {
             request,
             subset,
             tries: Tries::new(facts, routed.endpoints.first().cloned()),
+            prefill_choices: routed
+                .transfers
+                .as_deref()
+                .and_then(Transfers::prefill_choices),
             routed,
             changes,
-            tried: Vec::new(),
-            suspects: Vec::new(),
-            rank_sent_at: None,
+            suspects: Suspects::default(),
+            kept: None,
+            refusers: Vec::new(),
+            has_planned_transfer: false,
+            unsupported: None,
+            id_free_at: Vec::new(),
+            rank_refused_at: None,
             may_list_models: request.may_list_models,
         }
     }
 
     /// Returns the answer for the client.
     async fn run(&mut self) -> Result<Answer, Refused> {
-        let mut kept = None;
-        let endpoints = take(&mut self.routed.endpoints);
-        let mut next = self.step(Event::Candidates(endpoints.into()));
+        let mut transfers = self.routed.transfers.take();
+        let planned = self.planned_path(transfers.as_deref());
+        self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.helper.is_some());
 
+        let planned = planned.filter(|path| self.can_send_to(&path.engine));
+        let first_path = planned.or_else(|| self.other_path());
+        let mut last_path = self.try_paths(first_path, &mut transfers).await;
+
+        if self.tries.refusal() == Some(Refusal::NoneReached)
+            && let Some(peer) = Box::pin(self.peer_after_silence()).await
+        {
+            let path = TryPath::plain(peer);
+            last_path = self.try_paths(Some(path), &mut transfers).await;
+        }
+
+        let is_served = matches!(self.kept, Some((_, ..300)));
+        let served_by = last_path.filter(|_| is_served);
+        take(&mut self.suspects).charge(served_by.as_ref(), &self.routed.model);
+        give_up_prefill(&mut transfers);
+
+        match (self.tries.refusal(), self.unsupported.take()) {
+            (Some(Refusal::NoneReached), Some(unsupported)) => Err(unsupported),
+            (Some(refusal), _) => Err(refused(refusal)),
+            (None, _) => self.kept.take().ok_or_else(|| refused(Refusal::NoAnswer)),
+        }
+    }
+
+    /// Returns the path whose try has ended the request, or `None` if the paths have run out.
+    async fn try_paths(
+        &mut self,
+        mut next_path: Option<EnginePath>,
+        transfers: &mut Option<Box<Transfers>>,
+    ) -> Option<EnginePath> {
         loop {
-            next = match next {
-                Next::Try(next) if !self.can_send_to(&next.engine) => self.step(Event::Skipped),
-                Next::Try(next) => {
-                    if !next.is_first_choice {
-                        self.gateway.stats.sent_elsewhere.inc();
-                    }
-                    self.tried.push(Arc::clone(&next.engine));
-                    self.try_engine(&next, &mut kept).await
+            let current = self.tries.begin(next_path?);
+            if self
+                .is_unsupported_at(&current.path.engine, transfers.as_deref())
+                .await
+            {
+                next_path = self.other_path();
+                continue;
+            }
+            let next = self.try_path(&current, transfers).await;
+
+            let path = current.path;
+            next_path = match next {
+                Next::RepeatWithoutRank => Some(path),
+                Next::RepeatWithoutHelper => Some(TryPath::plain(path.engine)),
+                Next::OtherPath => self.other_path(),
+                Next::BetterEngine(status) => {
+                    self.find_better_than(path.engine, status).await;
+                    self.other_path()
                 }
-                Next::Repeat(next) => self.try_engine(&next, &mut kept).await,
-                Next::FindSpares(worst_tier) => {
-                    let spares = self.spares(worst_tier);
-                    self.step(Event::Candidates(spares))
-                }
-                Next::FindBetter { refuser, status } => {
-                    self.list_models_if_doubted(&refuser, status).await;
-                    let better = self.better_than(&refuser, status);
-                    self.step(Event::Candidates(better))
-                }
-                Next::Pass => return kept.ok_or_else(|| refused(Refusal::NoAnswer)),
-                Next::Refuse(refusal) => return Err(refused(refusal)),
+                Next::End => return Some(path),
             };
         }
     }
 
-    /// For an event that is no try's result, and so has no verdict.
-    fn step(&mut self, event: Event<Arc<Engine>>) -> Next<Arc<Engine>> {
-        let (_, next) = self.tries.on(event);
-        next
-    }
-
-    fn can_send_to(&self, engine: &Engine) -> bool {
-        let may_cross = self.routed.cluster_hop.is_some();
-        engine.takes_requests() && !engine.is_lost() && (engine.peer().is_none() || may_cross)
-    }
-
-    /// Makes one try. Its answer replaces the one that was `kept` for the client.
-    async fn try_engine(
+    /// Makes one try, and has the rules judge it.
+    async fn try_path(
         &mut self,
-        current: &Try<Arc<Engine>>,
-        kept: &mut Option<Answer>,
-    ) -> Next<Arc<Engine>> {
-        let engine = &current.engine;
-        if current.names_rank {
-            self.rank_sent_at = Some(Instant::now());
-        }
+        current: &EngineTry,
+        transfers: &mut Option<Box<Transfers>>,
+    ) -> Next {
+        let path = &current.path;
+        let sent_at = Instant::now();
+        let Tried {
+            side,
+            answered,
+            attempt,
+        } = self.send_try(current, transfers).await;
+        log_failure(path, side, &answered);
 
-        let answered = self.send_try(current).await;
-        if let Err(error) = &answered {
-            log_no_answer(engine, error);
-        }
-
-        let result = self.result_of(engine, &answered);
-        let (verdict, next) = self.tries.on(Event::Tried(result));
-        let attempt = match verdict {
-            Verdict::Open | Verdict::RankRefused => None,
-            _ => self.routed.observer.take_attempt(),
+        let engine = path.part(side);
+        let prefill = transfers.as_mut().and_then(|all| all.prefill.as_mut());
+        let prefill = prefill.filter(|_| side == Side::Helper);
+        let report = Report {
+            side,
+            named_rank: prefill
+                .as_ref()
+                .map_or(current.names_rank, |prefill| prefill.rank.is_some()),
+            result: self.result_of(engine, &answered),
         };
-        self.apply(verdict, engine, attempt);
 
-        if let Ok(answer) = answered
-            && !matches!(next, Next::Repeat(_))
+        // A success without the rank shows that the rank has caused the refusal before it.
+        if let Some(refused_at) = self.rank_refused_at.take()
+            && matches!(answered, Ok((_, ..300)))
         {
-            *kept = Some(answer);
+            engine.rank_refused(refused_at);
         }
-        next
+
+        let step = self.tries.on(path, report, || self.kept = answered.ok());
+        if step.verdict != Verdict::Open {
+            let at_engine = self.routed.observer.take_attempt();
+            self.suspects
+                .note(step.verdict, path, engine, attempt.or(at_engine));
+        }
+
+        if step.next == Next::RepeatWithoutRank {
+            match prefill {
+                Some(prefill) => prefill.omit_rank(),
+                None => self.rank_refused_at = Some(sent_at),
+            }
+        }
+        step.next
     }
 
-    async fn send_try(&mut self, current: &Try<Arc<Engine>>) -> Answered {
-        // The future is boxed because it is large, and few requests need it.
-        if self.routed.transfers.is_some()
-            && let Some(answered) = Box::pin(self.send_with_transfers(current)).await
-        {
-            return answered;
+    async fn send_try(
+        &mut self,
+        current: &EngineTry,
+        transfers: &mut Option<Box<Transfers>>,
+    ) -> Tried {
+        if let (Some((help, _)), Some(transfers)) = (&current.path.helper, &mut *transfers) {
+            // The future is boxed because it is large, and few requests need it.
+            return Box::pin(self.send_with_helper(current, *help, transfers)).await;
         }
 
-        self.send_plain(current).await
+        give_up_prefill(transfers);
+        self.drop_planned_transfer();
+        Tried::at_engine(self.send_plain(current).await)
     }
 
     /// Describes what came from `engine` in the terms of the rules.
-    fn result_of(&self, engine: &Engine, answered: &Answered) -> TryResult {
+    fn result_of(&self, engine: &Engine, answered: &Answered) -> Result<Reply, Failure> {
         match answered {
             Ok((answer, status)) => Ok(Reply {
                 status: *status,
+                is_busy: engine.is_busy_by(*status, &self.routed.model),
                 had_gateway_key: match engine.peer() {
                     Some(peer) => self.gateway.has_other_key(peer),
                     None => self.gateway.settings.engine_key.is_some(),
                 },
-                is_from_peer: answer.response.headers().contains_key(CLUSTER_HEADER),
+                origin: origin_of(engine, answer.response.headers()),
             }),
             Err(EngineError::Connect(_)) => Err(Failure::Unreachable),
-            Err(EngineError::Ended(_) | EngineError::BrokenOff(_)) => Err(Failure::Cut),
             Err(EngineError::TimedOut) => Err(Failure::TimedOut),
             Err(EngineError::Silent(limit)) => Err(Failure::Silent(*limit)),
-            Err(EngineError::Malformed(_) | EngineError::TooLongToJoin(_)) => {
-                Err(Failure::Malformed)
-            }
-            Err(EngineError::NoPrefill) => Err(Failure::NoPrefill),
-        }
-    }
-
-    /// Tells the monitor what a try says about `engine`.
-    fn apply(&mut self, verdict: Verdict, engine: &Engine, attempt: Option<Attempt>) {
-        match verdict {
-            Verdict::Open | Verdict::Blameless => {}
-            Verdict::RankRefused => {
-                if let Some(sent_at) = self.rank_sent_at {
-                    engine.rank_refused(sent_at);
-                }
-            }
-            Verdict::Suspect => {
-                engine.check_soon();
-                self.suspects.extend(attempt);
-            }
-            Verdict::Failed(outcome) => {
-                engine.check_soon();
-                if let Some(mut attempt) = attempt {
-                    attempt.end(outcome);
-                }
-            }
-        }
-    }
-
-    /// `status` is that of the client's answer.
-    fn blame_suspects(&mut self, status: Option<u16>) {
-        if self.suspects.is_empty() {
-            return;
-        }
-
-        let is_secondary = |engine: &Arc<Engine>| engine.is_secondary_model(&self.routed.model);
-        let is_secondary_model = self.tried.iter().any(is_secondary);
-        let outcome = tries::blame(status, self.suspects.len(), is_secondary_model);
-
-        for mut attempt in self.suspects.drain(..) {
-            attempt.end(outcome);
+            Err(EngineError::TransferWithdrawn(_)) => Err(Failure::TransferWithdrawn),
+            Err(_) => Err(Failure::Cut),
         }
     }
 }
 
-fn log_no_answer(engine: &Engine, error: &EngineError) {
-    let cause = std::error::Error::source(error).map(tracing::field::display);
-    tracing::warn!(target: LOG_TARGET, %engine, %error, cause, "no answer");
+impl Tried {
+    fn at_engine(answered: Answered) -> Self {
+        Self {
+            side: Side::Engine,
+            answered,
+            attempt: None,
+        }
+    }
+}
+
+impl Destination for Arc<Engine> {
+    fn cluster(&self) -> Option<&str> {
+        self.peer().map(|peer| peer.settings.name.as_str())
+    }
+}
+
+fn give_up_prefill(transfers: &mut Option<Box<Transfers>>) {
+    if let Some(prefill) = transfers.as_mut().and_then(|all| all.prefill.take()) {
+        prefill.give_up();
+    }
+}
+
+fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
+    let engine = path.part(side);
+    let helper = path.helper.as_ref().filter(|_| side != Side::Helper);
+    let from = helper.map(|(_, helper)| tracing::field::display(helper));
+
+    match answered {
+        Err(EngineError::TransferWithdrawn(cause)) => {
+            tracing::info!(target: TRANSFERS_LOG_TARGET, %engine, from, cause, "no transfer: the plain body is sent");
+        }
+        Err(error) => {
+            let cause = std::error::Error::source(error).map(tracing::field::display);
+            tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no answer");
+        }
+        Ok((_, status @ 500..)) if side == Side::Helper => {
+            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status, "the prefill engine has failed");
+        }
+        Ok((_, status @ 500..)) if helper.is_some() => {
+            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, from, status, "the KV transfer has failed");
+        }
+        Ok(_) => {}
+    }
 }
 
 /// Tells the request's observer of a refusal.
@@ -301,5 +371,10 @@ fn refused(refusal: Refusal) -> Refused {
             Refused::new(RefusedKind::EngineSilent, message)
         }
         Refusal::NoPrefill => no_prefill(),
+        Refusal::PeerRefusesKey => {
+            let message = "the cluster that has this model refuses the gateway's key, and yours is not \
+                           at fault: `kvatlas doctor` tells the operator which key to renew";
+            Refused::new(RefusedKind::EngineFailed, message)
+        }
     }
 }

@@ -55,6 +55,8 @@ pub struct Engine {
     pub(crate) is_removed: AtomicBool,
     /// Begins the next check at once.
     pub(crate) check_now: Notify,
+    /// Has the engine asked whether it can generate.
+    pub(crate) check_generation: Notify,
     pub(crate) early_check: EarlyPoll,
     pub(crate) early_scrape: EarlyPoll,
     pub(crate) sharing: Mutex<Sharing>,
@@ -64,10 +66,11 @@ pub struct Engine {
     load: ArcSwapOption<EngineLoad>,
     /// The observations, and the cause that the last verdict found in them.
     health: Mutex<(Health, Option<Cause>)>,
-    /// This field and the next two repeat the last verdict, so that requests need no lock.
+    /// This field and the next three repeat the last verdict, so that requests need no lock.
     health_tier: AtomicU8,
     is_half_open: AtomicBool,
     has_trouble: AtomicBool,
+    has_refused_lately: AtomicBool,
     numbering: Mutex<RankNumbering>,
 }
 
@@ -115,6 +118,7 @@ impl Engine {
             p2p_ports: P2pPorts::default(),
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
+            check_generation: Notify::new(),
             early_check: EarlyPoll::default(),
             early_scrape: EarlyPoll::default(),
             sharing: Mutex::default(),
@@ -123,6 +127,7 @@ impl Engine {
             health_tier: AtomicU8::new(HealthTier::Healthy as u8),
             is_half_open: AtomicBool::new(false),
             has_trouble: AtomicBool::new(false),
+            has_refused_lately: AtomicBool::new(false),
             numbering: Mutex::default(),
         }
     }
@@ -165,11 +170,7 @@ impl Engine {
 
     /// Whether the engine does not answer, or says itself that it does not work.
     pub fn is_down(&self) -> bool {
-        use Cause::{NoProgress, NotAsked, RequestsFail};
-        !matches!(
-            self.cause(),
-            None | Some(NotAsked | RequestsFail | NoProgress)
-        )
+        self.cause().is_some_and(Cause::is_down)
     }
 
     /// False once the engine is drained or has left the pool.
@@ -180,6 +181,11 @@ impl Engine {
     /// Whether the engine's last request failed, or it is failing or stalled.
     pub fn has_trouble(&self) -> bool {
         self.has_trouble.load(Relaxed)
+    }
+
+    /// Whether a request has failed or found the engine full within the last seconds.
+    pub fn has_refused_lately(&self) -> bool {
+        self.has_refused_lately.load(Relaxed)
     }
 
     /// Whether only a request can show that the engine works again.
@@ -317,6 +323,7 @@ impl Engine {
 
         *self.numbering.lock() = RankNumbering::default();
         self.observe(Health::restarted);
+        self.shared.paths.forget(self.id);
         self.shared.description_changed();
         self.check_soon();
     }
@@ -340,15 +347,25 @@ impl Engine {
         }
         let observed = observe(health, now);
 
-        let (cause, tier) = health.judge(&self.shared.evidence(), now);
+        let pool = self.shared.evidence();
+        let (cause, tier) = health.judge(&pool, now);
+        if health.needs_generation_check(&pool, now) {
+            self.check_generation.notify_waiters();
+        }
+
         self.note_wake(*last_cause, cause);
         self.publish_verdict(cause, tier);
         self.has_trouble.store(health.has_trouble(), Relaxed);
+        self.has_refused_lately
+            .store(health.has_refused_lately(now), Relaxed);
         let cause_before = std::mem::replace(last_cause, cause);
         drop(locked);
 
         if cause_before != cause {
             self.log_state(cause_before, cause);
+            if cause_before.is_some_and(Cause::is_down) {
+                self.shared.paths.forget(self.id);
+            }
         }
         observed
     }

@@ -9,15 +9,18 @@
 //! it takes nine failures with successes elsewhere between them. Two requests that the gateway
 //! repeats successfully elsewhere are enough, and so are three answers in a row that break off. 401
 //! counts like 5xx if the key is the gateway's. An adapter's failure counts only if another engine
-//! serves the request.
+//! serves the request. 429, and 503 from an engine that shows work, mean busy and do not count.
 //!
 //! **Stalled.** Metrics also stand still during a long prompt. So an engine gets [`STALLED_AFTER`], plus
 //! the time for its longest waiting prompt at a quarter of its measured rate, or of another engine's.
 //! One that reports waiting requests and none running gets no time for prompts. If it reports running
 //! requests and fewer than three of ours wait, it gets [`STALLED_BY_ONE_AFTER`]. The time does not
-//! run while an unstreamed reply may be generated that no metric shows.
+//! run while an unstreamed reply may be generated that no metric shows. No metric shows that media are
+//! being prepared either, so an engine that reports no request gets [`MEDIA_TIME`] for them. Before
+//! the verdict, the engine is asked whether it can generate.
 
 mod attempt;
+mod generation;
 mod state;
 
 use std::collections::BTreeSet;
@@ -27,8 +30,11 @@ use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
 pub use self::attempt::{Attempt, Outcome, PromptSize};
+pub(crate) use self::generation::GenerationCheck;
+use self::generation::GenerationChecks;
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
 use crate::EngineLoad;
+use crate::probes::HalfOpenProbe;
 
 /// An engine that has answered nothing for this long is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
@@ -50,6 +56,11 @@ const DOUBTED_AFTER: Duration = Duration::from_secs(3);
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 const STALLED_BY_ONE_AFTER: Duration = Duration::from_secs(60);
 
+/// What an engine's front end may take to download and decode a request's media.
+const MEDIA_TIME: Duration = Duration::from_secs(60);
+/// An engine without running requests shows work for this long after its last sign of work.
+const WORKING_FOR: Duration = Duration::from_secs(2);
+
 /// A request waits at least this much longer than its prompt may take.
 const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 /// A client that leaves sooner says nothing about the engine.
@@ -61,7 +72,7 @@ const RATE_MAX: f64 = 1_000.0;
 /// The shortest prompt whose time says how fast an engine computes.
 const MEASURED_TOKENS_MIN: u32 = 256;
 
-const FAILING_PROBES: Backoff = Backoff {
+pub(crate) const FAILING_PROBES: Backoff = Backoff {
     min: Duration::from_secs(2),
     max: Duration::from_secs(8),
 };
@@ -98,6 +109,10 @@ impl Activity {
             counts_tokens: sample.counts_tokens,
         }
     }
+
+    fn is_empty(self) -> bool {
+        self.running == 0 && self.waiting == 0
+    }
 }
 
 /// A request without a first token.
@@ -107,6 +122,7 @@ pub(crate) struct Waiting {
     tokens: u32,
     since: Instant,
     is_streamed: bool,
+    has_media: bool,
     number: u64,
 }
 
@@ -122,6 +138,13 @@ pub(crate) struct Health {
     pub(crate) activity: Option<Activity>,
     /// Prompt tokens a second; see [`Self::measure_rate`].
     pub(crate) rate: Option<f64>,
+    /// The last sign of work.
+    pub(crate) worked_at: Option<Instant>,
+    /// When the newest request was sent whose KV cache SGLang has transferred.
+    pub(crate) newest_transferred: Option<Instant>,
+    /// When a request last failed or was refused as too much.
+    refused_at: Option<Instant>,
+    generation: GenerationChecks,
     has_been_up: bool,
     heard_at: Option<Instant>,
     /// When the first query was sent that no answer has followed.
@@ -161,13 +184,7 @@ struct Failures {
 struct Abandoned {
     count: u32,
     longest_prompt_tokens: u32,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct HalfOpenProbe {
-    /// Counts from 1.
-    number: u32,
-    due_at: Instant,
+    had_media: bool,
 }
 
 /// The requests that should have had a token by now.
@@ -204,14 +221,13 @@ impl Health {
 
     /// `activity` has a new sample. `is_own`: the engine has answered this picker.
     pub(crate) fn sampled(&mut self, has_worked: bool, is_own: bool, now: Instant) {
-        let is_empty = |activity: Activity| activity.running == 0 && activity.waiting == 0;
-        self.idle_samples = if self.activity.is_some_and(is_empty) {
+        self.idle_samples = if self.activity.is_some_and(Activity::is_empty) {
             self.idle_samples.saturating_add(1)
         } else {
             0
         };
 
-        if has_worked {
+        if has_worked && !self.generation.may_cause_work(now) {
             self.progressed(now);
         }
         if is_own {
@@ -226,12 +242,22 @@ impl Health {
     }
 
     /// The engine works, whether or not this picker reaches it.
-    fn progressed(&mut self, now: Instant) {
+    pub(crate) fn progressed(&mut self, now: Instant) {
+        self.worked_at = Some(now);
         self.waited = Duration::ZERO;
         self.waited_at = Some(now);
         self.abandoned = Abandoned::default();
         self.is_stalled = false;
         self.idle_samples = 0;
+    }
+
+    pub(crate) fn generation_checked(&mut self, check: GenerationCheck, now: Instant) {
+        match check {
+            GenerationCheck::Failed => self.is_stalled |= self.waited >= DOUBTED_AFTER,
+            GenerationCheck::Passed if self.generation.has_failed() => self.progressed(now),
+            _ => {}
+        }
+        self.generation.note(check, now);
     }
 
     /// The failures of the old process do not count against the new one.
@@ -244,21 +270,22 @@ impl Health {
     /// A request is sent. If the engine is half-open, the request is its probe.
     pub(crate) fn sent(&mut self, now: Instant) {
         self.idle_samples = 0;
-        if let Some(probe) = self.next_probe {
-            let number = probe.number.saturating_add(1);
-            let due_at = now + self.probe_backoff().longest(number);
-            self.next_probe = Some(HalfOpenProbe { number, due_at });
+
+        let backoff = self.probe_backoff();
+        if let Some(probe) = &mut self.next_probe {
+            probe.sent(backoff, now);
         }
     }
 
-    pub(crate) fn wait(&mut self, tokens: u32, is_streamed: bool, now: Instant) -> Waiting {
+    pub(crate) fn wait(&mut self, prompt: PromptSize, now: Instant) -> Waiting {
         self.advance(now);
 
         self.requests += 1;
         let waiting = Waiting {
-            tokens,
+            tokens: prompt.tokens,
             since: now,
-            is_streamed,
+            is_streamed: prompt.is_streamed,
+            has_media: prompt.has_media,
             number: self.requests,
         };
         self.waiting.insert(waiting);
@@ -274,6 +301,7 @@ impl Health {
             let abandoned = &mut self.abandoned;
             abandoned.count = abandoned.count.saturating_add(1);
             abandoned.longest_prompt_tokens = abandoned.longest_prompt_tokens.max(request.tokens);
+            abandoned.had_media |= request.has_media;
         }
 
         if self.waiting.is_empty() && self.abandoned.count == 0 {
@@ -286,15 +314,14 @@ impl Health {
     /// This is not the cost function's `PrefillSpeed`, a mean of streamed prompts that met no queue.
     /// A timeout needs a rate from the first answer on, also where clients never stream, and one that
     /// does not depend on a setting. So this is a slowly falling maximum of all answers.
-    pub(crate) fn measure_rate(&mut self, request: &Waiting, now: Instant) -> Option<f64> {
-        if request.tokens < MEASURED_TOKENS_MIN {
+    pub(crate) fn measure_rate(&mut self, prompt: PromptSize, took: Duration) -> Option<f64> {
+        if prompt.tokens < MEASURED_TOKENS_MIN {
             return None;
         }
-        let seconds = now.duration_since(request.since).as_secs_f64().max(1e-3);
-        let measured = f64::from(request.tokens) / seconds;
+        let measured = f64::from(prompt.tokens) / took.as_secs_f64().max(1e-3);
 
         // Queueing and an unstreamed reply only make an engine seem slower.
-        let kept_share = if request.is_streamed { 0.9 } else { 1.0 };
+        let kept_share = if prompt.is_streamed { 0.9 } else { 1.0 };
         self.rate = Some(measured.max(self.rate.unwrap_or(0.0) * kept_share));
         self.rate
     }
@@ -319,6 +346,17 @@ impl Health {
         failures.count = failures.count.saturating_add(1);
         failures.last_at = Some(now);
         failures.served = pool.served;
+        self.refused(now);
+    }
+
+    /// The engine has not served a request, for whatever cause.
+    pub(crate) fn refused(&mut self, now: Instant) {
+        self.refused_at = Some(now);
+    }
+
+    /// The evidence of its paths has shown that the engine is failing.
+    pub(crate) fn blamed(&mut self) {
+        self.failures.is_failing = true;
     }
 
     /// Counts the time with waiting requests up to `now`.
@@ -361,7 +399,7 @@ impl Health {
         // Both verdicts last until the engine shows that it works.
         let overdue = self.overdue(pool);
         self.failures.is_failing |= self.failures.are_the_engines_fault(pool, now);
-        self.is_stalled |= self.shows_stall(&overdue);
+        self.is_stalled |= self.shows_stall(&overdue, now);
 
         if self.is_stalled {
             return (Some(Cause::NoProgress), self.half_open_tier(now));
@@ -395,10 +433,41 @@ impl Health {
             return true;
         }
 
-        // One slow request is no proof. Several requests are, and so is a probe after the verdict.
-        let has_been_probed = self.next_probe.is_some_and(|probe| probe.number > 1);
-        let is_confirmed = self.overdue(pool).requests >= SEVERAL || has_been_probed;
-        self.is_stalled && is_confirmed && self.would_show_work_on(request)
+        let is_broken = self.is_unhealthy && self.worked_at.is_none_or(is_long_ago);
+        let may_prepare_media = request.has_media
+            && self.activity.is_none_or(Activity::is_empty)
+            && now.duration_since(request.since) < MEDIA_TIME;
+        let stands_still = is_broken || (self.is_stalled && !may_prepare_media);
+        stands_still && self.would_show_work_on(request)
+    }
+
+    /// Whether the engine should be asked now if it can generate.
+    pub(crate) fn needs_generation_check(&self, pool: &PoolEvidence, now: Instant) -> bool {
+        let stands_still = !self.waiting.is_empty() && self.overdue(pool).by >= DOUBTED_AFTER;
+        stands_still && self.generation.may_ask(now)
+    }
+
+    /// Whether a refusal can mean that the engine is full. The gauges of a dead core stand still, so
+    /// running requests alone are no proof.
+    pub(crate) fn shows_work(&self, now: Instant) -> bool {
+        let has_requests = self.activity.is_some_and(|activity| !activity.is_empty());
+        let within = if has_requests {
+            STALLED_AFTER
+        } else {
+            WORKING_FOR
+        };
+        self.worked_at
+            .is_some_and(|worked_at| now.duration_since(worked_at) < within)
+    }
+
+    pub(crate) fn has_refused_lately(&self, now: Instant) -> bool {
+        self.refused_at
+            .is_some_and(|refused_at| now.duration_since(refused_at) < VERDICT_WITHIN)
+    }
+
+    pub(crate) fn unheard_for(&self, now: Instant) -> Duration {
+        self.heard_at
+            .map_or(Duration::MAX, |heard_at| now.duration_since(heard_at))
     }
 
     /// Whether the next request is more likely to fail than at an engine that works.
@@ -435,6 +504,9 @@ impl Health {
     /// The cause that the engine's answers to the monitor show, or its silence.
     fn cause_from_queries(&self, now: Instant) -> Option<Cause> {
         let is_silent = |since| now.duration_since(since) >= SILENT_AFTER;
+        // SGLang also says that it is not ready after it has failed to generate.
+        let is_paused = self.is_paused && !(self.is_stalled && self.generation.has_failed());
+
         if self.is_unreachable && !self.has_been_up {
             Some(Cause::NotListening)
         } else if self.is_unreachable {
@@ -445,7 +517,7 @@ impl Health {
             Some(Cause::NotAsked)
         } else if self.sleeps {
             Some(Cause::Sleeps)
-        } else if self.is_paused {
+        } else if is_paused {
             Some(Cause::Paused)
         } else if self.is_unhealthy && !self.has_been_up {
             Some(Cause::Loading)
@@ -456,9 +528,12 @@ impl Health {
         }
     }
 
-    fn shows_stall(&self, overdue: &Overdue) -> bool {
+    fn shows_stall(&self, overdue: &Overdue, now: Instant) -> bool {
         let runs_nothing = self.activity.is_some_and(|activity| activity.running == 0);
-        let stalled_after = if overdue.requests >= SEVERAL || runs_nothing {
+        let is_clear = overdue.requests >= SEVERAL || runs_nothing;
+
+        // An engine that can generate may still lose requests, so its answer only puts the verdict off.
+        let stalled_after = if is_clear && !self.generation.has_passed_lately(now) {
             STALLED_AFTER
         } else {
             STALLED_BY_ONE_AFTER
@@ -476,14 +551,11 @@ impl Health {
 
     /// The tier of a failing or stalled engine, which is open only when a probe is due.
     fn half_open_tier(&mut self, now: Instant) -> HealthTier {
-        let first_probe = HalfOpenProbe {
-            number: 1,
-            due_at: now + self.probe_backoff().min,
-        };
+        let first_probe = HalfOpenProbe::first(self.probe_backoff(), now);
         let probe = self.next_probe.get_or_insert(first_probe);
 
         // A request that still waits at the engine is a probe already.
-        if now >= probe.due_at && self.waiting.is_empty() {
+        if probe.is_due(now) && self.waiting.is_empty() {
             HealthTier::Healthy
         } else {
             HealthTier::LastResort
@@ -508,13 +580,19 @@ impl Health {
         let may_compute = self
             .activity
             .is_none_or(|activity| activity.running > 0 || activity.waiting == 0);
-        let granted = if may_compute {
+        let mut granted = if may_compute {
             let longest_waiting = self.waiting.last().map_or(0, |request| request.tokens);
             let tokens = longest_waiting.max(self.abandoned.longest_prompt_tokens);
             self.time_for(tokens, pool)
         } else {
             Duration::ZERO
         };
+
+        let has_media =
+            self.abandoned.had_media || self.waiting.iter().any(|request| request.has_media);
+        if has_media && self.activity.is_none_or(Activity::is_empty) {
+            granted += MEDIA_TIME;
+        }
 
         Overdue {
             requests: self

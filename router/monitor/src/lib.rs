@@ -14,6 +14,7 @@
 //! | `poll` | the tasks that query engines |
 //! | `metrics` | an engine's load, from its Prometheus text |
 //! | `health` | whether an engine works, from the answers to queries and requests |
+//! | `paths` | whether a pair of engines, or one model of a peer, works |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
@@ -23,7 +24,9 @@ mod engines;
 mod health;
 mod metrics;
 mod on_demand;
+mod paths;
 mod poll;
+mod probes;
 mod settings;
 
 #[cfg(test)]
@@ -40,5 +43,6 @@ pub use engines::{
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use metrics::{EngineLoad, ScrapeTrouble, Served};
+pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeMistake};

@@ -38,6 +38,10 @@ pub struct EngineLoad {
     pub(crate) kind: Option<EngineKind>,
     /// As far as the names of the metrics tell.
     pub connector: KvConnector,
+    /// A connector keeps blocks where another engine may find them.
+    pub(crate) has_kv_store: bool,
+    /// The prompt tokens that connectors have brought since the engine's start, if reported.
+    pub(crate) external_hit_tokens: Option<u64>,
     pub(crate) sleeps: bool,
     /// Generating shows in `work` or `tokens` before a request ends.
     pub(crate) counts_tokens: bool,
@@ -63,6 +67,8 @@ impl EngineLoad {
             served: None,
             kind: None,
             connector: KvConnector::Unknown,
+            has_kv_store: false,
+            external_hit_tokens: None,
             sleeps: false,
             counts_tokens: false,
             work: 0.0,

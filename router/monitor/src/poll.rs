@@ -16,6 +16,7 @@
 
 mod check;
 mod connector;
+mod generation;
 mod p2p_ports;
 mod reach;
 mod relist;
@@ -90,6 +91,7 @@ impl Engines {
             for engine in self.current().all() {
                 engine.observe(|_, _| ());
             }
+            self.judge_paths();
         }
     }
 
@@ -116,6 +118,7 @@ impl Engine {
         tokio::join!(
             scraper.run(),
             self.keep_checking(),
+            self.check_generation_when_asked(),
             self.watch_p2p_ports(),
             self.watch_connector()
         );

@@ -129,6 +129,14 @@ impl TransferBodies {
         !needs_one_engine && self.value("truncation") != "auto" && !self.has_server_tool()
     }
 
+    /// Whether the client has given the request an id, which SGLang takes only once at a time.
+    #[must_use]
+    pub fn has_request_id(&self) -> bool {
+        ["rid", "request_id"]
+            .iter()
+            .any(|name| !self.option(name).is_null())
+    }
+
     /// A list of numbers is one prompt of token ids. A list of texts or of lists is a batch.
     fn has_several_prompts(&self) -> bool {
         let prompt = self.members.get("prompt").map_or("", |prompt| prompt.get());

@@ -37,6 +37,11 @@ impl Collector for PickerCollector {
         writer.engines_by_state(&roster)?;
         writer.engines_not_up(&roster)?;
         writer.gauge(
+            "kvatlas_epp_paths_avoided",
+            "Ways for KV transfers, and models of peers, that have failed and get only probes",
+            self.engines.avoided_paths() as u64,
+        )?;
+        writer.gauge(
             "kvatlas_epp_endpoints",
             "Endpoints that the pool lists and that are not drained, whether or not they are up",
             roster.view.endpoints.len() as u64,

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use router_cost::{Candidate, Policy};
-use router_monitor::{Engine, Roster};
+use router_monitor::{Engine, Path, Roster};
 
 use super::ranks::Target;
 use crate::admit::Admitted;
@@ -109,6 +109,7 @@ impl<'a> P2pSources<'a> {
 
         let offer = self.best_offer(engine)?;
         offer.engine.named_as_p2p_source();
+        Path::fetch(offer.engine, engine).taken();
 
         Some(P2pSource {
             engine: Arc::clone(offer.engine),
@@ -141,9 +142,9 @@ impl<'a> P2pSources<'a> {
         if !can_fetch(reader) {
             return None;
         }
-        self.offers
-            .iter()
-            .find(|offer| self.can_read(reader, offer))
+        self.offers.iter().find(|offer| {
+            self.can_read(reader, offer) && Path::fetch(offer.engine, reader).is_open()
+        })
     }
 
     fn can_read(&self, reader: &Engine, offer: &Offer<'_>) -> bool {

@@ -1,9 +1,10 @@
 //! Disaggregated prefill: whether another engine computes a request's prompt, and which.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use common_engine::EngineKind;
-use router_monitor::Engine;
+use router_monitor::{Engine, Path};
 use router_openai::{Refused, RefusedKind};
 
 use super::Assignment;
@@ -11,7 +12,7 @@ use super::comparison::Comparison;
 use crate::admit::Admitted;
 use crate::decide::{is_sglang, prefill_attempt};
 use crate::filter::Eligible;
-use crate::{PickerSettings, needs_prefill, no_prefill};
+use crate::{PickerSettings, can_transfer, needs_prefill, no_prefill};
 
 /// The preference by which llm-d's coordinator wants a request served only from the cache.
 const IF_AVAILABLE: &str = "if-available";
@@ -37,6 +38,28 @@ impl PrefillRules {
         }
     }
 
+    /// The eligible engines, without those that need a prefill engine and have no open path from one. If
+    /// that leaves none, all of them.
+    pub(super) fn with_open_path<'e>(
+        &self,
+        request: &Admitted<'_>,
+        eligible: &'e Eligible,
+    ) -> Cow<'e, [Arc<Engine>]> {
+        let all = Cow::Borrowed(&eligible.decode[..]);
+        if !self.transfers_kv || !request.parsed.is_scored() {
+            return all;
+        }
+
+        let has_open_path = |decode: &&Arc<Engine>| {
+            let is_partner = |prefill: &Arc<Engine>| {
+                can_transfer(prefill, decode) && Path::prefill(prefill, decode).is_open()
+            };
+            !needs_prefill(decode) || eligible.prefill.iter().any(is_partner)
+        };
+        let open = Vec::from_iter(all.iter().filter(has_open_path).cloned());
+        if open.is_empty() { all } else { open.into() }
+    }
+
     /// `None` if the decode engine computes the prompt itself. Otherwise `decode` is relieved of it.
     pub(super) fn assign(
         &self,
@@ -55,15 +78,22 @@ impl PrefillRules {
 
         let is_needed = (self.transfers_kv || self.always) && needs_prefill(decode.engine());
         let mut engines = self.partners_of(decode.engine(), &eligible.prefill);
+        engines.retain(|engine| Path::prefill(engine, decode.engine()).is_open());
         if engines.is_empty() && is_needed {
             let last_resort = eligible.last_resort_prefill(&request.requirements);
             engines = self.partners_of(decode.engine(), &last_resort);
         }
 
+        prefer_same_version(&mut engines, decode.engine());
+        if self.transfers_kv {
+            Engine::keep_one_for_each_trial(&mut engines);
+        }
+
         // Behind a sidecar, this picker never learns how the prefill engine has fared.
         let begin_attempt = |engine: &Arc<Engine>, missing_tokens| {
+            Path::prefill(engine, decode.engine()).taken();
             self.transfers_kv
-                .then(|| prefill_attempt(engine, missing_tokens))
+                .then(|| prefill_attempt(engine, missing_tokens, request.parsed.has_media()))
         };
         let mut prefill = match comparison.assign(&engines, PRIORITY, begin_attempt) {
             Ok(prefill) => prefill,
@@ -101,13 +131,23 @@ impl PrefillRules {
         }
     }
 
-    /// Those of `engines` that can transfer KV cache to `decode`. vLLM and SGLang have different
-    /// protocols for that.
+    /// Those of `engines` that can transfer KV cache to `decode`. A sidecar may know further protocols.
     fn partners_of(&self, decode: &Arc<Engine>, engines: &[Arc<Engine>]) -> Vec<Arc<Engine>> {
         let is_partner = |engine: &&Arc<Engine>| {
-            let has_same_protocol = is_sglang(engine) == is_sglang(decode);
-            *engine != decode && (has_same_protocol || !self.transfers_kv)
+            if self.transfers_kv {
+                can_transfer(engine, decode)
+            } else {
+                *engine != decode
+            }
         };
         engines.iter().filter(is_partner).cloned().collect()
+    }
+}
+
+/// vLLM's NIXL connector refuses the blocks of another version, unless it is told not to check.
+fn prefer_same_version(engines: &mut Vec<Arc<Engine>>, decode: &Engine) {
+    let has_same_version = |engine: &Arc<Engine>| engine.has_version_of(decode);
+    if !is_sglang(decode) && engines.iter().any(has_same_version) {
+        engines.retain(has_same_version);
     }
 }

@@ -1,42 +1,79 @@
 //! Disaggregated prefill as a front end sees it: the prompt's way to a prefill engine.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use common_engine::EngineKind;
+use common_engine::{EngineKind, KvConnector};
+use router_cost::SentRequest;
 use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::Bootstrap;
 use tokio::time::Instant;
 
 use crate::Scorers;
-use crate::history::in_flight::InFlightGuard;
+use crate::history::in_flight::{InFlightGuard, InFlightTracker};
 use crate::history::memory::PendingPrefix;
 
-/// A prompt on its way to a prefill engine.
+/// A prompt on its way to a prefill engine. It counts as in flight there until this is dropped, so that
+/// a drain waits until the decode engine has read the blocks.
 pub struct Prefill {
     pub engine: Arc<Engine>,
     /// The number of the rank that the request names.
     pub rank: Option<u32>,
     /// Tokens that the engine has cached, unless that depends on a rank that it chooses.
     pub(crate) predicted: Option<u32>,
-    pub(crate) prompt_tokens: u32,
     /// The next best engines, each with its cached tokens.
-    pub(crate) fallbacks: VecDeque<(Arc<Engine>, Option<u32>)>,
+    pub(crate) fallbacks: Vec<(Arc<Engine>, Option<u32>)>,
+    pub(crate) in_flight: InFlightGuard,
     /// `None` once the prompt is computed.
-    pub(crate) pending: Option<(InFlightGuard, PendingPrefix)>,
+    pub(crate) pending_prefix: Option<PendingPrefix>,
     /// The attempt that the decision has begun, until the front end takes it.
     pub(crate) attempt: Option<Attempt>,
     pub(crate) rank_refused_at: Option<Instant>,
+    pub(crate) prompt: PrefillPrompt,
+}
+
+/// What a [`Prefill`] needs, whichever engine it goes to.
+#[derive(Clone)]
+pub(crate) struct PrefillPrompt {
+    pub(crate) tokens: u32,
+    pub(crate) has_media: bool,
+    pub(crate) in_flight: Arc<InFlightTracker>,
     pub(crate) scorers: Arc<Scorers>,
 }
 
 impl Prefill {
+    /// For a retry of a request to which the decision gave no prefill engine.
+    pub(super) fn unplanned(engine: &Arc<Engine>, prompt: PrefillPrompt) -> Self {
+        let sent = SentRequest {
+            prompt_tokens: prompt.tokens,
+            ..SentRequest::default()
+        };
+        let in_flight = prompt.in_flight.lock().send(engine, None, sent);
+
+        Self {
+            engine: Arc::clone(engine),
+            rank: None,
+            predicted: None,
+            fallbacks: Vec::new(),
+            in_flight,
+            pending_prefix: None,
+            attempt: None,
+            rank_refused_at: None,
+            prompt,
+        }
+    }
+
+    /// The decision's engines, best first.
+    pub(super) fn choices(&self) -> impl Iterator<Item = &Arc<Engine>> {
+        let fallbacks = self.fallbacks.iter().map(|(engine, _)| engine);
+        [&self.engine].into_iter().chain(fallbacks)
+    }
+
     /// Where SGLang's decode engine finds this engine.
     #[must_use]
     pub fn bootstrap(&self) -> Bootstrap {
         Bootstrap {
             host: self.engine.id.address.ip(),
-            port: self.engine.endpoint.bootstrap_port(),
+            port: self.engine.bootstrap_port(),
             rank: self.rank,
         }
     }
@@ -48,46 +85,33 @@ impl Prefill {
         }
 
         let cached_tokens = self.predicted.unwrap_or(0);
-        let missing_tokens = self.prompt_tokens.saturating_sub(cached_tokens);
-        prefill_attempt(&self.engine, missing_tokens)
+        let missing_tokens = self.prompt.tokens.saturating_sub(cached_tokens);
+        prefill_attempt(&self.engine, missing_tokens, self.prompt.has_media)
     }
 
-    /// The engine has refused the request, perhaps for its rank. False if it named none.
-    pub fn omit_rank(&mut self) -> bool {
-        if self.rank.is_none() {
-            return false;
-        }
-
-        self.move_to(Arc::clone(&self.engine), None);
+    /// The engine has refused the request, perhaps for its rank.
+    pub fn omit_rank(&mut self) {
+        self.move_to(&Arc::clone(&self.engine));
         self.rank_refused_at = Some(Instant::now());
-        true
     }
 
-    /// The engine has failed, and the next best one takes its place. False if there is none.
-    pub fn move_on(&mut self) -> bool {
-        while let Some((engine, predicted)) = self.fallbacks.pop_front() {
-            if engine.takes_requests() && !engine.is_down() {
-                self.move_to(engine, predicted);
-                return true;
-            }
-        }
-
-        if let Some((_, prefix)) = &self.pending {
+    /// No prefill engine is asked any more. The last one does not hold a prompt that it has not computed.
+    pub fn give_up(self) {
+        if let Some(prefix) = &self.pending_prefix {
             prefix.refused();
         }
-        false
     }
 
     /// The engine has computed the prompt. `is_now` says that it has just done so, so that the time
     /// tells its speed. Returns the tokens that it was predicted to have cached.
     pub fn computed(&mut self, is_now: bool) -> Option<u32> {
-        if let Some((mut in_flight, prefix)) = self.pending.take() {
-            if is_now {
-                in_flight.first_token();
-            } else {
-                in_flight.end_prefill();
-            }
-            prefix.confirm(&self.scorers);
+        if is_now {
+            self.in_flight.first_token();
+        } else {
+            self.in_flight.end_prefill();
+        }
+        if let Some(prefix) = self.pending_prefix.take() {
+            prefix.confirm(&self.prompt.scorers);
         }
 
         // A success without the rank shows that the rank caused the earlier refusal.
@@ -101,14 +125,17 @@ impl Prefill {
         self.predicted.take()
     }
 
-    fn move_to(&mut self, engine: Arc<Engine>, predicted: Option<u32>) {
-        if let Some((in_flight, prefix)) = &mut self.pending {
-            in_flight.move_to(&engine, predicted.unwrap_or(0));
-            prefix.move_to(&engine);
+    pub(super) fn move_to(&mut self, engine: &Arc<Engine>) {
+        let fallback = self.fallbacks.iter().find(|(known, _)| known == engine);
+        self.predicted = fallback.and_then(|(_, predicted)| *predicted);
+
+        self.in_flight.move_to(engine, self.predicted.unwrap_or(0));
+        if let Some(prefix) = &mut self.pending_prefix {
+            prefix.move_to(engine);
         }
 
-        self.engine = engine;
-        self.predicted = predicted;
+        self.engine = Arc::clone(engine);
+        self.attempt = None;
         self.rank = None;
         self.rank_refused_at = None;
     }
@@ -120,14 +147,30 @@ pub fn needs_prefill(engine: &Engine) -> bool {
     is_sglang(engine) && engine.endpoint.role() == Some("decode")
 }
 
+/// Whether `prefill` may be asked to compute a prompt for `decode`. vLLM and SGLang have different
+/// protocols for that.
+#[must_use]
+pub fn can_transfer(prefill: &Engine, decode: &Engine) -> bool {
+    prefill != decode
+        && is_sglang(prefill) == is_sglang(decode)
+        && !prefill.has_unlisted_role()
+        && !matches!(decode.connector(), KvConnector::Incompatible(_))
+        && prefill.may_be_asked_for_prefill()
+}
+
 pub(crate) fn is_sglang(engine: &Engine) -> bool {
     engine.kind() == Some(EngineKind::Sglang)
 }
 
 /// The answer of a prefill engine comes with its first token, as that of a stream does.
-pub(crate) fn prefill_attempt(engine: &Arc<Engine>, missing_tokens: u32) -> Attempt {
+pub(crate) fn prefill_attempt(
+    engine: &Arc<Engine>,
+    missing_tokens: u32,
+    has_media: bool,
+) -> Attempt {
     engine.attempt(Some(PromptSize {
         tokens: missing_tokens,
         is_streamed: true,
+        has_media,
     }))
 }

@@ -8,6 +8,7 @@ use router_monitor::Engine;
 use router_openai::{ApiPath, ModelNameRestorer, TransferBodies, parse_body};
 use serde_json::{Value, json};
 
+use super::PrefillPrompt;
 use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
 /// Tells an engine with several data-parallel ranks which one to use.
@@ -105,19 +106,41 @@ impl Routed {
     }
 }
 
-/// The engines from which the first choice gets KV cache.
+/// The engines from which the first choice gets KV cache. It may have none, where a retry may need one.
 pub struct Transfers {
     /// For the engine that computes the prompt.
     pub source: Option<P2pSource>,
     /// Only for a front end that sends the request to the prefill engine itself.
     pub prefill: Option<Prefill>,
     pub is_streamed: bool,
+    pub has_media: bool,
     /// As UTF-8, with the decision's changes.
     pub(crate) body: Bytes,
     pub(crate) path: ApiPath,
+    /// `None` if a sidecar sends prompts to prefill engines.
+    pub(crate) prompt: Option<PrefillPrompt>,
 }
 
 impl Transfers {
+    /// The decision's prefill engines, best first. `None` if a sidecar sends prompts to prefill engines.
+    #[must_use]
+    pub fn prefill_choices(&self) -> Option<Vec<Arc<Engine>>> {
+        let choices = self.prefill.iter().flat_map(Prefill::choices);
+        self.prompt.as_ref().map(|_| choices.cloned().collect())
+    }
+
+    /// Takes the request's [`Prefill`], moved to `engine`. `None` with a sidecar.
+    pub fn take_prefill_at(&mut self, engine: &Arc<Engine>) -> Option<Prefill> {
+        let Some(mut prefill) = self.prefill.take() else {
+            return Some(Prefill::unplanned(engine, self.prompt.clone()?));
+        };
+
+        if prefill.engine != *engine {
+            prefill.move_to(engine);
+        }
+        Some(prefill)
+    }
+
     /// `None` if the body is no JSON object.
     pub async fn bodies(&self) -> Option<TransferBodies> {
         let path = self.path;

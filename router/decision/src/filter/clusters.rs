@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use router_cost::Policy;
-use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Peer, Roster};
+use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, Roster};
 use router_openai::{Refused, RefusedKind, truncated};
 
 use super::rules;
 use crate::request::{Purpose, Requirements};
-use crate::{PickerSettings, REGIONS_HEADER};
+use crate::{PickerSettings, REGIONS_HEADER, needs_prefill};
 
 pub(super) struct ClusterFilter {
     monitor: Arc<Engines>,
@@ -60,6 +60,7 @@ impl ClusterFilter {
 
         let own_fitness = match &own_engines {
             _ if !may_stay || roster.engines.is_empty() => Fitness::Excluded,
+            Ok(engines) if lacks_prefill(engines, roster, requirements) => Fitness::Failing,
             Ok(engines) => fitness_of_own(engines, &requirements.model),
             Err(_) => Fitness::Failing,
         };
@@ -133,6 +134,12 @@ impl ClusterFilter {
     }
 }
 
+/// Whether all of `engines` need a prefill engine, and those of the pool are down.
+fn lacks_prefill(engines: &[&Arc<Engine>], roster: &Roster, requirements: &Requirements) -> bool {
+    let may_prefill = |engine: &Arc<Engine>| rules::may_prefill(engine, requirements);
+    engines.iter().all(|engine| needs_prefill(engine)) && !roster.prefill.iter().any(may_prefill)
+}
+
 fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
     let serving = engines
         .iter()
@@ -166,6 +173,7 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
 
     match peer.health_tier() {
         _ if lacks_model => Fitness::Unlisted,
+        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_open()) => Fitness::Failing,
         HealthTier::Healthy if names_model && !load.is_full(limits) => Fitness::Serves,
         HealthTier::Healthy | HealthTier::Doubted => Fitness::IfNeeded,
         HealthTier::LastResort | HealthTier::Excluded => Fitness::Failing,

@@ -77,9 +77,14 @@ pub(super) fn last_resort_prefill_engines<'a>(
     roster: &'a Roster,
     requirements: &Requirements,
 ) -> Vec<&'a Arc<Engine>> {
-    let mut eligible = permitted(&roster.prefill, requirements);
-    eligible.retain(|engine| !engine.is_down() && !lacks(engine, &requirements.model));
-    eligible
+    let engines = roster.prefill.iter();
+    engines
+        .filter(|engine| may_prefill(engine, requirements))
+        .collect()
+}
+
+pub(super) fn may_prefill(engine: &Engine, requirements: &Requirements) -> bool {
+    requirements.permits(engine) && !engine.is_down() && !lacks(engine, &requirements.model)
 }
 
 /// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.

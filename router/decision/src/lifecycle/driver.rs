@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, Outcome, PromptSize};
+use router_monitor::{
+    Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptSize, TransferKind,
+};
 
 use super::Committed;
-use super::machine::{Effect, Machine};
-use super::observer::{Explanation, RequestEvent, ResponseObserver};
+use super::machine::{Effect, Ending, Machine};
+use super::observer::{End, Explanation, RequestEvent, ResponseObserver};
 use super::prediction::{FetchTokens, Prediction, PrefillTokens};
 use super::summary::Summary;
 use crate::history::in_flight::InFlightGuard;
@@ -40,6 +42,8 @@ struct Request {
     prefill: Option<Prefill>,
     /// `None` if the engine's model does not compute the request, or the front end took the attempt.
     attempt: Option<Attempt>,
+    has_progressed: bool,
+    expected_transfer: Option<ExpectedTransfer>,
     _tenant_permit: Option<TenantPermit>,
 }
 
@@ -83,6 +87,8 @@ impl Driver {
             pending_prefix: Some(committed.pending_prefix),
             prefill: committed.prefill,
             attempt: committed.attempt,
+            has_progressed: false,
+            expected_transfer: committed.expected_transfer,
             _tenant_permit: committed.tenant_permit,
         };
 
@@ -158,6 +164,7 @@ impl Request {
                 }
             }
             Effect::ForgetTransfer => self.forget_transfer(),
+            Effect::ExpectTransferFrom(prefill) => self.expect_transfer_from(prefill),
             Effect::NotePrefilled { predicted, cached } => {
                 self.prediction.at_prefill = Some(PrefillTokens { predicted, cached });
                 self.in_flight.prefilled_elsewhere();
@@ -165,12 +172,12 @@ impl Request {
 
             Effect::EnsureAttempt => self.ensure_attempt(),
             Effect::ReplaceAttempt(prompt) => self.attempt = Some(self.engine.attempt(prompt)),
-            Effect::AttemptProgressed => self.with_attempt(Attempt::progressed),
+            Effect::AttemptProgressed => self.attempt_progressed(),
             Effect::AnswerEnded { is_whole } => {
                 self.with_attempt(|attempt| attempt.answer_ended(is_whole));
             }
             Effect::EndAttempt(outcome) => self.with_attempt(|attempt| attempt.end(outcome)),
-            Effect::FailAttempt => self.fail_attempt(),
+            Effect::FailAttempt(status) => self.fail_attempt(status),
             Effect::CheckEngine => self.engine.check_soon(),
             Effect::AcceptRank => self.engine.rank_accepted(),
             Effect::RefuseUnprovenRank => {
@@ -192,7 +199,10 @@ impl Request {
                 self.prefill = None;
             }
 
-            Effect::Count(ending) => self.summary.count(ending, &self.engine, &self.prediction),
+            Effect::Count(ending) => {
+                self.summary.count(ending, &self.engine, &self.prediction);
+                self.judge_transfer(ending);
+            }
             Effect::Report(ending) => {
                 self.summary
                     .report(ending, &self.engine, &self.prediction, &self.scorers);
@@ -210,6 +220,7 @@ impl Request {
         // Only the first choice is told of the P2P source.
         if *engine != self.engine {
             self.prediction.fetch = None;
+            self.expected_transfer = None;
         }
 
         self.engine = Arc::clone(engine);
@@ -223,6 +234,7 @@ impl Request {
 
     fn forget_transfer(&mut self) {
         self.forget_prefill();
+        self.expected_transfer = None;
 
         // The prediction included the tokens of the fetch.
         if self.prediction.fetch.is_some() {
@@ -243,13 +255,57 @@ impl Request {
         }
     }
 
-    fn fail_attempt(&mut self) {
-        let outcome = if self.engine.is_secondary_model(&self.summary.model) {
+    fn expect_transfer_from(&mut self, prefill: &Arc<Engine>) {
+        let held_tokens = self.prediction.reusable_at(&self.engine).unwrap_or(0);
+        self.expected_transfer = Some(ExpectedTransfer::new(
+            TransferKind::Prefill,
+            prefill,
+            &self.engine,
+            held_tokens,
+            self.prompt_tokens.saturating_sub(held_tokens),
+        ));
+    }
+
+    fn judge_transfer(&mut self, ending: Ending) {
+        let is_served = ending.status == Some(200) && ending.end == End::Complete;
+        if let Some(transfer) = self.expected_transfer.take()
+            && is_served
+            && self.attempt.is_some()
+        {
+            transfer.served(self.prediction.cached(ending.usage));
+        }
+    }
+
+    fn fail_attempt(&mut self, status: u16) {
+        let Some(attempt) = &mut self.attempt else {
+            return;
+        };
+        let model = &self.summary.model;
+
+        let outcome = if self.engine.is_busy_by(status, model) {
+            Outcome::Busy
+        } else if let Some(path) = Path::to_peer(&self.engine, model) {
+            path.failed(PathFault::Status(status), Outcome::Failed);
+            Outcome::Unknown
+        } else if self.engine.is_secondary_model(model) {
             Outcome::Unknown
         } else {
             Outcome::Failed
         };
-        self.with_attempt(|attempt| attempt.end(outcome));
+        attempt.end(outcome);
+    }
+
+    fn attempt_progressed(&mut self) {
+        let Some(attempt) = &mut self.attempt else {
+            return;
+        };
+        attempt.progressed();
+
+        if !std::mem::replace(&mut self.has_progressed, true)
+            && let Some(path) = Path::to_peer(&self.engine, &self.summary.model)
+        {
+            path.worked();
+        }
     }
 
     fn note_first_token(&mut self) {

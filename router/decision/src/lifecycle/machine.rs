@@ -54,6 +54,8 @@ pub(super) enum Effect<'a> {
     ForgetOptionalPrefill,
     /// Forgets the prefill engine and the P2P source. The engine computes the prompt itself.
     ForgetTransfer,
+    /// The engine's cached tokens will show whether it has got this prefill engine's blocks.
+    ExpectTransferFrom(&'a Arc<Engine>),
     NotePrefilled {
         predicted: Option<u32>,
         cached: Option<u64>,
@@ -68,8 +70,8 @@ pub(super) enum Effect<'a> {
     },
     /// Only an attempt's first outcome counts.
     EndAttempt(Outcome),
-    /// Ends the attempt as failed, unless only a secondary model of the engine has failed.
-    FailAttempt,
+    /// Ends the attempt as failed, unless the status means busy or only one of its models has failed.
+    FailAttempt(u16),
     /// Has the monitor ask for the engine's models and health.
     CheckEngine,
     AcceptRank,
@@ -88,7 +90,7 @@ pub(super) enum Effect<'a> {
     /// The engine will not compute the prompt.
     WithdrawPrompt,
 
-    /// Updates the metrics, and writes the log line.
+    /// Updates the metrics, writes the log line, and judges an expected transfer.
     Count(Ending),
     /// Tells the scorers.
     Report(Ending),
@@ -149,6 +151,7 @@ impl Machine {
                 emit(Effect::NotePrefilled { predicted, cached });
             }
             RequestEvent::TransferDropped => emit(Effect::ForgetTransfer),
+            RequestEvent::PrefilledUnannounced(engine) => emit(Effect::ExpectTransferFrom(engine)),
 
             RequestEvent::Responded(status) => self.responded(status, emit),
             RequestEvent::Progressed => self.progressed(emit),
@@ -223,7 +226,7 @@ impl Machine {
             429 => {
                 emit(Effect::DoubtPrefixes);
                 emit(Effect::WithdrawPrompt);
-                emit(Effect::EndAttempt(Outcome::Unknown));
+                emit(Effect::EndAttempt(Outcome::Busy));
             }
             // The request is at fault, so its next turn would fail at any engine.
             400..500 => {
@@ -233,7 +236,7 @@ impl Machine {
             500.. => {
                 emit(Effect::DoubtPrefixes);
                 emit(Effect::WithdrawPrompt);
-                emit(Effect::FailAttempt);
+                emit(Effect::FailAttempt(status));
                 emit(Effect::CheckEngine);
             }
         }

@@ -65,6 +65,9 @@ pub enum RequestEvent<'a> {
     },
     /// No other engine helps with the prompt after all.
     TransferDropped,
+    /// This prefill engine has computed the prompt, and has not said where its blocks are. The current
+    /// engine may find them in a shared store.
+    PrefilledUnannounced(&'a Arc<Engine>),
 
     /// The response has begun with this status, or its stream has had an error with this status.
     Responded(u16),

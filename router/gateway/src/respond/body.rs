@@ -206,9 +206,11 @@ impl PassingBody {
             return Poll::Pending;
         }
 
+        // A stream outlasts a short silence of its link, also one that begins during a long prefill.
+        let engine = &self.upstream.engine;
         if let Some(events) = &mut self.events
             && limit < self.silence_timeout
-            && !self.upstream.engine.is_lost()
+            && !(engine.is_lost() && engine.unheard_for() >= events.interval * 2 / 3)
         {
             events.comment_after += events.interval;
             if events.is_between_events() {

@@ -1,29 +1,167 @@
-//! Finds engines for a request beyond those that the decision named.
+//! Finds a request's paths: those of the decision's engines, and then those of spare ones.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::iter::once_with;
 use std::sync::Arc;
 
 use http::header::AUTHORIZATION;
+use router_decision::{Transfers, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier};
 
-use super::Sender;
+use super::tries::{Destination, Help, Standing};
+use super::{EnginePath, Sender};
 use crate::subset::allows;
 
 /// The most engines that one search for candidates returns.
 const CANDIDATES_MAX: usize = 16;
 
-type Candidates = VecDeque<Arc<Engine>>;
+type Candidates = Vec<Arc<Engine>>;
 
 impl Sender<'_> {
-    /// The engines that may have the model, for a request that has run out of candidates.
-    pub(super) fn spares(&self, worst_tier: HealthTier) -> Candidates {
-        self.untried(worst_tier, |engine| self.lists_model(engine) != Some(false))
+    /// The path that the decision has chosen.
+    pub(super) fn planned_path(&self, transfers: Option<&Transfers>) -> Option<EnginePath> {
+        let engine = Arc::clone(self.routed.endpoints.first()?);
+        let helper = transfers.and_then(|transfers| match &transfers.prefill {
+            Some(prefill) => Some((prefill_help(&engine), Arc::clone(&prefill.engine))),
+            None => Some((
+                Help::P2pSource,
+                Arc::clone(&transfers.source.as_ref()?.engine),
+            )),
+        });
+        Some(EnginePath { engine, helper })
+    }
+
+    /// Takes the best path that is left.
+    pub(super) fn other_path(&self) -> Option<EnginePath> {
+        let path = self
+            .tries
+            .choose(self.candidates(self.tries.spares_tier()))?;
+
+        self.gateway.stats.sent_elsewhere.inc();
+        if let Some(monitored) = path.monitored(&self.routed.model) {
+            monitored.taken();
+        }
+        Some(path)
+    }
+
+    /// Whether a request that has timed out at `engine` has somewhere to go, here or in the cluster
+    /// where it entered.
+    pub(super) fn can_leave(&self, engine: &Arc<Engine>) -> bool {
+        self.request.has_fallback_elsewhere()
+            || self.has_next_try(|path| path.parts().all(|part| part != engine))
+    }
+
+    /// Whether the request could go on outside of this peer.
+    pub(super) fn has_fallback_for(&self, peer: &Arc<Engine>) -> bool {
+        self.has_next_try(|path| path.engine.cluster() != peer.cluster())
+    }
+
+    pub(super) fn can_send_to(&self, engine: &Engine) -> bool {
+        let may_cross = self.routed.cluster_hop.is_some();
+        let is_unsupported = self.unsupported.is_some() && needs_prefill(engine);
+
+        engine.takes_requests()
+            && !engine.is_lost()
+            && !is_unsupported
+            && (engine.peer().is_none() || may_cross)
+    }
+
+    /// Replaces the decision's engines by those that may serve what `refuser` has refused with `status`.
+    pub(super) async fn find_better_than(&mut self, refuser: Arc<Engine>, status: u16) {
+        self.list_models_if_doubted(&refuser, status).await;
+        self.refusers.push(Arc::clone(&refuser));
+        self.routed.endpoints = self.better_than(&refuser, status);
+    }
+
+    fn has_next_try(&self, fits: impl Fn(&EnginePath) -> bool) -> bool {
+        let mut candidates = self.candidates(Some(HealthTier::Doubted));
+        !self.tries.is_last_try()
+            && candidates.any(|(path, standing)| {
+                standing < Standing::Avoided && self.tries.permits(&path) && fits(&path)
+            })
+    }
+
+    /// The best paths come first. The pool is searched for spares only if the caller reads that far.
+    fn candidates(
+        &self,
+        spares_tier: Option<HealthTier>,
+    ) -> impl Iterator<Item = (EnginePath, Standing)> {
+        let may_have_model = |engine: &Engine| self.lists_model(engine) != Some(false);
+        let spares = spares_tier
+            .into_iter()
+            .flat_map(move |worst_tier| self.untried(worst_tier, may_have_model));
+
+        let engines = self.routed.endpoints.iter().cloned().chain(spares);
+        engines
+            .filter(|engine| self.can_send_to(engine) && !self.tries.is_ruled_out(engine))
+            .flat_map(|engine| self.paths_to(engine))
+            .map(|path| {
+                let standing = self.standing_of(&path);
+                (path, standing)
+            })
+    }
+
+    /// SGLang's decode engine takes any prefill engine. A vLLM gets only those that the decision has
+    /// chosen for it, and can do without.
+    fn paths_to(&self, engine: Arc<Engine>) -> impl Iterator<Item = EnginePath> {
+        let is_needed = self.prefill_choices.is_some() && needs_prefill(&engine);
+        let is_planned = self.has_planned_transfer && self.tries.is_first_choice(&engine);
+        let plain = (!is_needed).then(|| EnginePath::plain(Arc::clone(&engine)));
+
+        let chosen = self
+            .prefill_choices
+            .as_ref()
+            .filter(|_| is_needed || is_planned);
+        let spares = once_with(move || is_needed.then(|| self.spare_prefill_engines()));
+        let prefill_engines = chosen
+            .into_iter()
+            .flatten()
+            .cloned()
+            .chain(spares.flatten().flatten());
+
+        let with_prefill = prefill_engines.filter_map(move |prefill| {
+            let is_usable =
+                prefill.takes_requests() && !prefill.is_down() && can_transfer(&prefill, &engine);
+            is_usable.then(|| EnginePath {
+                helper: Some((prefill_help(&engine), prefill)),
+                engine: Arc::clone(&engine),
+            })
+        });
+        with_prefill.chain(plain)
+    }
+
+    fn spare_prefill_engines(&self) -> Candidates {
+        let roster = self.gateway.engines.current();
+        healthiest(roster.prefill.iter().filter(|engine| {
+            self.routed.requirements.permits(engine) && self.lists_model(engine) != Some(false)
+        }))
+    }
+
+    fn standing_of(&self, path: &EnginePath) -> Standing {
+        let model = &self.routed.model;
+        let is_closed = path.monitored(model).is_some_and(|path| !path.is_open());
+        let is_peer_without_engine = path.engine.peer().is_some()
+            && path
+                .engine
+                .mean_load(model)
+                .is_none_or(|load| load.ranks == 0);
+        if is_closed || is_peer_without_engine {
+            return Standing::Avoided;
+        }
+
+        let standing = |engine: &Arc<Engine>| match engine.health_tier() {
+            HealthTier::Healthy if !engine.is_half_open() => Standing::Good,
+            HealthTier::Healthy | HealthTier::Doubted => Standing::Doubted,
+            HealthTier::LastResort | HealthTier::Excluded => Standing::Avoided,
+        };
+        path.parts()
+            .map(standing)
+            .fold(Standing::Good, Standing::max)
     }
 
     /// Has the engines list their models if the refusal may mean that the model has moved. That is
     /// work for every engine, so a request causes it at most once.
-    pub(super) async fn list_models_if_doubted(&mut self, refuser: &Engine, status: u16) {
+    async fn list_models_if_doubted(&mut self, refuser: &Engine, status: u16) {
         refuser.refused_model(&self.routed.model);
 
         let is_doubted = status == 404
@@ -38,7 +176,7 @@ impl Sender<'_> {
     }
 
     /// The engines that may serve what `refuser` has refused with `status`, best first.
-    pub(super) fn better_than(&self, refuser: &Engine, status: u16) -> Candidates {
+    fn better_than(&self, refuser: &Engine, status: u16) -> Candidates {
         let refuser_has_model = self.lists_model(refuser) == Some(true);
 
         if status != 400 || !refuser_has_model {
@@ -59,7 +197,7 @@ impl Sender<'_> {
     /// An engine with another base model may load the requested name on demand.
     fn with_other_base_model(&self) -> Candidates {
         let base_model = |engine: &Engine| Some(engine.models()?.base_models().next()?.id.clone());
-        let tried_models = Vec::from_iter(self.tried.iter().map(|engine| base_model(engine)));
+        let tried_models = Vec::from_iter(self.refusers.iter().map(|engine| base_model(engine)));
 
         self.untried(HealthTier::Doubted, |engine| {
             !tried_models.contains(&base_model(engine))
@@ -77,40 +215,20 @@ impl Sender<'_> {
             engine.context(model) > Some(refused_context)
                 && self.lists_model(engine) == self.lists_model(refuser)
         });
-        longer
-            .make_contiguous()
-            .sort_by_key(|engine| Reverse(engine.context(model)));
+        longer.sort_by_key(|engine| Reverse(engine.context(model)));
         longer
     }
 
-    /// Whether a request that has timed out at `current` has somewhere to go.
-    pub(super) fn has_healthy_alternative(&self, current: &Arc<Engine>) -> bool {
-        let roster = self.gateway.engines.current();
-        roster.destinations().any(|engine| {
-            engine != current
-                && self.may_use(engine)
-                && engine.cause().is_none()
-                && engine.lists(&self.routed.model) != Some(false)
-        })
-    }
-
-    /// Untried engines of `worst_tier` or better. They are ordered by health tier, with peers last
-    /// in each tier, and otherwise by chance.
+    /// The engines of `worst_tier` or better that no try has ruled out.
     fn untried(&self, worst_tier: HealthTier, fits: impl Fn(&Engine) -> bool) -> Candidates {
         let roster = self.gateway.engines.current();
-        let mut engines = Vec::from_iter(roster.destinations().filter(|engine| {
+        healthiest(roster.destinations().filter(|engine| {
             self.may_use(engine)
+                && self.can_send_to(engine)
                 && engine.health_tier() <= worst_tier
-                && !self.tried.contains(engine)
+                && !self.tries.is_ruled_out(engine)
                 && fits(engine)
-        }));
-
-        engines.sort_by_cached_key(|engine| {
-            let is_peer = engine.peer().is_some();
-            (engine.health_tier(), is_peer, rand::random::<u32>())
-        });
-        engines.truncate(CANDIDATES_MAX);
-        engines.into_iter().map(Arc::clone).collect()
+        }))
     }
 
     fn may_use(&self, engine: &Engine) -> bool {
@@ -125,5 +243,24 @@ impl Sender<'_> {
             return None;
         }
         engine.lists(&self.routed.model)
+    }
+}
+
+/// Orders engines by health tier, with peers last in each tier, and otherwise by chance.
+fn healthiest<'e>(engines: impl Iterator<Item = &'e Arc<Engine>>) -> Candidates {
+    let mut engines = Vec::from_iter(engines);
+    engines.sort_by_cached_key(|engine| {
+        let is_peer = engine.peer().is_some();
+        (engine.health_tier(), is_peer, rand::random::<u32>())
+    });
+
+    engines.into_iter().take(CANDIDATES_MAX).cloned().collect()
+}
+
+fn prefill_help(decode: &Engine) -> Help {
+    if needs_prefill(decode) {
+        Help::NeededPrefill
+    } else {
+        Help::Prefill
     }
 }

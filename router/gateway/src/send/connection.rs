@@ -34,8 +34,8 @@ pub(crate) enum EngineError {
     Silent(Duration),
     #[error("the engine is stalled or silent")]
     TimedOut,
-    #[error("no prefill engine works")]
-    NoPrefill,
+    #[error("no KV transfer: {0}")]
+    TransferWithdrawn(&'static str),
     #[error(transparent)]
     TooLongToJoin(#[from] TooLongToJoin),
 }

@@ -4,10 +4,11 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use router_decision::{KnownClient, REGIONS_HEADER};
 use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, Peer};
+use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
 use super::request::EngineRequest;
+use super::tries::Origin;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::gateway::Gateway;
@@ -15,6 +16,14 @@ use crate::gateway::Gateway;
 /// Names the cluster in its answers to a peer. An error without this header comes from a proxy on the
 /// way.
 pub(crate) const CLUSTER_HEADER: &str = "x-kvatlas-cluster";
+
+/// In answers to a peer: the number of this cluster's engines that have received the request. A refusal
+/// with 0 is the gateway's own.
+pub(crate) const REACHED_HEADER: &str = "x-kvatlas-reached";
+
+/// `true` if the cluster where a request entered has another path for it, and so prefers a failure to
+/// a wait at a stalled engine.
+pub(super) const FALLBACK_HEADER: &str = "x-kvatlas-fallback";
 
 /// The models that a request's key allowed in the cluster where it entered.
 pub(super) const MODELS_HEADER: &str = "x-kvatlas-models";
@@ -40,6 +49,22 @@ pub(crate) fn allowed_clusters(
         clusters.confine(regions.as_bytes());
     }
     clusters
+}
+
+/// Who has given the answer with these headers.
+pub(super) fn origin_of(engine: &Engine, headers: &HeaderMap) -> Origin {
+    if engine.peer().is_none() {
+        Origin::Engine
+    } else if headers.contains_key(CLUSTER_HEADER) {
+        let reached = number_in(headers, REACHED_HEADER);
+        Origin::Peer { reached }
+    } else {
+        Origin::Proxy
+    }
+}
+
+fn number_in(headers: &HeaderMap, name: &str) -> Option<usize> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 impl EngineRequest {
@@ -73,11 +98,15 @@ impl EngineRequest {
         key.client.behind_peer(value)
     }
 
-    /// The number of engines that the request has reached in the cluster where it entered.
+    /// The number of engines that the request has reached, or may still reach, in the cluster where it
+    /// entered.
     pub(super) fn reached_elsewhere(&self) -> usize {
-        let hop = self.headers.get(HOP_HEADER);
-        let reached = hop.and_then(|hop| hop.to_str().ok()?.parse().ok());
-        reached.unwrap_or(0)
+        number_in(&self.headers, HOP_HEADER).unwrap_or(0)
+    }
+
+    pub(super) fn has_fallback_elsewhere(&self) -> bool {
+        let fallback = self.headers.get(FALLBACK_HEADER);
+        self.clusters.has_crossed && fallback.is_some_and(|value| value == "true")
     }
 }
 

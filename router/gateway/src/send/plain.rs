@@ -1,52 +1,50 @@
 //! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_engine::EngineKind;
 use http::Request;
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::EngineError;
-use super::peers::MODELS_HEADER;
-use super::tries::Try;
-use super::{Answered, Sender};
+use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
+use super::{Answered, EngineTry, Sender};
 
 /// How often a waiting request asks whether it has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Sender<'_> {
-    pub(super) async fn send_plain(&mut self, current: &Try<Arc<Engine>>) -> Answered {
-        self.report_sending(current);
+/// The silence of a link that a request outlasts if it has nowhere else to go: before it is sent, and
+/// while the peer has it.
+const SILENCE_BEFORE_SENDING_MAX: Duration = Duration::from_secs(15);
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-        tokio::select! {
-            biased;
-            answered = self.answer_to(current) => answered,
-            error = self.until_given_up(&current.engine) => Err(error),
-        }
+/// How often a request that waits for a silent peer looks whether the peer is heard.
+const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Sender<'_> {
+    pub(super) async fn send_plain(&mut self, current: &EngineTry) -> Answered {
+        self.report_sending(current);
+        let answer = self.answer_to(current);
+        self.unless_given_up(&current.path.engine, answer).await
     }
 
-    pub(super) fn report_sending(&mut self, current: &Try<Arc<Engine>>) {
+    pub(super) fn report_sending(&mut self, current: &EngineTry) {
         self.routed.observer.on(RequestEvent::Sending {
-            engine: &current.engine,
+            engine: &current.path.engine,
             names_rank: current.names_rank,
         });
     }
 
-    async fn answer_to(&self, current: &Try<Arc<Engine>>) -> Answered {
-        let engine = &current.engine;
+    async fn answer_to(&self, current: &EngineTry) -> Answered {
+        let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
-        // vLLM refuses a stream with status 200 and an error as the first event, and a peer may be
-        // lost between its head and its first token. Where that is likely, the client's answer waits
-        // for the first event.
-        let awaits_first_event = engine.has_trouble()
-            || (current.names_rank && !engine.accepts_ranks())
-            || engine.peer().is_some();
+        let first_event_timeout = self.first_event_timeout(current);
 
         let upstream = self.gateway.upstreams.of(engine);
         let mut answer = if self.routed.is_single_use {
@@ -57,9 +55,9 @@ impl Sender<'_> {
         };
 
         let mut status = answer.response.status().as_u16();
-        if awaits_first_event
+        if let Some(limit) = first_event_timeout
             && status == 200
-            && let Ok(opening) = timeout(settings.comment_interval, answer.read_opening()).await
+            && let Ok(opening) = timeout(limit, answer.read_opening()).await
             && let Some(error_status) = opening?
         {
             status = error_status;
@@ -67,15 +65,44 @@ impl Sender<'_> {
         Ok((answer, status))
     }
 
-    fn plain_request(&self, current: &Try<Arc<Engine>>) -> Request<Full<Bytes>> {
-        let engine = &current.engine;
+    /// How long the client's answer waits for a stream's first event, which may be a refusal. `None`
+    /// where a refusal is unlikely and the wait would delay the head.
+    fn first_event_timeout(&self, current: &EngineTry) -> Option<Duration> {
+        let engine = &current.path.engine;
+        let settings = &self.gateway.settings;
+
+        // A probe must stay free to leave, however long its prompt may take.
+        if engine.is_half_open() && self.can_leave(engine) {
+            return Some(settings.silence_timeout);
+        }
+
+        // SGLang sends its head with the first event, and a peer that has sent this request waits for it.
+        let costs_nothing =
+            engine.kind() == Some(EngineKind::Sglang) || self.request.clusters.has_crossed;
+        // A link may be lost between a peer's head and its first token.
+        let is_likely = engine.has_trouble()
+            || engine.has_refused_lately()
+            || self.suspects.has_path_to(engine)
+            || (current.names_rank && !engine.accepts_ranks())
+            || engine.peer().is_some();
+
+        (costs_nothing || is_likely).then_some(settings.comment_interval)
+    }
+
+    fn plain_request(&self, current: &EngineTry) -> Request<Full<Bytes>> {
+        let engine = &current.path.engine;
         let names_helpers = current.is_first_choice || needs_prefill(engine);
         let mut request = self
             .request
             .build(&self.changes, names_helpers, current.names_rank);
 
         if let (Some(peer), Some(cluster_hop)) = (engine.peer(), &self.routed.cluster_hop) {
-            let mut added = cluster_hop.headers(peer, self.tries.reached());
+            // The peer must leave one try for the fallback.
+            let has_fallback = self.has_fallback_for(engine);
+            let kept_tries = if has_fallback { 1 } else { 0 };
+
+            let mut added = cluster_hop.headers(peer, self.tries.reached() + kept_tries);
+            added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, models.clone()));
             }
@@ -84,20 +111,51 @@ impl Sender<'_> {
         request
     }
 
-    /// Completes when the engine is lost, or when the request has timed out and can go elsewhere.
-    async fn until_given_up(&self, engine: &Arc<Engine>) -> EngineError {
-        loop {
-            sleep(TIMEOUT_CHECK_INTERVAL).await;
+    /// Stops waiting for `answer` when the engine is lost or the request has timed out, if the request
+    /// can go elsewhere.
+    pub(super) async fn unless_given_up(
+        &self,
+        engine: &Arc<Engine>,
+        answer: impl Future<Output = Answered>,
+    ) -> Answered {
+        let given_up = async {
+            loop {
+                sleep(TIMEOUT_CHECK_INTERVAL).await;
 
-            if engine.is_lost() {
-                return EngineError::Connect(ErrorKind::TimedOut.into());
+                let is_lost_for_good = engine.is_lost() && engine.unheard_for() >= SILENCE_MAX;
+                let is_overdue = engine.is_lost() || self.routed.observer.has_timed_out();
+                if is_lost_for_good || (is_overdue && self.can_leave(engine)) {
+                    return;
+                }
             }
-            if !self.tries.is_last_try()
-                && self.routed.observer.has_timed_out()
-                && self.has_healthy_alternative(engine)
-            {
-                return EngineError::TimedOut;
+        };
+
+        tokio::select! {
+            biased;
+            answered = answer => answered,
+            () = given_up => Err(EngineError::TimedOut),
+        }
+    }
+
+    /// For a request that has reached nobody: waits until one of its peers is heard again, unless all
+    /// of them refuse connections or have been silent for long.
+    pub(super) async fn peer_after_silence(&self) -> Option<Arc<Engine>> {
+        let began = Instant::now();
+        let may_return = |engine: &&Arc<Engine>| {
+            engine
+                .peer()
+                .is_some_and(|peer| !peer.refuses_connections())
+                && engine.takes_requests()
+                && engine.unheard_for() < SILENCE_BEFORE_SENDING_MAX
+        };
+
+        loop {
+            let mut peers = self.routed.endpoints.iter().filter(may_return).peekable();
+            peers.peek()?;
+            if let Some(heard) = peers.find(|peer| peer.unheard_for() < began.elapsed()) {
+                return Some(Arc::clone(heard));
             }
+            sleep(HEARD_CHECK_INTERVAL).await;
         }
     }
 }

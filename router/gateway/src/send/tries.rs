@@ -1,44 +1,72 @@
-//! The rules for a request's next try, as a state machine: events in, effects out.
+//! The rules for a request's next try. No I/O and no clock.
 //!
-//! | what happens | then |
-//! |---|---|
-//! | the connection is refused | the next engine |
-//! | it ends without an answer; 429, 503; another 5xx for a model | the next engine; the last such answer passes |
-//! | 401 for the gateway's own key | the same |
-//! | 400 or 422 with a rank that the decision named | the same engine without the rank |
-//! | 404, 405; 400 for a model that the engine does not list | an engine that lists the model now |
-//! | 400 | an engine with a longer context |
-//! | silence | the next engine if the request has timed out; otherwise the engine may still compute |
-//! | a peer is lost before the first token | the next engine |
-//! | 5xx from a peer's gateway, except 503 | it passes: the peer has tried its engines |
-//! | a prefill engine fails | the next prefill engine |
-//! | a request with a KV transfer fails | the same engine gets the plain body |
+//! A try takes a path: an engine or a peer, perhaps with a helper that has the prompt's KV cache. A
+//! failure rules a part of the path out, or makes its parts suspect. The next try takes the path with
+//! the least suspicion.
 //!
-//! Each engine is tried once, and [`REACHED_MAX`] in all. Prefill engines that fail count too. A
-//! request with a client's own KV transfer is sent only once.
+//! | what happens | the part | then |
+//! |---|---|---|
+//! | no connection, no answer, 5xx, busy, 401 for the gateway's key | that engine is ruled out | another path |
+//! | a peer's gateway answers so, or refuses by its own settings | that cluster is ruled out | another path |
+//! | 5xx or no answer from SGLang's pair | both engines are suspect | another path |
+//! | a transfer to vLLM fails | the helper is left out | the same engine gets the plain body |
+//! | 400 or 422 with a rank that the decision named | the rank is left out | the same path |
+//! | 400, 404, 405 | that engine is ruled out | an engine that lists the model, or has a longer context |
+//! | silence for as long as the settings allow | | the request ends, because the engine may still compute |
+//!
+//! A request reaches at most [`REACHED_MAX`] engines in all clusters, where a pair counts as one.
 
-use std::collections::VecDeque;
-use std::mem;
+mod report;
+
 use std::time::Duration;
 
-use router_monitor::{HealthTier, Outcome};
+use router_monitor::{HealthTier, Outcome, PathFault};
 
-/// The most engines that one request reaches. A request that crashes engines must not reach all of
-/// them.
+use report::Meaning;
+pub(super) use report::{Failure, Origin, Reply, Report, Side};
+
+/// A request that crashes engines must not reach all of them.
 const REACHED_MAX: usize = 3;
 
-/// The tries of one request. `E` names an engine.
-pub(super) struct Tries<E> {
-    state: State<E>,
-    request: RequestFacts,
-    first_choice: Option<E>,
-    candidates: VecDeque<E>,
-    has_asked_for_spares: bool,
-    /// The number of engines that have received the request.
-    reached: usize,
-    reached_at_start: usize,
-    /// The status of the last answer, which the client gets unless a better one comes.
-    kept_status: Option<u16>,
+/// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the
+/// failed path. [`Standing`] is on the same scale.
+const REPORTER: u32 = 2;
+const BYSTANDER: u32 = 1;
+
+/// An engine, or one address of a peer.
+pub(super) trait Destination: Clone + PartialEq {
+    /// The name of the peer.
+    fn cluster(&self) -> Option<&str>;
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct TryPath<E> {
+    pub(super) engine: E,
+    pub(super) helper: Option<(Help, E)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Help {
+    /// SGLang's prefill engine, without which its decode engine cannot answer.
+    NeededPrefill,
+    Prefill,
+    P2pSource,
+}
+
+/// What other requests have shown of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    Good = 0,
+    /// One of its engines is doubted, or due for a half-open probe.
+    Doubted = 3,
+    Avoided = 6,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Try<E> {
+    pub(super) path: TryPath<E>,
+    pub(super) is_first_choice: bool,
+    pub(super) names_rank: bool,
 }
 
 /// What the rules need to know of a request.
@@ -49,138 +77,99 @@ pub(super) struct RequestFacts {
     pub(super) names_rank: bool,
     /// The body has a client's own KV transfer.
     pub(super) is_single_use: bool,
-    /// The number of engines that the request has reached in another cluster.
+    /// The engines that the request has reached, or may still reach, in another cluster.
     pub(super) reached_elsewhere: usize,
 }
 
-enum State<E> {
-    /// The driver looks for candidates.
-    Searching,
-    Sending(Try<E>),
-    /// The engine has refused the request with a rank, and gets it again without.
-    Repeating(Try<E>),
-    Done,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Try<E> {
-    pub(super) engine: E,
-    pub(super) is_first_choice: bool,
-    pub(super) names_rank: bool,
-}
-
-pub(super) enum Event<E> {
-    /// The engines to try, best first. They replace the earlier candidates.
-    Candidates(VecDeque<E>),
-    /// The engine of the try cannot take a request now, and got none.
-    Skipped,
-    Tried(TryResult),
-}
-
-pub(super) type TryResult = Result<Reply, Failure>;
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Reply {
-    /// The status of the response, or that of an error in its first event.
-    pub(super) status: u16,
-    /// The engine was sent the gateway's key, and not the client's.
-    pub(super) had_gateway_key: bool,
-    /// A peer's gateway has answered, and not a proxy on the way to it.
-    pub(super) is_from_peer: bool,
-}
-
-/// Why an engine gave no answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
-    Unreachable,
-    /// The connection has ended. The request may be what has ended the engine's process.
-    Cut,
-    /// The gateway has stopped waiting, because the engine is down or shows no work.
-    TimedOut,
-    /// The engine has sent nothing for as long as the settings allow.
-    Silent(Duration),
-    Malformed,
-    NoPrefill,
-}
-
-/// What a try says about its engine.
+/// What a try says about the [`Side`] that has ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The rest of the request's life will tell.
     Open,
-    /// The same, and the engine does not take the rank that the decision named.
-    RankRefused,
-    Blameless,
+    Ended(Outcome),
     /// The engine has failed. Whose fault that is depends on the other tries: see [`blame`].
     Suspect,
-    Failed(Outcome),
+    /// The same for the pair, or for the peer's model.
+    PathSuspect(PathFault),
 }
+
+const BLAMELESS: Verdict = Verdict::Ended(Outcome::Unknown);
 
 /// What the driver is to do next.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next<E> {
-    Try(Try<E>),
-    /// The last try is repeated without its rank. Its answer is not kept.
-    Repeat(Try<E>),
-    /// Find untried engines of this health tier or a better one.
-    FindSpares(HealthTier),
-    /// Find the engines that may serve what `refuser` has refused.
-    FindBetter {
-        refuser: E,
-        status: u16,
-    },
-    /// The client gets the last answer.
-    Pass,
-    Refuse(Refusal),
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Next {
+    RepeatWithoutRank,
+    RepeatWithoutHelper,
+    OtherPath,
+    /// Another path, to an engine that may serve what this one has refused with that status.
+    BetterEngine(u16),
+    End,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Step {
+    pub(super) verdict: Verdict,
+    pub(super) next: Next,
+}
+
+/// Why the client gets no engine's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
     NoneReached,
     NoAnswer,
     Silent(Duration),
     NoPrefill,
+    PeerRefusesKey,
 }
 
-/// What follows a failure of a prefill engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterPrefill {
-    RepeatWithoutRank,
-    NextEngine,
-    /// The request may not reach another prefill engine.
-    GiveUp,
-    /// The request is at fault.
-    PassRefusal,
+/// The tries of one request.
+pub(super) struct Tries<E> {
+    request: RequestFacts,
+    first_choice: Option<E>,
+    /// The number of engines that have received the request.
+    reached: usize,
+    reached_at_start: usize,
+    /// The engine of the current try is counted in `reached`, and gets the request again.
+    is_repeating: bool,
+    has_tried_own_cluster: bool,
+
+    ruled_out: Vec<E>,
+    /// An address of each peer whose gateway has answered.
+    answered_peers: Vec<E>,
+    failed_pairs: Vec<TryPath<E>>,
+    suspicions: Vec<(E, u32)>,
+
+    /// The worst health tier in which further engines than the decision's are worth a try. The worse
+    /// the client's answer is so far, the worse the tier.
+    spares_tier: Option<HealthTier>,
+    /// `None` while an answer is kept for the client.
+    refusal: Option<Refusal>,
 }
 
-/// What follows a request with a KV transfer to vLLM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterTransfer {
-    /// Its result is that of the try.
-    Keep,
-    SendPlain,
-}
-
-impl<E: Clone + PartialEq> Tries<E> {
-    /// The first event is [`Event::Candidates`] with the decision's engines.
-    pub(super) fn new(request: RequestFacts, first_choice: Option<E>) -> Self {
+impl<E: Destination> Tries<E> {
+    pub(super) fn new(mut request: RequestFacts, first_choice: Option<E>) -> Self {
         // Every request may reach one engine here. A KV transfer can be read only once, so a request
-        // that brings one gets no second engine.
+        // that brings one gets no second engine, and no second try without its rank.
         let reached = if request.is_single_use {
+            request.names_rank = false;
             REACHED_MAX - 1
         } else {
             request.reached_elsewhere.min(REACHED_MAX - 1)
         };
 
         Self {
-            state: State::Searching,
             request,
             first_choice,
-            candidates: VecDeque::new(),
-            has_asked_for_spares: false,
             reached,
             reached_at_start: reached,
-            kept_status: None,
+            is_repeating: false,
+            has_tried_own_cluster: false,
+            ruled_out: Vec::new(),
+            answered_peers: Vec::new(),
+            failed_pairs: Vec::new(),
+            suspicions: Vec::new(),
+            spares_tier: Some(HealthTier::LastResort),
+            refusal: Some(Refusal::NoneReached),
         }
     }
 
@@ -188,198 +177,276 @@ impl<E: Clone + PartialEq> Tries<E> {
         self.reached
     }
 
+    /// Without the engines of the cluster where the request entered.
+    pub(super) fn reached_from_here(&self) -> usize {
+        self.reached.min(REACHED_MAX) - self.reached_at_start
+    }
+
     /// Whether the engine that is tried now is the last that the request may reach.
     pub(super) fn is_last_try(&self) -> bool {
-        self.reached + 1 >= REACHED_MAX
+        let uncounted = if self.is_repeating { 0 } else { 1 };
+        self.reached + uncounted >= REACHED_MAX
     }
 
-    pub(super) fn on(&mut self, event: Event<E>) -> (Verdict, Next<E>) {
-        match (mem::replace(&mut self.state, State::Done), event) {
-            (State::Searching, Event::Candidates(candidates)) => {
-                self.candidates = candidates;
-                (Verdict::Open, self.choose())
-            }
-            (State::Sending(_), Event::Skipped) => (Verdict::Open, self.choose()),
+    pub(super) fn spares_tier(&self) -> Option<HealthTier> {
+        self.spares_tier
+    }
 
-            (State::Sending(mut tried), Event::Tried(Ok(reply)))
-                if tried.names_rank && may_be_about_rank(reply.status) =>
-            {
-                tried.names_rank = false;
-                self.state = State::Repeating(tried.clone());
-                (Verdict::Open, Next::Repeat(tried))
-            }
-            (State::Repeating(_), Event::Tried(Ok(reply))) if reply.status < 300 => {
-                (Verdict::RankRefused, Next::Pass)
-            }
+    /// `None` if the client gets the answer that was kept.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        self.refusal
+    }
 
-            (State::Sending(tried) | State::Repeating(tried), Event::Tried(result)) => match result
-            {
-                Ok(reply) => self.answered(tried.engine, reply),
-                Err(failure) => self.failed(failure),
-            },
+    pub(super) fn is_first_choice(&self, engine: &E) -> bool {
+        self.first_choice.as_ref() == Some(engine)
+    }
 
-            // The driver answers each step with its own kind of event.
-            _ => (Verdict::Open, self.give_up()),
+    pub(super) fn is_ruled_out(&self, engine: &E) -> bool {
+        let is_same_peer = |peer: &E| peer.cluster() == engine.cluster();
+        self.ruled_out.contains(engine) || self.answered_peers.iter().any(is_same_peer)
+    }
+
+    pub(super) fn permits(&self, path: &TryPath<E>) -> bool {
+        !self.failed_pairs.contains(path) && !path.parts().any(|part| self.is_ruled_out(part))
+    }
+
+    /// The first of the least suspect `candidates`. They are read only up to one without suspicion.
+    pub(super) fn choose(
+        &self,
+        candidates: impl Iterator<Item = (TryPath<E>, Standing)>,
+    ) -> Option<TryPath<E>> {
+        if self.reached >= REACHED_MAX {
+            return None;
+        }
+
+        let mut best = None;
+        let mut least_suspicion = u32::MAX;
+        for (path, standing) in candidates.filter(|(path, _)| self.permits(path)) {
+            let suspicion = self.suspicion_of(&path) + standing as u32;
+            if suspicion == 0 {
+                return Some(path);
+            }
+            if suspicion < least_suspicion {
+                least_suspicion = suspicion;
+                best = Some(path);
+            }
+        }
+        best
+    }
+
+    pub(super) fn begin(&self, path: TryPath<E>) -> Try<E> {
+        let is_first_choice = self.is_first_choice(&path.engine);
+        Try {
+            path,
+            is_first_choice,
+            names_rank: is_first_choice && self.request.names_rank,
         }
     }
 
-    /// A prefill engine has not computed the prompt, during the try of a decode engine.
-    pub(super) fn on_prefill_failure(
+    /// Other engines are preferred to this one, which would refuse the request for a moment.
+    pub(super) fn put_last(&mut self, engine: &E) {
+        self.suspicions.push((engine.clone(), BYSTANDER));
+    }
+
+    /// Judges a try. `keep_answer` is called if the client should get its answer unless a better one
+    /// comes.
+    pub(super) fn on(
         &mut self,
-        result: TryResult,
-        named_rank: bool,
-    ) -> (Verdict, AfterPrefill) {
-        let verdict = match result {
-            Err(failure) => self.judge(failure),
-            Ok(reply) if named_rank && may_be_about_rank(reply.status) => {
-                return (Verdict::Blameless, AfterPrefill::RepeatWithoutRank);
+        path: &TryPath<E>,
+        report: Report,
+        keep_answer: impl FnOnce(),
+    ) -> Step {
+        let meaning = report.meaning(self.request.names_model);
+        self.count(path, report, meaning);
+
+        let step = match (&path.helper, report.side) {
+            (Some((Help::Prefill | Help::P2pSource, helper)), Side::Helper) => {
+                self.optional_helper_failed(helper, report, meaning)
             }
-            Ok(reply) if reply.status == 429 => {
-                self.reached += 1;
-                Verdict::Blameless
+            (Some((Help::Prefill | Help::P2pSource, _)), _) if report.may_be_about_transfer() => {
+                step(report.verdict_on_transfer(), Next::RepeatWithoutHelper)
             }
-            Ok(reply) if reply.status >= 500 || self.is_engines_fault(reply) => {
-                self.reached += 1;
-                Verdict::Suspect
+            _ if report.may_be_about_rank() => {
+                self.request.names_rank &= report.side == Side::Helper;
+                step(BLAMELESS, Next::RepeatWithoutRank)
             }
-            Ok(_) => return (Verdict::Blameless, AfterPrefill::PassRefusal),
+            _ => {
+                if self.note_for_client(report, meaning) {
+                    keep_answer();
+                }
+                self.judge(path, report, meaning)
+            }
         };
+
+        self.is_repeating &= matches!(
+            step.next,
+            Next::RepeatWithoutRank | Next::RepeatWithoutHelper
+        );
+        step
+    }
+
+    /// Counts the engines that the try has reached.
+    fn count(&mut self, path: &TryPath<E>, report: Report, meaning: Meaning) {
+        let engines = report.engines_reached(meaning).min(REACHED_MAX);
+        if engines > 0 && !self.is_repeating {
+            self.reached += engines;
+            self.is_repeating = true;
+        }
+        self.has_tried_own_cluster |= path.engine.cluster().is_none();
+    }
+
+    /// vLLM's prefill engine has not computed the prompt, and its decode engine has not been asked.
+    fn optional_helper_failed(&mut self, helper: &E, report: Report, meaning: Meaning) -> Step {
+        if report.may_be_about_rank() {
+            return step(BLAMELESS, Next::RepeatWithoutRank);
+        }
+        if matches!(meaning, Meaning::Final | Meaning::NotHere(_)) {
+            return step(BLAMELESS, Next::RepeatWithoutHelper);
+        }
 
         // The last engine that a request may reach is its decode engine.
-        if self.is_last_try() {
-            (verdict, AfterPrefill::GiveUp)
+        self.ruled_out.push(helper.clone());
+        self.is_repeating = false;
+        let next = if self.is_last_try() {
+            Next::RepeatWithoutHelper
         } else {
-            (verdict, AfterPrefill::NextEngine)
-        }
-    }
-
-    /// The engine of the try was sent a body with a KV transfer.
-    pub(super) fn on_transfer(&mut self, result: TryResult) -> AfterTransfer {
-        match result.map(|reply| reply.status) {
-            Ok(400 | 422 | 500) => AfterTransfer::SendPlain,
-            Ok(_) | Err(Failure::Silent(_)) => AfterTransfer::Keep,
-            Err(Failure::Cut) => {
-                self.reached += 1;
-                AfterTransfer::SendPlain
-            }
-            Err(_) => AfterTransfer::SendPlain,
-        }
-    }
-
-    fn answered(&mut self, engine: E, reply: Reply) -> (Verdict, Next<E>) {
-        let status = reply.status;
-        self.reached += 1;
-        self.kept_status = Some(status);
-
-        match status {
-            429 => (Verdict::Blameless, self.choose()),
-            _ if self.is_engines_fault(reply) => {
-                // The peer has tried its own engines.
-                if reply.is_from_peer && !matches!(status, 401 | 503) {
-                    self.reached = REACHED_MAX;
-                }
-                (Verdict::Suspect, self.choose())
-            }
-            400 | 404 | 405 if self.request.names_model => {
-                self.state = State::Searching;
-                let refuser = engine;
-                (Verdict::Blameless, Next::FindBetter { refuser, status })
-            }
-            _ => (Verdict::Open, Next::Pass),
-        }
-    }
-
-    fn failed(&mut self, failure: Failure) -> (Verdict, Next<E>) {
-        let verdict = self.judge(failure);
-        let next = match failure {
-            Failure::Unreachable | Failure::Cut | Failure::TimedOut => self.choose(),
-            Failure::Silent(limit) => Next::Refuse(Refusal::Silent(limit)),
-            Failure::Malformed => Next::Refuse(Refusal::NoAnswer),
-            Failure::NoPrefill => Next::Refuse(Refusal::NoPrefill),
+            Next::OtherPath
         };
-        (verdict, next)
+        step(meaning.verdict_on_engine(), next)
     }
 
-    /// Also counts the engine as reached, where the request may go on.
-    fn judge(&mut self, failure: Failure) -> Verdict {
-        if matches!(failure, Failure::Cut | Failure::TimedOut) {
-            self.reached += 1;
-        }
-
-        match failure {
-            Failure::Unreachable => Verdict::Failed(Outcome::Unreachable),
-            Failure::Cut | Failure::Malformed => Verdict::Suspect,
-            Failure::TimedOut | Failure::Silent(_) => Verdict::Failed(Outcome::Abandoned),
-            Failure::NoPrefill => Verdict::Failed(Outcome::Unknown),
-        }
-    }
-
-    fn is_engines_fault(&self, reply: Reply) -> bool {
-        match reply.status {
-            401 => self.request.names_model && reply.had_gateway_key,
-            503 => true,
-            500.. => self.request.names_model,
-            _ => false,
-        }
-    }
-
-    fn choose(&mut self) -> Next<E> {
-        if self.reached >= REACHED_MAX {
-            return self.give_up();
-        }
-
-        if let Some(engine) = self.candidates.pop_front() {
-            let is_first_choice = self.first_choice.as_ref() == Some(&engine);
-            let names_rank =
-                is_first_choice && self.request.names_rank && !self.request.is_single_use;
-            let next = Try {
-                engine,
-                is_first_choice,
-                names_rank,
-            };
-            self.state = State::Sending(next.clone());
-            return Next::Try(next);
-        }
-
-        // The worse the client's answer is so far, the worse an engine is worth a try.
-        let worst_tier = match self.kept_status {
-            _ if self.has_asked_for_spares => return self.give_up(),
-            None => HealthTier::LastResort,
-            Some(500..) => HealthTier::Doubted,
-            Some(_) => return self.give_up(),
+    fn judge(&mut self, path: &TryPath<E>, report: Report, meaning: Meaning) -> Step {
+        let next = match meaning {
+            Meaning::Final => return step(Verdict::Open, Next::End),
+            Meaning::NoAnswer(Failure::Silent(_)) => Next::End,
+            Meaning::NotHere(400) if report.side == Side::Helper => Next::End,
+            Meaning::NotHere(status) if report.side == Side::Engine => Next::BetterEngine(status),
+            _ => Next::OtherPath,
         };
-        self.has_asked_for_spares = true;
-        self.state = State::Searching;
-        Next::FindSpares(worst_tier)
+
+        let is_pair = matches!(path.helper, Some((Help::NeededPrefill, _)));
+        let verdict = match meaning {
+            Meaning::Failed(status) if is_pair => {
+                self.suspect_pair(path, report.side);
+                Verdict::PathSuspect(PathFault::Status(status))
+            }
+            _ if report.side == Side::Both => {
+                self.suspect_pair(path, report.side);
+                Verdict::PathSuspect(PathFault::NoAnswer)
+            }
+            _ if report.is_from_peer() => {
+                self.answered_peers.push(path.engine.clone());
+                meaning.verdict_on_peer()
+            }
+            _ => {
+                self.ruled_out.push(path.part(report.side).clone());
+                meaning.verdict_on_engine()
+            }
+        };
+        step(verdict, next)
     }
 
-    fn give_up(&self) -> Next<E> {
-        if self.kept_status.is_some() {
-            Next::Pass
-        } else if self.reached == self.reached_at_start {
-            Next::Refuse(Refusal::NoneReached)
-        } else {
-            Next::Refuse(Refusal::NoAnswer)
+    fn suspect_pair(&mut self, path: &TryPath<E>, side: Side) {
+        for part in path.parts() {
+            let is_reporter = side != Side::Both && part == path.part(side);
+            let suspicion = if is_reporter { REPORTER } else { BYSTANDER };
+            self.suspicions.push((part.clone(), suspicion));
+        }
+        self.failed_pairs.push(path.clone());
+    }
+
+    fn suspicion_of(&self, path: &TryPath<E>) -> u32 {
+        let mut suspicion = self
+            .suspicions
+            .iter()
+            .filter(|(engine, _)| path.parts().any(|part| part == engine))
+            .map(|(_, suspicion)| suspicion)
+            .sum();
+
+        if let Some(cluster) = path.engine.cluster() {
+            let has_failed_address = self
+                .ruled_out
+                .iter()
+                .any(|failed| failed.cluster() == Some(cluster));
+            let is_own_clusters_turn = self.is_last_try() && !self.has_tried_own_cluster;
+            if has_failed_address || is_own_clusters_turn {
+                suspicion += BYSTANDER;
+            }
+        }
+        suspicion
+    }
+
+    /// Notes what the client gets if no later try does better. Returns whether that is this answer.
+    fn note_for_client(&mut self, report: Report, meaning: Meaning) -> bool {
+        let has_answer = self.refusal.is_none();
+
+        let refusal = match meaning {
+            Meaning::NoAnswer(Failure::Silent(limit)) => {
+                self.refusal = Some(Refusal::Silent(limit));
+                return false;
+            }
+            Meaning::NoAnswer(_) | Meaning::Failed(_) | Meaning::KeyRefused
+                if report.side == Side::Helper =>
+            {
+                Some(Refusal::NoPrefill)
+            }
+            Meaning::NoAnswer(Failure::Unreachable) => return false,
+            Meaning::NoAnswer(_) => Some(Refusal::NoAnswer),
+            // The client's own key may be right.
+            Meaning::KeyRefused if report.went_to_peer() => Some(Refusal::PeerRefusesKey),
+            Meaning::Declined if has_answer => return false,
+            _ => None,
+        };
+        if refusal.is_some() {
+            if !has_answer {
+                self.refusal = refusal;
+            }
+            return false;
+        }
+
+        self.refusal = None;
+        self.spares_tier = match meaning {
+            Meaning::NotHere(_) if report.side == Side::Engine => None,
+            _ => Some(HealthTier::Doubted),
+        };
+        true
+    }
+}
+
+impl<E> TryPath<E> {
+    pub(super) fn plain(engine: E) -> Self {
+        Self {
+            engine,
+            helper: None,
+        }
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = &E> {
+        let helper = self.helper.as_ref().map(|(_, helper)| helper);
+        [&self.engine].into_iter().chain(helper)
+    }
+
+    pub(super) fn part(&self, side: Side) -> &E {
+        match (&self.helper, side) {
+            (Some((_, helper)), Side::Helper) => helper,
+            _ => &self.engine,
         }
     }
 }
 
-/// The outcome at each of a request's `suspects`, once its tries are over. `status` is that of the
-/// client's answer. A secondary model, such as an adapter, can fail at an engine that works.
-pub(super) fn blame(status: Option<u16>, suspects: usize, is_secondary_model: bool) -> Outcome {
-    if status.is_some_and(|status| status < 300) {
+fn step(verdict: Verdict, next: Next) -> Step {
+    Step { verdict, next }
+}
+
+/// The outcome at each of a request's `suspects`, once its tries are over.
+pub(super) fn blame(is_served: bool, suspects: usize) -> Outcome {
+    if is_served {
         Outcome::FailedAlone
-    } else if is_secondary_model {
-        Outcome::Unknown
     } else if suspects > 1 {
         Outcome::FailedEverywhere
     } else {
         Outcome::Failed
     }
-}
-
-fn may_be_about_rank(status: u16) -> bool {
-    matches!(status, 400 | 422)
 }
 
 #[cfg(test)]

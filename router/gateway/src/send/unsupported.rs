@@ -1,23 +1,29 @@
-//! Refuses a request that SGLang cannot serve with disaggregated prefill, before any engine gets it.
+//! Keeps a request from SGLang's pairs if they cannot serve it. Another engine or a peer still may.
 
-use router_decision::{Routed, needs_prefill};
-use router_openai::{Refused, sglang_refusal_of_path};
+use router_decision::{Transfers, needs_prefill};
+use router_monitor::Engine;
+use router_openai::sglang_refusal_of_path;
 
-use crate::gateway::Gateway;
+use super::Sender;
 
-impl Gateway {
-    pub(super) async fn refusal_if_disaggregated(
-        &self,
-        path: &str,
-        routed: &Routed,
-    ) -> Option<Refused> {
-        if !needs_prefill(routed.endpoints.first()?) || self.engines.current().prefill.is_empty() {
-            return None;
+impl Sender<'_> {
+    /// Also notes the refusal that the client gets if there is no other path.
+    pub(super) async fn is_unsupported_at(
+        &mut self,
+        engine: &Engine,
+        transfers: Option<&Transfers>,
+    ) -> bool {
+        if !needs_prefill(engine) || self.gateway.engines.current().prefill.is_empty() {
+            return false;
         }
 
-        match &routed.transfers {
-            Some(transfers) => transfers.bodies().await?.sglang_refusal(),
-            None => sglang_refusal_of_path(path),
-        }
+        self.unsupported = match transfers {
+            Some(transfers) => transfers
+                .bodies()
+                .await
+                .and_then(|bodies| bodies.sglang_refusal()),
+            None => sglang_refusal_of_path(self.request.path.path()),
+        };
+        self.unsupported.is_some()
     }
 }

@@ -60,7 +60,8 @@ impl EngineAnswer {
         while self.opening.len() < OPENING_BYTES_MAX {
             let body = self.response.body_mut();
             let Some(frame) = poll_fn(|cx| self.connection.poll_frame(body, cx)).await else {
-                break;
+                // A stream that ends without a token has failed, although no event says so.
+                return Ok(Some(500));
             };
 
             let mut opening = BytesMut::from(std::mem::take(&mut self.opening));

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use router_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::{Instant, sleep};
 
+use crate::health::Health;
 use crate::{ClusterLoad, Engine, EngineId, EngineLoad, MeanLoad};
 
 /// The pause between two queries. The mean of many engines changes slowly.
@@ -37,6 +38,7 @@ pub struct Peer {
     pub(super) candidate_id: Mutex<Option<EngineId>>,
     sample: ArcSwapOption<PeerSample>,
     is_lost: AtomicBool,
+    refuses_connections: AtomicBool,
     pub(crate) requests: AtomicU64,
     findings: Diagnoses,
 }
@@ -61,6 +63,7 @@ impl Peer {
             candidate_id: Mutex::default(),
             sample: ArcSwapOption::empty(),
             is_lost: AtomicBool::new(false),
+            refuses_connections: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             findings: Diagnoses::default(),
         })
@@ -91,6 +94,12 @@ impl Peer {
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         Some(self.sample.load().as_ref()?.round_trip)
+    }
+
+    /// Whether the last query has found its port closed.
+    #[must_use]
+    pub fn refuses_connections(&self) -> bool {
+        self.refuses_connections.load(Relaxed)
     }
 
     /// Requests for its models that this process has sent there.
@@ -197,6 +206,9 @@ impl PeerPoller<'_> {
         mean.sampled_at = sent_at;
         self.engine.sampled(mean);
         self.peer.sample.store(Some(Arc::clone(&sample)));
+        if explains_waits(&sample.load) {
+            self.engine.observe(Health::progressed);
+        }
 
         self.follow_models(sample.load.models_hash).await;
 
@@ -245,13 +257,11 @@ impl PeerPoller<'_> {
     }
 
     fn note_whether_lost(&mut self, answer: &Result<Answer, CallError>) {
-        let is_heard = match answer {
-            Ok(_) => true,
-            // A gateway that has closed its port may still finish its answers.
-            Err(CallError::Connect(error)) => error.kind() == ErrorKind::ConnectionRefused,
-            Err(_) => false,
-        };
-        if is_heard {
+        let is_refused = matches!(answer, Err(CallError::Connect(error)) if error.kind() == ErrorKind::ConnectionRefused);
+        self.peer.refuses_connections.store(is_refused, Relaxed);
+
+        // A gateway that has closed its port may still finish its answers.
+        if answer.is_ok() || is_refused {
             self.heard_at = Instant::now();
         }
 
@@ -279,6 +289,14 @@ impl PeerPoller<'_> {
             self.listed_hash = Some(models_hash);
         }
     }
+}
+
+/// A peer judges its engines itself. Requests that wait for working engines, or for the engines of one
+/// broken model, do not make the whole peer stalled.
+fn explains_waits(load: &ClusterLoad) -> bool {
+    let has_broken_model = load.models.values().any(|model| model.ranks == 0);
+    let is_busy = load.all.waiting > 0.0 || load.all.notes.deferred > 0.0;
+    load.all.ranks > 0 && (is_busy || has_broken_model)
 }
 
 fn read_load(answer: Result<Answer, CallError>) -> Result<ClusterLoad, LoadFailure> {

@@ -1,4 +1,4 @@
-//! Findings about engines that are up, but are not what the pool takes them for.
+//! Findings about engines that are up, but are not what the pool takes them for, and about paths.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl Engines {
     /// Engines with the same fault share a finding, because a fleet's engines are mostly set up alike.
     pub(crate) fn findings(&self) -> Vec<Diagnosis> {
         let roster = self.current();
-        let mut by_subject = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut named = self.path_findings(&roster);
         for engine in roster.all() {
             if engine.peer().is_some() || !engine.takes_requests() {
                 continue;
@@ -43,13 +43,17 @@ impl Engines {
                 several_engines,
             ];
             for finding in checks.iter().filter_map(|check| check(engine)) {
-                let by_engine = by_subject.entry(finding.subject.clone()).or_default();
-                by_engine.insert(engine.endpoint.name.as_str(), finding);
+                named.push((engine.endpoint.name.clone(), finding));
             }
         }
 
-        let of_engines = by_subject.into_values().filter_map(merged);
-        of_engines.chain(self.circle_finding()).collect()
+        let mut by_subject = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (name, finding) in &named {
+            let by_name = by_subject.entry(&finding.subject).or_default();
+            by_name.insert(name.as_str(), finding.clone());
+        }
+        let merged = by_subject.into_values().filter_map(merged);
+        merged.chain(self.circle_finding()).collect()
     }
 }
 

@@ -14,6 +14,7 @@ use crate::clusters::CircleEvidence;
 use crate::health::PoolEvidence;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
+use crate::paths::{ConnectorTrials, Paths};
 use crate::poll::WakeRounds;
 
 /// How long a request that failed at a working engine excuses other failures.
@@ -36,6 +37,8 @@ pub(crate) struct Shared {
     pub(crate) description_changes: Notify,
     pub(crate) wake_rounds: watch::Sender<WakeRounds>,
     pub(crate) on_demand: OnDemandAdapters,
+    pub(crate) paths: Paths,
+    pub(crate) connector_trials: ConnectorTrials,
     generation: AtomicU64,
     served_requests: AtomicU64,
     /// Prompt tokens a second, as last measured at any engine; 0 before that.

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Health, Waiting};
+use super::{Health, MEDIA_TIME, Waiting};
 use crate::Engine;
 
 /// A request's prompt.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct PromptSize {
     /// Tokens that the engine has to compute.
     pub tokens: u32,
     pub is_streamed: bool,
+    /// The engine has to download or decode pictures, sounds or videos first.
+    pub has_media: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub enum Outcome {
     FailedAlone,
     /// It failed, and so it did at the other engines that were tried.
     FailedEverywhere,
+    /// The engine works, and has no room for the request.
+    Busy,
     Unreachable,
     /// Nothing had come when the client left.
     Abandoned,
@@ -34,17 +38,42 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Dropping it is [`Outcome::Unknown`].
+/// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {
     engine: Arc<Engine>,
+    prompt: Option<PromptSize>,
+    sent_at: Instant,
+    /// Set while the wait counts towards a stall of the engine.
     waiting: Option<Waiting>,
     has_ended: bool,
+    outcome_on_drop: Outcome,
 }
 
 impl Engine {
     /// How long requests have waited at the engine since its last sign of work.
     pub fn time_without_work(&self) -> Duration {
         self.observe(Health::time_without_work)
+    }
+
+    /// Whether a request for `model` was refused with this status for lack of room.
+    pub fn is_busy_by(&self, status: u16, model: &str) -> bool {
+        match status {
+            429 => true,
+            503 if self.peer().is_some() => {
+                self.mean_load(model).is_some_and(|load| load.running > 0.0)
+            }
+            503 => self.observe(|health, now| health.shows_work(now)),
+            _ => false,
+        }
+    }
+
+    /// How long the engine has not answered this picker. Endless if it never has.
+    pub fn unheard_for(&self) -> Duration {
+        self.observe(|health, now| health.unheard_for(now))
+    }
+
+    pub(crate) fn worked_at(&self) -> Option<Instant> {
+        self.observe(|health, _| health.worked_at)
     }
 
     /// Notes a request that the engine's model computes. `prompt` is `None` if nothing is generated.
@@ -55,21 +84,29 @@ impl Engine {
 
         let waiting = self.observe(|health, now| {
             health.sent(now);
-            prompt.map(|prompt| health.wait(prompt.tokens, prompt.is_streamed, now))
+            prompt.map(|prompt| health.wait(prompt, now))
         });
         Attempt {
             engine: Arc::clone(self),
+            prompt,
+            sent_at: Instant::now(),
             waiting,
             has_ended: false,
+            outcome_on_drop: Outcome::Unknown,
         }
     }
 }
 
 impl Attempt {
+    #[must_use]
+    pub fn engine(&self) -> &Arc<Engine> {
+        &self.engine
+    }
+
     /// A part of a successful response has come. Cheap after the first.
     pub fn progressed(&mut self) {
         self.end(Outcome::Served);
-        if self.waiting.is_some() && !self.engine.has_worked.load(Relaxed) {
+        if self.prompt.is_some() && !self.engine.has_worked.load(Relaxed) {
             self.engine.has_worked.store(true, Relaxed);
         }
     }
@@ -92,8 +129,8 @@ impl Attempt {
         let shared = &self.engine.shared;
         match outcome {
             Outcome::Served => {
-                if let Some(waiting) = &self.waiting
-                    && let Some(rate) = health.measure_rate(waiting, now)
+                if let Some(prompt) = self.prompt
+                    && let Some(rate) = health.measure_rate(prompt, now - self.sent_at)
                 {
                     shared.set_prefill_rate(rate);
                 }
@@ -110,6 +147,7 @@ impl Attempt {
                 shared.blame_requests();
                 health.failed(outcome, &shared.evidence(), now);
             }
+            Outcome::Busy => health.refused(now),
             Outcome::Unreachable => health.unreachable(),
             Outcome::Abandoned | Outcome::Unknown => {}
         }
@@ -140,10 +178,60 @@ impl Attempt {
         self.engine
             .observe(|health, now| health.has_timed_out(waiting, &pool, now))
     }
+
+    /// For an attempt that is dropped only when its client leaves.
+    pub fn abandon_on_drop(&mut self) {
+        self.outcome_on_drop = Outcome::Abandoned;
+    }
+
+    /// The request's wait stops counting towards a stall of the engine.
+    pub fn stop_timing(&mut self) {
+        if !self.has_ended
+            && let Some(waiting) = self.waiting.take()
+        {
+            self.engine
+                .observe(|health, now| health.end_wait(&waiting, false, now));
+        }
+    }
+
+    pub(crate) fn start_timing(&mut self) {
+        if self.waiting.is_none()
+            && let Some(prompt) = self.prompt
+        {
+            self.waiting = Some(self.engine.observe(|health, now| health.wait(prompt, now)));
+        }
+    }
+
+    pub(crate) fn note_transfer(&self) {
+        self.engine.observe(|health, _| {
+            health.newest_transferred = health.newest_transferred.max(Some(self.sent_at));
+        });
+    }
+
+    /// Whether the engine has done its part in the transfer of a request that was sent after this one.
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.engine
+            .observe(|health, _| health.newest_transferred > Some(self.sent_at))
+    }
+
+    /// The longest that the prompt may take at the engine, without a queue.
+    pub(crate) fn granted_time(&self) -> Duration {
+        let prompt = self.prompt.unwrap_or_default();
+        let pool = self.engine.shared.evidence();
+        let computing = self
+            .engine
+            .observe(|health, _| health.time_for(prompt.tokens, &pool));
+
+        if prompt.has_media {
+            computing + MEDIA_TIME
+        } else {
+            computing
+        }
+    }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.end(Outcome::Unknown);
+        self.end(self.outcome_on_drop);
     }
 }

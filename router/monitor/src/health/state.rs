@@ -87,6 +87,10 @@ pub struct CauseExplanation {
 }
 
 impl Cause {
+    pub(crate) fn is_down(self) -> bool {
+        !matches!(self, Self::NotAsked | Self::RequestsFail | Self::NoProgress)
+    }
+
     #[must_use]
     pub fn explain(self) -> CauseExplanation {
         use EngineState::{Asleep, Failing, Silent, Stalled, Starting};

@@ -63,6 +63,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         process_start_ms,
         sampled_at,
         connector: connectors.connector(),
+        has_kv_store: connectors.has_store,
         ..kind.sample()?
     })
 }
@@ -94,6 +95,8 @@ struct KindMetrics {
     awake: Metric,
     /// SGLang's size of each rank's KV cache.
     kv_tokens: Metric,
+    /// vLLM's count of the tokens that connectors have brought.
+    external_hits: Metric,
     /// Counters that grow while the engine computes.
     work: Vec<Metric>,
     /// Further queues, whose requests count as waiting.
@@ -120,6 +123,7 @@ impl KindMetrics {
             finished_requests: Metric::named("e2e_request_latency_seconds_count"),
             awake: Metric::named("engine_sleep_state"),
             kv_tokens: Metric::named("max_total_num_tokens"),
+            external_hits: Metric::named("external_prefix_cache_hits_total"),
             work: names.work.iter().copied().map(Metric::named).collect(),
             queues: names
                 .also_waiting
@@ -163,6 +167,7 @@ impl KindMetrics {
             &mut self.finished_requests,
             &mut self.awake,
             &mut self.kv_tokens,
+            &mut self.external_hits,
         ];
         let mut all = single
             .into_iter()
@@ -190,11 +195,15 @@ impl KindMetrics {
         }
 
         let has_counter = self.tokens.is_present() || self.work.iter().any(Metric::is_present);
+        let external_hits = &self.external_hits;
         Ok(EngineLoad {
             ranks,
             adapters: self.capacity.adapters.clone(),
             served: self.served.served(self.names),
             kind: Some(self.kind),
+            external_hit_tokens: external_hits
+                .is_present()
+                .then(|| external_hits.sum() as u64),
             sleeps: self.awake.is_present() && self.awake.sum() == 0.0,
             counts_tokens: self.names.counts_tokens && has_counter,
             work: self.work.iter().map(Metric::sum).sum(),

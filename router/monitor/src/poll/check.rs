@@ -24,6 +24,7 @@ struct CheckHistory {
     lacks_paused_route: bool,
     /// The last check found the port open again.
     was_refused: bool,
+    has_answered: bool,
 }
 
 /// The statuses that a check has got. `None` stands for no answer, or no such query.
@@ -84,6 +85,12 @@ impl Engine {
             health.is_paused = is_paused || (health.is_paused && traits.paused.is_some());
             health.heard(now);
         });
+
+        // An earlier picker may have left SGLang with a failed check of whether it can generate.
+        if is_paused && !history.has_answered {
+            self.check_generation.notify_one();
+        }
+        history.has_answered = true;
 
         self.detect_restart_without_metrics(history);
         if let Some(path) = traits.paused

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::health::{Activity, Health, PoolEvidence};
-use crate::{Cause, HealthTier, Outcome};
+use crate::health::{Activity, GenerationCheck, Health, PoolEvidence};
+use crate::{Cause, HealthTier, Outcome, PromptSize};
 
 struct Watched {
     health: Health,
@@ -43,6 +43,14 @@ impl Watched {
             self.health
                 .failed(Outcome::Failed, &self.evidence, self.now);
         }
+    }
+}
+
+fn prompt(tokens: u32, is_streamed: bool) -> PromptSize {
+    PromptSize {
+        tokens,
+        is_streamed,
+        has_media: false,
     }
 }
 
@@ -97,7 +105,7 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
     ] {
         let mut engine = Watched::up(running);
         for _ in 0..requests {
-            engine.health.wait(tokens, false, engine.now);
+            engine.health.wait(prompt(tokens, false), engine.now);
         }
         assert_eq!(engine.after(9).0, None);
         let expected = stalls.then_some(Cause::NoProgress);
@@ -116,7 +124,7 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
     for (patience, expected) in [(4, Some(Cause::NoProgress)), (0, None)] {
         let mut engine = Watched::up(Some(0));
         for _ in 0..3 {
-            let request = engine.health.wait(20, true, engine.now);
+            let request = engine.health.wait(prompt(20, true), engine.now);
             engine.after(patience);
             engine.health.end_wait(&request, true, engine.now);
             engine.after(100);
@@ -129,7 +137,7 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
 fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
     let mut engine = Watched::up(None);
     for is_streamed in [false, true, true, true] {
-        engine.health.wait(20, is_streamed, engine.now);
+        engine.health.wait(prompt(20, is_streamed), engine.now);
     }
     assert_eq!(engine.after(600), (None, HealthTier::Healthy));
 }
@@ -164,7 +172,7 @@ fn a_question_that_was_put_off_does_not_put_off_the_verdict() {
 #[test]
 fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
     let mut engine = Watched::up(Some(0));
-    engine.health.wait(20, true, engine.now);
+    engine.health.wait(prompt(20, true), engine.now);
     engine.health.is_paused = true;
     assert_eq!(
         engine.after(600),
@@ -172,4 +180,89 @@ fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
     );
     engine.health.is_paused = false;
     assert_eq!(engine.after(1), (None, HealthTier::Healthy));
+}
+
+#[test]
+fn a_single_request_leaves_a_stalled_engine() {
+    let mut engine = Watched::up(Some(0));
+    let request = engine.health.wait(prompt(20, true), engine.now);
+
+    for (seconds, expected) in [(9, false), (3, true)] {
+        engine.after(seconds);
+        let has_timed_out = engine
+            .health
+            .has_timed_out(&request, &engine.evidence, engine.now);
+        assert_eq!(has_timed_out, expected);
+    }
+}
+
+#[test]
+fn media_are_given_time_unless_the_scheduler_has_requests() {
+    let video = PromptSize {
+        has_media: true,
+        ..prompt(20, true)
+    };
+    for (running, after_a_minute) in [(0, None), (4, Some(Cause::NoProgress))] {
+        let mut engine = Watched::up(Some(running));
+        for _ in 0..4 {
+            engine.health.wait(video, engine.now);
+        }
+        assert_eq!(engine.after(60).0, after_a_minute);
+        assert_eq!(engine.after(12).0, Some(Cause::NoProgress));
+    }
+}
+
+#[test]
+fn only_an_engine_that_works_can_be_full() {
+    for (running, seconds, expected) in [(0, 1, true), (0, 5, false), (8, 5, true), (8, 11, false)]
+    {
+        let mut engine = Watched::up(Some(running));
+        engine.health.worked(engine.now);
+        engine.after(seconds);
+        assert_eq!(engine.health.shows_work(engine.now), expected);
+    }
+}
+
+#[test]
+fn an_engine_that_can_generate_is_stalled_only_after_a_minute() {
+    let mut engine = Watched::up(Some(0));
+    engine.health.wait(prompt(20, true), engine.now);
+
+    let mut checks = 0;
+    for _ in 0..60 {
+        assert_eq!(engine.after(1).0, None);
+        if engine
+            .health
+            .needs_generation_check(&engine.evidence, engine.now)
+        {
+            checks += 1;
+            engine
+                .health
+                .generation_checked(GenerationCheck::Passed, engine.now);
+            // The check's token shows in the metrics.
+            engine.health.sampled(true, true, engine.now);
+        }
+    }
+    assert_eq!(checks, 2);
+    assert_eq!(engine.after(1).0, Some(Cause::NoProgress));
+}
+
+#[test]
+fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
+    let mut engine = Watched::up(Some(1));
+    engine.health.wait(prompt(20, true), engine.now);
+    assert_eq!(engine.after(25).0, None);
+
+    // SGLang then answers at /ready as if it were paused.
+    engine
+        .health
+        .generation_checked(GenerationCheck::Failed, engine.now);
+    engine.health.is_paused = true;
+    assert_eq!(engine.after(0).0, Some(Cause::NoProgress));
+
+    engine
+        .health
+        .generation_checked(GenerationCheck::Passed, engine.now);
+    engine.health.is_paused = false;
+    assert_eq!(engine.after(0).0, None);
 }

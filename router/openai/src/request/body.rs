@@ -97,6 +97,8 @@ pub struct BodyFields {
     members_start: usize,
     /// Strings that are [media](crate::request::multimodal), without their quotes.
     pub media: Vec<Range<usize>>,
+    /// The body seems to have a picture, a sound or a video, also one that a URL names.
+    pub has_media_parts: bool,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
     /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
@@ -232,6 +234,7 @@ impl BodyFields {
             values: members.values,
             members_start: before_object + 1,
             media: scanned.media,
+            has_media_parts: scanned.has_media_parts,
             ignored: scanned.ignored,
             turns: scanned.turns,
             item_ends: scanned.item_ends,

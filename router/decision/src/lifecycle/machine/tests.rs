@@ -32,8 +32,8 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
         (AwaitingAnswer, Responded(200), Answering(200), "NoteResponse EndAttempt(Served)"),
         (AwaitingAnswer, Responded(307), Answering(307), "NoteResponse"),
         (AwaitingAnswer, Responded(404), Answering(404), "NoteResponse WithdrawPrompt EndAttempt(Unknown)"),
-        (AwaitingAnswer, Responded(429), Answering(429), "NoteResponse DoubtPrefixes WithdrawPrompt EndAttempt(Unknown)"),
-        (AwaitingToken(200), Responded(500), AwaitingToken(500), "NoteResponse DoubtPrefixes WithdrawPrompt FailAttempt CheckEngine"),
+        (AwaitingAnswer, Responded(429), Answering(429), "NoteResponse DoubtPrefixes WithdrawPrompt EndAttempt(Busy)"),
+        (AwaitingToken(200), Responded(500), AwaitingToken(500), "NoteResponse DoubtPrefixes WithdrawPrompt FailAttempt(500) CheckEngine"),
 
         (AwaitingToken(200), Progressed, Answering(200), "NoteFirstToken ConfirmPrefix EndPrefill AttemptProgressed"),
         (Answering(200), Progressed, Answering(200), "ConfirmPrefix EndPrefill AttemptProgressed"),

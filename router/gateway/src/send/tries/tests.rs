@@ -1,7 +1,5 @@
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
 const CHAT: RequestFacts = RequestFacts {
     names_model: true,
     names_rank: false,
@@ -9,141 +7,218 @@ const CHAT: RequestFacts = RequestFacts {
     reached_elsewhere: 0,
 };
 
-/// A status may be followed by `key` for the gateway's key, or by `peer` for a peer's gateway.
-fn result(word: &str) -> TryResult {
-    match word {
+/// `X` and `Y` are two addresses of one peer, and `Z` is another peer.
+impl Destination for char {
+    fn cluster(&self) -> Option<&str> {
+        match self {
+            'X' | 'Y' => Some("ohio"),
+            'Z' => Some("tokyo"),
+            _ => None,
+        }
+    }
+}
+
+/// `a` is an engine, `a=p` SGLang's pair, and `a<p` vLLM's. A path that ends in `!` is avoided.
+fn candidate(word: &str) -> (TryPath<char>, Standing) {
+    let letters = Vec::from_iter(word.chars());
+    let helper = match letters.get(1) {
+        Some('=') => Some((Help::NeededPrefill, letters[2])),
+        Some('<') => Some((Help::Prefill, letters[2])),
+        _ => None,
+    };
+    let standing = if word.ends_with('!') {
+        Standing::Avoided
+    } else {
+        Standing::Good
+    };
+
+    let engine = letters[0];
+    (TryPath { engine, helper }, standing)
+}
+
+/// A result may begin with `helper:` or `both:`. A status may be followed by `key` for the gateway's
+/// key, by `busy`, by `proxy`, or by `/` and the engines that a peer has reached.
+fn report(word: &str, current: &Try<char>) -> Report {
+    let (side, word) = match word.split_once(':') {
+        Some(("helper", rest)) => (Side::Helper, rest),
+        Some((_, rest)) => (Side::Both, rest),
+        None => (Side::Engine, word),
+    };
+    let origin = match current.path.engine.cluster() {
+        None => Origin::Engine,
+        Some(_) if word.contains("proxy") => Origin::Proxy,
+        Some(_) => Origin::Peer {
+            reached: word
+                .split_once('/')
+                .map(|(_, count)| count.parse().unwrap()),
+        },
+    };
+
+    let result = match word {
         "unreachable" => Err(Failure::Unreachable),
         "cut" => Err(Failure::Cut),
         "timeout" => Err(Failure::TimedOut),
-        "silent" => Err(Failure::Silent(SECOND)),
-        "malformed" => Err(Failure::Malformed),
-        "noprefill" => Err(Failure::NoPrefill),
+        "silent" => Err(Failure::Silent(Duration::from_secs(1))),
+        "withdrawn" => Err(Failure::TransferWithdrawn),
         _ => Ok(Reply {
             status: word[..3].parse().unwrap(),
-            had_gateway_key: word.ends_with("key"),
-            is_from_peer: word.ends_with("peer"),
+            is_busy: word.starts_with("429") || word.contains("busy"),
+            had_gateway_key: word.contains("key"),
+            origin,
         }),
+    };
+    Report {
+        side,
+        named_rank: current.names_rank && side == Side::Engine,
+        result,
     }
 }
 
-/// Plays events such as `[ab] 429 skip`, where letters in brackets are candidates. Returns the effects.
-fn play(request: RequestFacts, events: &str) -> String {
+/// Returns each try with its verdict, and then what the client gets.
+fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
+    let candidates = || candidates.split(' ').map(candidate);
     let mut tries = Tries::new(request, Some('a'));
-    let mut effects = Vec::new();
+    let mut next_path = tries.choose(candidates());
+    let mut seen = Vec::new();
+    let mut kept = "";
 
-    for word in events.split(' ') {
-        let event = match word {
-            "skip" => Event::Skipped,
-            _ if word.starts_with('[') => {
-                Event::Candidates(word.trim_matches(['[', ']']).chars().collect())
-            }
-            _ => Event::Tried(result(word)),
+    for word in results.split(' ') {
+        let current = tries.begin(next_path.expect("a try too many"));
+        let rank = if current.names_rank { "+rank" } else { "" };
+        seen.push(String::from_iter(current.path.parts()) + rank);
+
+        let step = tries.on(&current.path, report(word, &current), || kept = word);
+        match step.verdict {
+            Verdict::Open | BLAMELESS => {}
+            Verdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
+            Verdict::Suspect => seen.push("Suspect".to_owned()),
+            Verdict::PathSuspect(_) => seen.push("PathSuspect".to_owned()),
+        }
+
+        next_path = match step.next {
+            Next::RepeatWithoutRank => Some(current.path),
+            Next::RepeatWithoutHelper => Some(TryPath::plain(current.path.engine)),
+            Next::OtherPath | Next::BetterEngine(_) => tries.choose(candidates()),
+            Next::End => None,
         };
-
-        let (verdict, next) = tries.on(event);
-        if verdict != Verdict::Open {
-            effects.push(format!("{verdict:?}"));
-        }
-        effects.push(match next {
-            Next::Try(next) if next.names_rank => format!("{}+rank", next.engine),
-            Next::Try(next) => next.engine.to_string(),
-            Next::Repeat(next) => format!("{}-rank", next.engine),
-            Next::FindBetter { refuser, status } => format!("FindBetter({refuser},{status})"),
-            other => format!("{other:?}"),
-        });
     }
-    effects.join(" ")
+
+    assert_eq!(next_path, None, "{results}");
+    match tries.refusal() {
+        Some(refusal) => format!("{} -> {refusal:?}", seen.join(" ")),
+        None => format!("{} -> {kept}", seen.join(" ")),
+    }
 }
 
-#[test]
-#[rustfmt::skip]
-fn each_result_has_its_verdict_and_its_next_try() {
-    let no_model = RequestFacts::default();
-    let ranked = RequestFacts { names_rank: true, ..CHAT };
-    let single_use = RequestFacts { is_single_use: true, ..ranked };
-    let crossed = RequestFacts { reached_elsewhere: 9, ..CHAT };
-
-    for (request, events, expected) in [
-        (CHAT, "[ab] 200", "a Pass"),
-        (CHAT, "[ab] 403", "a Pass"),
-        (CHAT, "[ab] skip 200", "a b Pass"),
-        (CHAT, "[ab] 429 429", "a Blameless b Blameless Pass"),
-        (CHAT, "[abcd] 500 cut timeout", "a Suspect b Suspect c Failed(Abandoned) Pass"),
-        (CHAT, "[abcd] cut cut cut", "a Suspect b Suspect c Suspect Refuse(NoAnswer)"),
-        (CHAT, "[a] 503 [b] 503", "a Suspect FindSpares(Doubted) b Suspect Pass"),
-        (CHAT, "[a] unreachable [b] unreachable", "a Failed(Unreachable) FindSpares(LastResort) b Failed(Unreachable) Refuse(NoneReached)"),
-        (CHAT, "[ab] silent", "a Failed(Abandoned) Refuse(Silent(1s))"),
-        (CHAT, "[ab] malformed", "a Suspect Refuse(NoAnswer)"),
-        (CHAT, "[ab] noprefill", "a Failed(Unknown) Refuse(NoPrefill)"),
-        (CHAT, "[ab] 401", "a Pass"),
-        (CHAT, "[ab] 401key 200", "a Suspect b Pass"),
-        (CHAT, "[ab] 500peer", "a Suspect Pass"),
-        (CHAT, "[ab] 503peer 200", "a Suspect b Pass"),
-        (CHAT, "[ab] 404 [c] 200", "a Blameless FindBetter(a,404) c Pass"),
-        (CHAT, "[ab] 400 []", "a Blameless FindBetter(a,400) Pass"),
-        (no_model, "[ab] 404", "a Pass"),
-        (no_model, "[ab] 500", "a Pass"),
-        (no_model, "[ab] 503 200", "a Suspect b Pass"),
-        (ranked, "[ab] 422 200", "a+rank a-rank RankRefused Pass"),
-        (ranked, "[ab] 400 400 []", "a+rank a-rank Blameless FindBetter(a,400) Pass"),
-        (ranked, "[ab] 429 422", "a+rank Blameless b Pass"),
-        (single_use, "[ab] 503", "a Suspect Pass"),
-        (single_use, "[ab] unreachable 200", "a Failed(Unreachable) b Pass"),
-        (crossed, "[ab] cut", "a Suspect Refuse(NoAnswer)"),
-    ] {
-        assert_eq!(play(request, events), expected, "{events}");
+fn check(request: RequestFacts, table: &[(&str, &str, &str)]) {
+    for (candidates, results, expected) in table {
+        assert_eq!(play(request, candidates, results), *expected, "{results}");
     }
 }
 
 #[test]
 #[rustfmt::skip]
-fn prefill_engines_that_fail_leave_one_try_for_the_decode_engine() {
-    use AfterPrefill::{GiveUp, NextEngine, PassRefusal, RepeatWithoutRank};
-
-    for (results, named_rank, expected) in [
-        ("400", true, (Verdict::Blameless, RepeatWithoutRank)),
-        ("400", false, (Verdict::Blameless, PassRefusal)),
-        ("401", false, (Verdict::Blameless, PassRefusal)),
-        ("401key", false, (Verdict::Suspect, NextEngine)),
-        ("429", false, (Verdict::Blameless, NextEngine)),
-        ("429 500", false, (Verdict::Suspect, GiveUp)),
-        ("cut timeout", false, (Verdict::Failed(Outcome::Abandoned), GiveUp)),
-        ("cut unreachable", false, (Verdict::Failed(Outcome::Unreachable), NextEngine)),
-    ] {
-        let mut tries = Tries::new(CHAT, Some('a'));
-        let mut last = None;
-        for word in results.split(' ') {
-            last = Some(tries.on_prefill_failure(result(word), named_rank));
-        }
-        assert_eq!(last, Some(expected), "{results}");
-    }
+fn an_engine_that_fails_is_ruled_out() {
+    check(CHAT, &[
+        ("a b", "200", "a -> 200"),
+        ("a b", "403", "a -> 403"),
+        ("a b", "401", "a -> 401"),
+        ("a b", "401key 200", "a Suspect b -> 200"),
+        ("a b", "429 503busy", "a Busy b Busy -> 503busy"),
+        ("a b", "404 200", "a b -> 200"),
+        ("a b! c", "503 503 200", "a Suspect c Suspect b -> 200"),
+        ("a b c d", "500 cut timeout", "a Suspect b Suspect c Abandoned -> 500"),
+        ("a b c d", "cut cut cut", "a Suspect b Suspect c Suspect -> NoAnswer"),
+        ("a b", "unreachable unreachable", "a Unreachable b Unreachable -> NoneReached"),
+        ("a b", "silent", "a Abandoned -> Silent(1s)"),
+    ]);
 }
 
 #[test]
-fn a_failed_transfer_is_followed_by_the_plain_body() {
-    for (word, expected, reached) in [
-        ("200", AfterTransfer::Keep, 0),
-        ("503", AfterTransfer::Keep, 0),
-        ("silent", AfterTransfer::Keep, 0),
-        ("400", AfterTransfer::SendPlain, 0),
-        ("500", AfterTransfer::SendPlain, 0),
-        ("timeout", AfterTransfer::SendPlain, 0),
-        ("cut", AfterTransfer::SendPlain, 1),
-    ] {
-        let mut tries = Tries::new(CHAT, Some('a'));
-        assert_eq!(tries.on_transfer(result(word)), expected, "{word}");
-        assert_eq!(tries.reached(), reached, "{word}");
-    }
+#[rustfmt::skip]
+fn the_request_limits_its_tries() {
+    check(RequestFacts::default(), &[
+        ("a b", "404", "a -> 404"),
+        ("a b", "500", "a -> 500"),
+        ("a b", "503 200", "a Suspect b -> 200"),
+    ]);
+    check(RequestFacts { names_rank: true, ..CHAT }, &[
+        ("a b", "422 200", "a+rank a -> 200"),
+        ("a b c", "400 500 500 200", "a+rank a Suspect b Suspect c -> 200"),
+        ("a b", "429 422", "a+rank Busy b -> 422"),
+    ]);
+    check(RequestFacts { names_rank: true, is_single_use: true, ..CHAT }, &[
+        ("a b", "503", "a Suspect -> 503"),
+        ("a b", "unreachable 200", "a Unreachable b -> 200"),
+    ]);
+    check(RequestFacts { reached_elsewhere: 9, ..CHAT }, &[
+        ("a b", "cut", "a Suspect -> NoAnswer"),
+        ("a<p a<q a b", "helper:500 500", "ap Suspect a Suspect -> 500"),
+    ]);
 }
 
 #[test]
-fn suspects_are_blamed_by_how_the_request_ends() {
-    for (status, suspects, is_secondary_model, expected) in [
-        (Some(200), 2, true, Outcome::FailedAlone),
-        (Some(500), 2, true, Outcome::Unknown),
-        (Some(500), 2, false, Outcome::FailedEverywhere),
-        (None, 1, false, Outcome::Failed),
-    ] {
-        assert_eq!(blame(status, suspects, is_secondary_model), expected);
-    }
+#[rustfmt::skip]
+fn a_cluster_is_tried_once_and_leaves_the_rest_of_the_tries() {
+    check(CHAT, &[
+        ("X Y a", "429/1 200", "X a -> 200"),
+        ("X Y", "429/1", "X -> 429/1"),
+        ("X Y", "unreachable 200/1", "X Unreachable Y -> 200/1"),
+        ("X Y a", "502proxy 200", "X Suspect a -> 200"),
+        ("X a b", "500/1 500 200", "X PathSuspect a Suspect b -> 200"),
+        ("X a b", "500/2 500", "X PathSuspect a Suspect -> 500"),
+        ("X a b", "500 500", "X PathSuspect a Suspect -> 500"),
+        ("X Z a", "500/2 200", "X PathSuspect a -> 200"),
+        ("X a", "422/1", "X -> 422/1"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_peers_settings_are_no_verdict_on_the_request() {
+    check(CHAT, &[
+        ("X a b c", "413/0 500 500 200", "X a Suspect b Suspect c -> 200"),
+        ("X a", "403 200", "X a -> 200"),
+        ("X a", "413proxy 200", "X a -> 200"),
+        ("X a", "400/0 200", "X a -> 200"),
+        ("a X", "429 413/0", "a Busy X -> 429"),
+        ("X", "413/0", "X -> 413/0"),
+        ("X", "401key/0", "X PathSuspect -> PeerRefusesKey"),
+        ("X", "401/0", "X -> 401/0"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn the_next_try_changes_the_suspect_parts_of_sglangs_pair() {
+    const ALL: &str = "a=p a=q b=p b=q";
+    check(CHAT, &[
+        (ALL, "500 200", "ap PathSuspect bq -> 200"),
+        (ALL, "both:timeout 200", "ap PathSuspect bq -> 200"),
+        (ALL, "helper:unreachable 200", "ap Unreachable aq -> 200"),
+        (ALL, "429 200", "ap Busy bp -> 200"),
+        (ALL, "helper:500 500 200", "ap PathSuspect bq PathSuspect aq -> 200"),
+        (ALL, "500 helper:500 200", "ap PathSuspect bq PathSuspect bp -> 200"),
+        (ALL, "helper:400", "ap -> helper:400"),
+        (ALL, "helper:404 200", "ap aq -> 200"),
+        ("a=p a=q", "500 200", "ap PathSuspect aq -> 200"),
+        ("a=p a=q! b=p b=q!", "500 200", "ap PathSuspect bp -> 200"),
+        ("a=p b=p", "helper:cut", "ap Suspect -> NoPrefill"),
+        ("a=p b=p X", "helper:cut 200/1", "ap Suspect X -> 200/1"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn vllm_gets_the_plain_body_after_a_failed_transfer() {
+    const ALL: &str = "a<p a<q a<r a b c";
+    check(CHAT, &[
+        (ALL, "500 200", "ap PathSuspect a -> 200"),
+        (ALL, "withdrawn 200", "ap a -> 200"),
+        (ALL, "503 200", "ap Suspect b -> 200"),
+        (ALL, "cut unreachable cut cut", "ap PathSuspect a Unreachable b Suspect c Suspect -> NoAnswer"),
+        (ALL, "helper:400 200", "ap a -> 200"),
+        (ALL, "helper:429 200", "ap Busy aq -> 200"),
+        (ALL, "helper:cut helper:cut cut", "ap Suspect aq Suspect a Suspect -> NoAnswer"),
+    ]);
 }

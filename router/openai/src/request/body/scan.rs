@@ -28,6 +28,7 @@ const CACHE_CONTROL_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Scanned {
     pub(super) media: Vec<Range<usize>>,
+    pub(super) has_media_parts: bool,
     pub(super) ignored: Vec<Range<usize>>,
     pub(super) turns: Vec<Turn>,
     pub(super) item_ends: Vec<usize>,
@@ -70,6 +71,10 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     {
                         item.is_from_user = Some(false);
                     }
+                    // The types of content parts, and the fields of SGLang's and Ollama's own routes.
+                    b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
+                    | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
+                    | b"video_data" | b"input_video" => found.has_media_parts = true,
                     _ => found.note_string(json, string),
                 }
             }

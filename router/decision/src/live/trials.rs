@@ -1,0 +1,53 @@
+//! The trials of unknown KV connectors, so that several pickers do not each end an engine with one.
+
+use std::sync::Arc;
+
+use proto_api::v1::{ConnectorNews, PickerNews};
+use router_monitor::Engines;
+
+use super::{ChangesLost, Origin, Topic};
+
+pub(super) struct TrialsTopic {
+    engines: Arc<Engines>,
+    /// What all other pickers know. `None` if they may know different states.
+    told: Option<Vec<u64>>,
+}
+
+impl TrialsTopic {
+    pub(super) fn new(engines: Arc<Engines>) -> Self {
+        Self {
+            engines,
+            told: None,
+        }
+    }
+}
+
+impl Topic for TrialsTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        let closed_setups = self.engines.closed_setups();
+        if self.told.as_ref() != Some(&closed_setups) {
+            self.told = Some(closed_setups.clone());
+            news.connectors = Some(ConnectorNews { closed_setups });
+        }
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {}
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        let closed_setups = self.engines.closed_setups();
+        news.connectors = Some(ConnectorNews { closed_setups });
+        self.told = None;
+    }
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if let Some(connectors) = &news.connectors {
+            self.engines
+                .take_closed_setups(origin.picker, &connectors.closed_setups);
+        }
+    }
+
+    fn end_part(&mut self, picker: u64) {
+        self.engines.take_closed_setups(picker, &[]);
+    }
+}

@@ -1,0 +1,142 @@
+//! One try at SGLang's prefill engine and decode engine, which get the request at once. If one of them
+//! fails, the other's request is ended.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use router_decision::{Prefill, RANK_HEADER, RequestEvent, Transfers};
+use router_monitor::PairWait;
+use router_openai::TransferBodies;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
+use crate::send::connection::EngineError;
+use crate::send::tries::Side;
+use crate::send::{EnginePath, EngineTry, Sender, Tried};
+
+/// SGLang notices a closed connection within 4 s, and refuses the client's `rid` until then.
+const ID_TAKEN_FOR: Duration = Duration::from_millis(4_500);
+
+impl Sender<'_> {
+    pub(super) async fn prefill_at_sglang(
+        &mut self,
+        current: &EngineTry,
+        transfers: &mut Transfers,
+        mut prefill: Prefill,
+        bodies: &TransferBodies,
+    ) -> Tried {
+        let path = &current.path;
+        let decode_attempt = self.routed.observer.take_attempt();
+        let decode_attempt = decode_attempt.unwrap_or_else(|| path.engine.attempt(None));
+        let mut wait = PairWait::new(prefill.attempt(), decode_attempt);
+
+        let rank = self
+            .changes
+            .header(RANK_HEADER)
+            .filter(|_| current.names_rank);
+        let rank = rank.and_then(|rank| rank.parse().ok());
+        let [prefill_body, decode_body] = bodies.in_bootstrap_room(prefill.bootstrap(), rank);
+
+        let settings = &self.gateway.settings;
+        let upstream = self.gateway.upstreams.of(&path.engine);
+        let request = self.request_with(decode_body, current.names_rank);
+        let mut prefilled = Box::pin(self.send_prefill(&prefill, prefill_body));
+        let mut decoded = pin!(async {
+            let answer = upstream.send(|| request.clone(), settings).await?;
+            until_first_token(answer, settings).await
+        });
+
+        // Either engine's answer shows that the KV cache has been transferred.
+        let mut early_answer = None;
+        let prefill_answer = loop {
+            let (side, answered) = tokio::select! {
+                biased;
+                prefilled = &mut prefilled => match prefilled {
+                    Ok(answer) => break Some(answer),
+                    Err(answered) => (Side::Helper, *answered),
+                },
+                decoded = &mut decoded, if early_answer.is_none() => (Side::Engine, decoded),
+                side = self.until_pair_is_lost(path, &mut wait) => (side, Err(EngineError::TimedOut)),
+            };
+
+            if side != Side::Engine || !matches!(answered, Ok((_, ..300))) {
+                transfers.prefill = Some(prefill);
+                let attempt = wait.failed_at(path.part(side));
+                return Tried {
+                    side,
+                    answered,
+                    attempt,
+                };
+            }
+
+            early_answer = Some(answered);
+            if !bodies.needs_prefill_answer() {
+                break None;
+            }
+        };
+
+        wait.transferred();
+        self.routed.observer.on(RequestEvent::Prefilled {
+            predicted: prefill.computed(true),
+            cached: None,
+        });
+        drop(prefill);
+        self.begin_decode_attempt(transfers);
+
+        let answered = match early_answer {
+            Some(answered) => answered,
+            None => self.unless_given_up(&path.engine, decoded).await,
+        };
+        let Some(prefill_answer) = prefill_answer else {
+            // The prefill engine's answer is about to end. To close it would abort its request.
+            tokio::spawn(timeout(STEP_MAX, prefilled));
+            return Tried::at_engine(answered);
+        };
+        Tried::at_engine(with_prefill_half(answered, bodies, prefill_answer).await)
+    }
+
+    /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
+    async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> Side {
+        loop {
+            sleep(WATCH_INTERVAL).await;
+
+            if !path.engine.answers() {
+                return Side::Engine;
+            }
+            if path.part(Side::Helper).is_down() {
+                return Side::Helper;
+            }
+
+            if let Some(stalled) = wait.stalled_engine()
+                && self.can_leave(stalled)
+            {
+                return if *stalled == path.engine {
+                    Side::Engine
+                } else {
+                    Side::Helper
+                };
+            }
+            if wait.is_stuck() && path.parts().any(|engine| self.can_leave(engine)) {
+                return Side::Both;
+            }
+        }
+    }
+
+    /// The path's engines may still know the request by the id that its client gave it.
+    pub(super) fn note_taken_id(&mut self, path: &EnginePath) {
+        let free_at = Instant::now() + ID_TAKEN_FOR;
+        for engine in path.parts() {
+            self.tries.put_last(engine);
+            self.id_free_at.push((Arc::clone(engine), free_at));
+        }
+    }
+
+    pub(super) async fn until_id_is_free(&self, path: &EnginePath) {
+        for (engine, free_at) in &self.id_free_at {
+            if path.parts().any(|part| part == engine) {
+                sleep_until(*free_at).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! One try at a vLLM that gets the prompt's KV cache from a prefill engine or a P2P source.
+//!
+//! vLLM 0.32 reads the blocks of a KV transfer without checking that they are still the prompt's. So
+//! a transfer is sent once. It is withdrawn unless the decode engine keeps working, which renews its
+//! lease of 30 s. Only a stream's head shows that a busy engine has taken the request in.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, Transfers};
+use router_monitor::Engine;
+use router_openai::{TransferBodies, UsageTap};
+use tokio::time::{Instant, timeout};
+
+use super::{STEP_MAX, until_first_token, watched, with_prefill_half};
+use crate::send::connection::EngineError;
+use crate::send::tries::{Help, Side};
+use crate::send::{Answered, EngineTry, Sender, Tried};
+
+/// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
+/// until then, and has taken it in after this time.
+const INTAKE_TIME: Duration = Duration::from_secs(5);
+
+impl Sender<'_> {
+    pub(super) async fn fetch_at_vllm(
+        &mut self,
+        current: &EngineTry,
+        transfers: &mut Transfers,
+        bodies: &TransferBodies,
+    ) -> Tried {
+        let Some(source) = transfers.source.take() else {
+            return withdrawn("the request has no P2P source");
+        };
+
+        let body = bodies.fetching(source.params());
+        Tried::at_engine(self.send_transfer(current, body, transfers).await)
+    }
+
+    /// Has the prompt computed, and then sends the decode engine the KV transfer.
+    pub(super) async fn prefill_at_vllm(
+        &mut self,
+        current: &EngineTry,
+        transfers: &mut Transfers,
+        mut prefill: Prefill,
+        bodies: &TransferBodies,
+    ) -> Tried {
+        // The decode engine is not judged by the time that the prefill engine takes.
+        drop(self.routed.observer.take_attempt());
+
+        // Only the first prefill engine is told of the P2P source.
+        let source = transfers.source.take();
+        let computed = self
+            .compute_prompt(&mut prefill, source.as_ref(), bodies)
+            .await;
+        let prefill = transfers.prefill.insert(prefill);
+        let answer = match computed {
+            Ok(answer) => answer,
+            Err(failed) => {
+                if source.is_some() {
+                    self.routed.observer.on(RequestEvent::TransferDropped);
+                }
+                return *failed;
+            }
+        };
+
+        self.routed.observer.on(RequestEvent::Prefilled {
+            predicted: prefill.computed(true),
+            cached: cached_tokens_in(&answer),
+        });
+        let Some(body) = bodies.decode(&answer) else {
+            self.drop_planned_transfer();
+            let unannounced = RequestEvent::PrefilledUnannounced(&prefill.engine);
+            self.routed.observer.on(unannounced);
+            return withdrawn("the prefill engine's answer has no kv_transfer_params");
+        };
+
+        self.begin_decode_attempt(transfers);
+        let answered = self.send_transfer(current, body, transfers).await;
+        Tried::at_engine(with_prefill_half(answered, bodies, answer).await)
+    }
+
+    /// Returns the body of the prefill engine's answer.
+    async fn compute_prompt(
+        &self,
+        prefill: &mut Prefill,
+        source: Option<&P2pSource>,
+        bodies: &TransferBodies,
+    ) -> Result<Vec<u8>, Box<Tried>> {
+        let mut attempt = prefill.attempt();
+        attempt.abandon_on_drop();
+        let engine = &prefill.engine;
+        engine.asked_for_prefill();
+
+        let body = bodies.prefill(source.map(P2pSource::params));
+        let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
+        let is_lost = || engine.is_down() || attempt.has_timed_out() || is_source_lost();
+        let computed = watched(self.send_prefill(prefill, body), is_lost).await;
+
+        let answered = match computed {
+            Some(Ok(answer)) => {
+                engine.answered_prefill();
+                attempt.progressed();
+                return Ok(answer);
+            }
+            _ if is_source_lost() => {
+                attempt.stop_timing();
+                return Err(Box::new(withdrawn("the P2P source is down")));
+            }
+            Some(Err(answered)) => *answered,
+            None => Err(EngineError::TimedOut),
+        };
+
+        if matches!(answered, Ok((_, ..500)) | Err(EngineError::Connect(_))) {
+            engine.missed_prefill();
+        }
+        Err(Box::new(Tried {
+            side: Side::Helper,
+            answered,
+            attempt: Some(attempt),
+        }))
+    }
+
+    /// Sends a body that names the path's helper, and waits for as long as the transfer can succeed.
+    async fn send_transfer(
+        &self,
+        current: &EngineTry,
+        body: Bytes,
+        transfers: &mut Transfers,
+    ) -> Answered {
+        let engine = &current.path.engine;
+        let helper = current.path.part(Side::Helper);
+        let settings = &self.gateway.settings;
+        let is_streamed = transfers.is_streamed;
+        if engine.is_down() {
+            return Err(EngineError::TransferWithdrawn("the engine is down"));
+        }
+
+        // A sidecar keeps the request from its engine for as long as the prefill takes.
+        let has_sidecar = self.changes.header(PREFILL_HEADER).is_some();
+        let patience = if has_sidecar { Duration::MAX } else { STEP_MAX };
+        let head_timeout = if is_streamed { patience } else { Duration::MAX };
+
+        let upstream = self.gateway.upstreams.of(engine);
+        let request = self.request_with(body, current.names_rank);
+        let answered = async {
+            let Ok(head) = timeout(head_timeout, upstream.send_once(request, settings)).await
+            else {
+                return Err(EngineError::TransferWithdrawn(
+                    "the engine has not taken it in",
+                ));
+            };
+            until_first_token(head?, settings).await
+        };
+
+        // A prefill engine that leaves the pool still serves its transfers, or refuses at once.
+        let is_fetch = matches!(current.path.helper, Some((Help::P2pSource, _)));
+        let is_helper_lost = || helper.is_down() || (is_fetch && self.is_gone(helper));
+        let sent_at = Instant::now();
+        let stands_still = || engine.time_without_work().min(sent_at.elapsed()) >= patience;
+
+        let mut may_be_transferring = true;
+        let is_lost = || {
+            if !is_streamed && has_empty_queue_after(engine, sent_at + INTAKE_TIME) {
+                may_be_transferring = false;
+                transfers.prefill = None;
+            }
+            (may_be_transferring && is_helper_lost()) || engine.is_down() || stands_still()
+        };
+        if let Some(answered) = watched(answered, is_lost).await {
+            return answered;
+        }
+
+        // An engine that computes a long step or prepares media shows no work either.
+        let is_idle = engine.load().is_some_and(|sample| sample.load.running == 0);
+        if stands_still() && is_idle && !transfers.has_media {
+            Err(EngineError::TimedOut)
+        } else {
+            Err(EngineError::TransferWithdrawn(
+                "one of the two is down, or shows no work",
+            ))
+        }
+    }
+
+    /// An engine that has left the pool is not monitored, so its end would go unnoticed.
+    fn is_gone(&self, helper: &Engine) -> bool {
+        helper.is_down() || self.gateway.engines.current().get(helper.id).is_none()
+    }
+}
+
+pub(super) fn withdrawn(cause: &'static str) -> Tried {
+    Tried::at_engine(Err(EngineError::TransferWithdrawn(cause)))
+}
+
+fn has_empty_queue_after(engine: &Engine, time: Instant) -> bool {
+    let sample = engine.load();
+    sample.is_some_and(|sample| sample.sampled_at >= time && sample.load.waiting == 0)
+}
+
+fn cached_tokens_in(json: &[u8]) -> Option<u64> {
+    let header = |name: &str| (name == "content-type").then_some("application/json");
+    let mut usage = UsageTap::for_response(header);
+    usage.feed(json);
+    usage.finish()?.cached_tokens
+}

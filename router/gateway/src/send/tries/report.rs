@@ -1,0 +1,183 @@
+//! How a try has ended, and what that means whatever the other tries did.
+
+use std::time::Duration;
+
+use router_monitor::{Outcome, PathFault};
+
+use super::{BLAMELESS, Verdict};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Report {
+    pub(crate) side: Side,
+    /// That side was sent a data-parallel rank.
+    pub(crate) named_rank: bool,
+    pub(crate) result: Result<Reply, Failure>,
+}
+
+/// The part of a path that has ended its try.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Engine,
+    Helper,
+    /// The request has waited at a pair, and nothing shows for which of the two.
+    Both,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reply {
+    /// The status of the response, or that of an error in its first event.
+    pub(crate) status: u16,
+    /// The status means that the engine has no room.
+    pub(crate) is_busy: bool,
+    /// The engine was sent the gateway's key, and not the client's.
+    pub(crate) had_gateway_key: bool,
+    pub(crate) origin: Origin,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Engine,
+    /// A proxy on the way to a peer.
+    Proxy,
+    /// A peer's gateway. Releases up to 4c3813dc do not say how many engines the request has reached.
+    Peer {
+        reached: Option<usize>,
+    },
+}
+
+/// Why an engine gave no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Failure {
+    Unreachable,
+    /// The connection has ended, or has brought no HTTP. The request may have ended the engine.
+    Cut,
+    /// The gateway has stopped waiting, because the engine is down or shows no work.
+    TimedOut,
+    /// The engine has sent nothing for as long as the settings allow.
+    Silent(Duration),
+    /// The gateway does without a KV transfer, for a cause that says nothing about the pair.
+    TransferWithdrawn,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// A success, or a refusal that every engine would give.
+    Final,
+    /// Another engine may have the model, the route or a longer context.
+    NotHere(u16),
+    Busy,
+    /// A peer's own settings or state refuse the request, or those of a proxy before it.
+    Declined,
+    KeyRefused,
+    Failed(u16),
+    NoAnswer(Failure),
+}
+
+impl Report {
+    pub(super) fn meaning(self, names_model: bool) -> Meaning {
+        let reply = match self.result {
+            Ok(reply) => reply,
+            Err(failure) => return Meaning::NoAnswer(failure),
+        };
+
+        match reply.status {
+            401 if reply.had_gateway_key && (names_model || self.went_to_peer()) => {
+                Meaning::KeyRefused
+            }
+            _ if reply.is_declined(names_model) => Meaning::Declined,
+            _ if reply.is_busy => Meaning::Busy,
+            status @ 500.. if names_model || status == 503 => Meaning::Failed(status),
+            status @ (400 | 404 | 405) if names_model => Meaning::NotHere(status),
+            _ => Meaning::Final,
+        }
+    }
+
+    pub(super) fn engines_reached(self, meaning: Meaning) -> usize {
+        match (meaning, self.origin()) {
+            (
+                _,
+                Some(Origin::Peer {
+                    reached: Some(reached),
+                }),
+            ) => reached,
+            // An older peer has used all its tries, and at most one was kept from it.
+            (Meaning::Failed(status), Some(Origin::Peer { .. })) if status != 503 => 2,
+            (Meaning::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
+            | (Meaning::Declined, _) => 0,
+            _ => 1,
+        }
+    }
+
+    pub(super) fn is_from_peer(self) -> bool {
+        matches!(self.origin(), Some(Origin::Peer { .. }))
+    }
+
+    pub(super) fn went_to_peer(self) -> bool {
+        matches!(self.origin(), Some(Origin::Peer { .. } | Origin::Proxy))
+    }
+
+    pub(super) fn may_be_about_rank(self) -> bool {
+        self.named_rank && matches!(self.status(), Ok(400 | 422))
+    }
+
+    /// Whether a vLLM that was sent a KV transfer may serve the plain body.
+    pub(super) fn may_be_about_transfer(self) -> bool {
+        matches!(
+            self.status(),
+            Ok(400 | 422 | 500)
+                | Err(Failure::Cut | Failure::TimedOut | Failure::TransferWithdrawn)
+        )
+    }
+
+    pub(super) fn verdict_on_transfer(self) -> Verdict {
+        match self.status() {
+            Ok(status) => Verdict::PathSuspect(PathFault::Status(status)),
+            Err(Failure::TransferWithdrawn) => BLAMELESS,
+            Err(_) => Verdict::PathSuspect(PathFault::NoAnswer),
+        }
+    }
+
+    fn status(self) -> Result<u16, Failure> {
+        self.result.map(|reply| reply.status)
+    }
+
+    fn origin(self) -> Option<Origin> {
+        self.result.ok().map(|reply| reply.origin)
+    }
+}
+
+impl Reply {
+    fn is_declined(self, names_model: bool) -> bool {
+        let is_about_settings = matches!(self.status, 401 | 403 | 413 | 414 | 431);
+        match self.origin {
+            Origin::Engine => false,
+            Origin::Proxy => is_about_settings || (names_model && matches!(self.status, 300..500)),
+            Origin::Peer { reached } => {
+                is_about_settings || (reached == Some(0) && self.status >= 400)
+            }
+        }
+    }
+}
+
+impl Meaning {
+    pub(super) fn verdict_on_engine(self) -> Verdict {
+        match self {
+            Self::Busy => Verdict::Ended(Outcome::Busy),
+            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => Verdict::Suspect,
+            Self::NoAnswer(Failure::Unreachable) => Verdict::Ended(Outcome::Unreachable),
+            Self::NoAnswer(Failure::TimedOut | Failure::Silent(_)) => {
+                Verdict::Ended(Outcome::Abandoned)
+            }
+            _ => BLAMELESS,
+        }
+    }
+
+    /// A peer's other models may work.
+    pub(super) fn verdict_on_peer(self) -> Verdict {
+        match self {
+            Self::Failed(status) => Verdict::PathSuspect(PathFault::Status(status)),
+            Self::KeyRefused => Verdict::PathSuspect(PathFault::Status(401)),
+            _ => BLAMELESS,
+        }
+    }
+}

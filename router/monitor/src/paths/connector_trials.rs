@@ -1,0 +1,197 @@
+//! Tries a vLLM's unknown KV connector at one prefill engine, before the others get such a request.
+//!
+//! Some connectors end their engine when `kv_transfer_params` lack a field. Engines with the same
+//! version and model count as one set-up. A set-up has passed once an engine has computed a prompt,
+//! and is not asked again if that engine ends instead. Pickers tell each other of their trials.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use common_engine::{EngineKind, KvConnector};
+use hashbrown::HashMap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{Engine, EngineId, Engines, Roster};
+
+/// An engine that lives for this long without an answer makes way for another trial.
+const TRIAL_TIME: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct ConnectorTrials {
+    /// This picker sends prompts to prefill engines itself.
+    pub(super) is_in_use: AtomicBool,
+    by_setup: Mutex<HashMap<u64, Trial>>,
+    /// By picker: the set-ups that it is trying, or that have ended an engine.
+    closed_elsewhere: Mutex<HashMap<u64, Vec<u64>>>,
+}
+
+enum Trial {
+    Running {
+        engine: EngineId,
+        /// The engine's restarts before the trial.
+        run: u64,
+        began: Instant,
+        /// The requests that may have reached the engine.
+        requests: u32,
+    },
+    Passed,
+    EndedEngine(EngineId),
+}
+
+impl Engine {
+    /// Keeps only one engine of each set-up that has not been tried. Requests and pickers that begin a
+    /// trial at the same time keep the same one.
+    pub fn keep_one_for_each_trial(engines: &mut Vec<Arc<Self>>) {
+        let is_untried = |engine: &Arc<Self>| {
+            let trials = &engine.shared.connector_trials;
+            let setup = engine.unknown_setup();
+            setup.is_some_and(|setup| !trials.by_setup.lock().contains_key(&setup))
+        };
+        let mut untried = Vec::from_iter(engines.extract_if(.., |engine| is_untried(engine)));
+        untried.sort_by_cached_key(|engine| {
+            (
+                engine.unknown_setup(),
+                engine.has_trouble(),
+                engine.id.address,
+            )
+        });
+        untried.dedup_by_key(|engine| engine.unknown_setup());
+        engines.extend(untried);
+    }
+
+    pub fn may_be_asked_for_prefill(&self) -> bool {
+        let Some(setup) = self.unknown_setup() else {
+            return !matches!(self.connector(), KvConnector::Incompatible(_));
+        };
+
+        let trials = &self.shared.connector_trials;
+        match trials.by_setup.lock().get(&setup) {
+            Some(Trial::Passed) => true,
+            Some(Trial::Running { engine, .. }) => *engine == self.id,
+            Some(Trial::EndedEngine(_)) => false,
+            None => {
+                let closed = trials.closed_elsewhere.lock();
+                !closed.values().any(|setups| setups.contains(&setup))
+            }
+        }
+    }
+
+    /// A request for prefill goes to the engine now.
+    pub fn asked_for_prefill(&self) {
+        let Some(setup) = self.unknown_setup() else {
+            return;
+        };
+        let new_trial = Trial::Running {
+            engine: self.id,
+            run: self.process.lock().run,
+            began: Instant::now(),
+            requests: 0,
+        };
+
+        let mut by_setup = self.shared.connector_trials.by_setup.lock();
+        if let Trial::Running { requests, .. } = by_setup.entry(setup).or_insert(new_trial) {
+            *requests += 1;
+        }
+    }
+
+    /// The request has not reached the engine's connector, and so cannot end the engine.
+    pub fn missed_prefill(&self) {
+        let Some(setup) = self.unknown_setup() else {
+            return;
+        };
+
+        let mut by_setup = self.shared.connector_trials.by_setup.lock();
+        match by_setup.get_mut(&setup) {
+            Some(Trial::Running { requests: 1, .. }) => drop(by_setup.remove(&setup)),
+            Some(Trial::Running { requests, .. }) => *requests -= 1,
+            _ => {}
+        }
+    }
+
+    pub fn answered_prefill(&self) {
+        if let Some(setup) = self.unknown_setup() {
+            let mut by_setup = self.shared.connector_trials.by_setup.lock();
+            by_setup.insert(setup, Trial::Passed);
+        }
+    }
+
+    /// The engine of this one's set-up that has ended during its trial.
+    pub(super) fn ended_by_trial(&self) -> Option<EngineId> {
+        let setup = self.unknown_setup()?;
+        match self.shared.connector_trials.by_setup.lock().get(&setup)? {
+            Trial::EndedEngine(engine) => Some(*engine),
+            _ => None,
+        }
+    }
+
+    /// `None` unless this is a vLLM with an unknown connector.
+    fn unknown_setup(&self) -> Option<u64> {
+        if self.kind() != Some(EngineKind::Vllm) || self.connector() != KvConnector::Unknown {
+            return None;
+        }
+
+        let models = self.models();
+        let model = models.as_ref().and_then(|list| list.base_models().next());
+        let mut hasher = DefaultHasher::new();
+        (self.version(), model.map(|model| &model.id)).hash(&mut hasher);
+        Some(hasher.finish())
+    }
+}
+
+impl ConnectorTrials {
+    /// Ends the trials whose engine has ended, or has outlived them.
+    pub(super) fn judge(&self, roster: &Roster) {
+        self.by_setup.lock().retain(|_, trial| {
+            let Trial::Running {
+                engine, run, began, ..
+            } = *trial
+            else {
+                return true;
+            };
+
+            let lives = |engine: &Arc<Engine>| {
+                let has_restarted = engine.process.lock().run != run;
+                !has_restarted && (!engine.is_down() || engine.is_asleep())
+            };
+            if roster.get(engine).is_some_and(lives) {
+                return began.elapsed() < TRIAL_TIME;
+            }
+
+            *trial = Trial::EndedEngine(engine);
+            true
+        });
+    }
+}
+
+impl Engines {
+    /// This picker sends prompts to prefill engines itself, so a connector that cannot take them is a
+    /// finding.
+    pub fn check_connectors(&self) {
+        self.shared.connector_trials.is_in_use.store(true, Relaxed);
+    }
+
+    /// The set-ups with which no other picker should begin a trial, in order.
+    pub fn closed_setups(&self) -> Vec<u64> {
+        let by_setup = self.shared.connector_trials.by_setup.lock();
+        let mut setups: Vec<_> = by_setup
+            .iter()
+            .filter(|(_, trial)| !matches!(trial, Trial::Passed))
+            .map(|(setup, _)| *setup)
+            .collect();
+        setups.sort_unstable();
+        setups
+    }
+
+    /// Takes another picker's [`closed_setups`](Self::closed_setups).
+    pub fn take_closed_setups(&self, picker: u64, setups: &[u64]) {
+        let mut by_picker = self.shared.connector_trials.closed_elsewhere.lock();
+        if setups.is_empty() {
+            by_picker.remove(&picker);
+        } else {
+            by_picker.insert(picker, setups.to_vec());
+        }
+    }
+}

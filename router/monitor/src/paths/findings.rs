@@ -1,0 +1,146 @@
+//! The verdicts on paths and connectors, as findings for the log and `kvatlas doctor`.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use common_engine::{EngineKind, KvConnector};
+use common_server::diagnosis::{Diagnosis, Level};
+
+use super::evidence::{Part, Verdict};
+use super::{PathFault, TransferKind};
+use crate::{Engine, EngineId, Engines, Roster};
+
+const USE_NIXL: &str = "start the prefill and decode engines with NixlConnector";
+
+impl Engines {
+    /// Each finding with the name of what it is about.
+    pub(crate) fn path_findings(&self, roster: &Roster) -> Vec<(String, Diagnosis)> {
+        let verdicts = self.shared.paths.evidence.lock().verdicts();
+        let of_paths = verdicts
+            .iter()
+            .filter_map(|verdict| of_verdict(verdict, roster));
+
+        // A sidecar may know the fields of other connectors.
+        let of_connectors = roster
+            .prefill
+            .iter()
+            .filter(|_| self.shared.connector_trials.is_in_use.load(Relaxed))
+            .filter_map(|engine| Some((engine.endpoint.name.clone(), of_connector(engine)?)));
+
+        of_paths.chain(of_connectors).collect()
+    }
+}
+
+/// `None` if an engine has left the pool.
+fn of_verdict(verdict: &Verdict<EngineId>, roster: &Roster) -> Option<(String, Diagnosis)> {
+    let name_of = |engine| Some(roster.get(engine)?.endpoint.name.as_str());
+
+    let (kind, engine, way) = match verdict.part {
+        Part::Pair { kind, from, to } => {
+            let way = format!("from {} to {}", name_of(from)?, name_of(to)?);
+            (kind, from, way)
+        }
+        Part::Sender(kind, from) => {
+            let way = format!("from {} to several engines", name_of(from)?);
+            (kind, from, way)
+        }
+        Part::Receiver(kind, to) => {
+            let way = format!("from several engines to {}", name_of(to)?);
+            (kind, to, way)
+        }
+        Part::PeerModel {
+            ref peer,
+            ref model,
+        } => return Some((model.clone(), of_peer(verdict, peer, model))),
+    };
+
+    let transfers = match kind {
+        TransferKind::Prefill => "KV transfers",
+        TransferKind::Fetch => "P2P fetches",
+    };
+    let subject = match verdict.fault {
+        PathFault::BringsNothing => format!("{transfers} that bring nothing"),
+        _ => format!("{transfers} that fail"),
+    };
+    let finding = Diagnosis {
+        level: Level::Warning,
+        subject,
+        seen: format!("{transfers} {way} {}", symptom(verdict)),
+        expected: "transfers that bring the prompt's KV cache".to_owned(),
+        advice: advice_for_transfers(kind, verdict.fault, roster.get(engine)?),
+    };
+    Some((way, finding))
+}
+
+fn advice_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -> String {
+    let check = match kind {
+        TransferKind::Fetch => {
+            "they have the same version, tensor-parallel size and block size, and reach each other's \
+             p2p port"
+        }
+        TransferKind::Prefill if fault == PathFault::BringsNothing => {
+            return format!("{USE_NIXL}, or check the store that their connector shares");
+        }
+        TransferKind::Prefill if engine.kind() == Some(EngineKind::Sglang) => {
+            "decode engines reach the prefill engine's bootstrap port"
+        }
+        TransferKind::Prefill => {
+            "they have the same version and flags, and that decode engines reach the prefill engine's \
+             VLLM_NIXL_SIDE_CHANNEL_HOST"
+        }
+    };
+    format!("read both engines' logs, and check that {check}")
+}
+
+fn of_peer(verdict: &Verdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
+    let advice = match verdict.fault {
+        PathFault::Status(401) => {
+            format!("check this peer's key_file, and gateway.engine_key in {peer}")
+        }
+        _ => format!("run `kvatlas doctor` in {peer}"),
+    };
+
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("models of peer {peer}"),
+        seen: format!("requests for {model} {}", symptom(verdict)),
+        expected: "answers for the models that it lists".to_owned(),
+        advice,
+    }
+}
+
+fn symptom(verdict: &Verdict<EngineId>) -> String {
+    let fault = match verdict.fault {
+        PathFault::Status(status) => format!("fail with status {status}"),
+        PathFault::NoAnswer => "get no answer".to_owned(),
+        PathFault::BringsNothing => "bring no tokens".to_owned(),
+    };
+
+    if verdict.is_avoided {
+        format!("{fault}, so this path is avoided")
+    } else {
+        format!("{fault}, and no other path has served those requests")
+    }
+}
+
+fn of_connector(engine: &Engine) -> Option<Diagnosis> {
+    let name = &engine.endpoint.name;
+    let (cause, advice) = if let KvConnector::Incompatible(connector) = engine.connector() {
+        let cause = format!("its {connector} needs other kv_transfer_params");
+        (cause, USE_NIXL.to_owned())
+    } else {
+        let ended = engine.ended_by_trial()?.address;
+        let cause = format!(
+            "its connector is unknown, and the engine at {ended} ended at the first request for a KV transfer"
+        );
+        let advice = format!("{USE_NIXL}, or restart the gateway if that end had another cause");
+        (cause, advice)
+    };
+
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: "KV connectors of prefill engines".to_owned(),
+        seen: format!("{name} gets no prompts, because {cause}"),
+        expected: "a connector that takes NIXL's kv_transfer_params".to_owned(),
+        advice,
+    })
+}

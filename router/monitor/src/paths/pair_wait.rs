@@ -1,0 +1,120 @@
+//! Times a request that waits at SGLang's prefill engine and decode engine at once.
+//!
+//! Each of the two waits for the other, so the wait alone says nothing about either. An engine is
+//! timed once its partner has served a later request, which shows that the partner is not the one
+//! that stands still. Without other requests to compare with, the pair as a whole times out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Path, PathFault};
+use crate::{Attempt, Engine, Outcome};
+
+// These times run beyond what the prompt may take.
+/// A client that leaves sooner says nothing about the pair.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3);
+/// A decode engine that cannot reach the bootstrap port says so itself after 15 s.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
+/// While both engines serve later requests, a scheduler may just prefer those.
+const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
+
+/// Dropping it without an outcome means that the client has left.
+pub struct PairWait {
+    /// The prefill engine's attempt, and the decode engine's. `None` after the end.
+    attempts: Option<[Attempt; 2]>,
+    began: Instant,
+}
+
+impl PairWait {
+    #[must_use]
+    pub fn new(prefill: Attempt, decode: Attempt) -> Self {
+        let mut attempts = [prefill, decode];
+
+        // An engine with a verdict is the suspect from the start.
+        for attempt in &mut attempts {
+            if !attempt.engine().is_half_open() {
+                attempt.stop_timing();
+            }
+        }
+
+        Self {
+            attempts: Some(attempts),
+            began: Instant::now(),
+        }
+    }
+
+    /// Call this regularly. Returns the engine at which the request has timed out.
+    pub fn stalled_engine(&mut self) -> Option<&Arc<Engine>> {
+        let attempts = self.attempts.as_mut()?;
+
+        let [prefill, decode] = attempts;
+        if decode.is_overtaken() {
+            prefill.start_timing();
+        }
+        if prefill.is_overtaken() {
+            decode.start_timing();
+        }
+
+        let timed_out = attempts.iter().find(|attempt| attempt.has_timed_out());
+        timed_out.map(Attempt::engine)
+    }
+
+    /// Whether the request should leave the pair, although neither engine is known to be at fault.
+    #[must_use]
+    pub fn is_stuck(&self) -> bool {
+        self.is_overdue_by(STUCK_AFTER)
+    }
+
+    /// The prefill engine has done its work. The decode engine has yet to answer.
+    pub fn transferred(mut self) {
+        if let Some([mut prefill, decode]) = self.attempts.take() {
+            prefill.note_transfer();
+            decode.note_transfer();
+            prefill.progressed();
+        }
+    }
+
+    /// Returns the attempt at the engine that has ended the wait.
+    #[must_use]
+    pub fn failed_at(mut self, engine: &Arc<Engine>) -> Option<Attempt> {
+        let mut attempts = self.attempts.take()?.into_iter();
+        attempts.find(|attempt| attempt.engine() == engine)
+    }
+
+    fn is_overdue_by(&self, limit: Duration) -> bool {
+        let Some(attempts @ [prefill, _]) = &self.attempts else {
+            return false;
+        };
+        let granted = prefill.granted_time();
+
+        if attempts.iter().all(Attempt::is_overtaken) {
+            return self.began.elapsed() >= granted + OVERTAKEN_FOR;
+        }
+
+        // An engine that works on earlier requests may have this one in its queue.
+        let unexplained_since = attempts
+            .iter()
+            .filter(|attempt| !attempt.is_overtaken())
+            .filter_map(|attempt| attempt.engine().worked_at())
+            .fold(self.began, Instant::max);
+        unexplained_since.elapsed() >= granted + limit
+    }
+}
+
+impl Drop for PairWait {
+    fn drop(&mut self) {
+        let is_overdue = self.is_overdue_by(ABANDONED_AFTER);
+        let Some([prefill, decode]) = &mut self.attempts else {
+            return;
+        };
+
+        if is_overdue {
+            let path = Path::prefill(prefill.engine(), decode.engine());
+            path.failed(PathFault::NoAnswer, Outcome::Abandoned);
+        }
+        prefill.end(Outcome::Abandoned);
+        decode.end(Outcome::Abandoned);
+    }
+}
