@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use super::Apart;
 use super::ongoing::End;
 use super::rank::Rank;
 use super::shared::{Activity, Shared};
@@ -100,6 +101,11 @@ pub(crate) fn render(shared: &Shared) -> String {
 
 fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
     let config = &shared.config;
+    if let Some(Apart::Nixl { .. }) = config.apart {
+        // Routers tell the connector by the names of its metrics.
+        registry.register("vllm:nixl_num_failed_transfers", "", ConstCounter::new(0_u64));
+    }
+
     let (load, totals) = rank.state().reported;
     for (name, value) in [
         ("num_requests_running", load.running as f64),
