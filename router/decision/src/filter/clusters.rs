@@ -15,6 +15,8 @@ pub(super) struct ClusterFilter {
     limits: Policy,
     /// Envoy falls back on any endpoint that it knows if it loses the chosen one.
     is_behind_envoy: bool,
+    /// SGLang's decode engines depend on this pool's prefill engines.
+    chooses_prefill: bool,
 }
 
 /// How well a cluster can serve a request, best first. Only the best kind is compared by cost.
@@ -37,6 +39,7 @@ impl ClusterFilter {
             monitor,
             limits: settings.policy,
             is_behind_envoy: settings.is_behind_envoy,
+            chooses_prefill: settings.transfers_kv || settings.always_prefill,
         }
     }
 
@@ -60,7 +63,9 @@ impl ClusterFilter {
 
         let own_fitness = match &own_engines {
             _ if !may_stay || roster.engines.is_empty() => Fitness::Excluded,
-            Ok(engines) if lacks_prefill(engines, roster, requirements) => Fitness::Failing,
+            Ok(engines) if self.chooses_prefill && lacks_prefill(engines, roster, requirements) => {
+                Fitness::Failing
+            }
             Ok(engines) => fitness_of_own(engines, &requirements.model),
             Err(_) => Fitness::Failing,
         };

@@ -1,5 +1,6 @@
 //! Prefill and decode apart, with engines whose every answer the test gives.
 
+mod avoided;
 mod halves;
 mod memory;
 
@@ -77,6 +78,7 @@ async fn serve(stream: TcpStream, test: mpsc::Sender<Asked>, health: u16) {
 
 struct Apart {
     gateway: TestGateway,
+    decider: Arc<Decider>,
     prefill: Side,
     decode: Side,
 }
@@ -109,10 +111,16 @@ impl Apart {
         let scorers = Arc::new(Scorers::start(PickerSettings::default()));
         let epp = PickerSettings { choices: 4, ..epp };
         let decider = Arc::new(Decider::new(Arc::clone(&engines), scorers, epp));
-        let gateway =
-            TestGateway::start(engines, decider, Arc::default(), keys, Default::default());
+        let gateway = TestGateway::start(
+            engines,
+            Arc::<Decider>::clone(&decider),
+            Arc::default(),
+            keys,
+            Default::default(),
+        );
         Self {
             gateway: gateway.await,
+            decider,
             prefill,
             decode,
         }
@@ -212,6 +220,9 @@ async fn whatever_fails_at_the_prefill_engine_the_decode_engine_gets_the_plain_b
 #[tokio::test]
 async fn a_request_that_ends_prefill_engines_reaches_two_of_them() {
     let mut apart = Apart::start(Vllm, 4, 1).await;
+    let (mut client, connectors_trial) = apart.handed_over().await;
+    answers(connectors_trial, &mut client).await;
+
     let client = apart.send().await;
     let first = address(&apart.prefill.next().await);
     assert_ne!(address(&apart.prefill.next().await), first);
@@ -365,7 +376,7 @@ async fn sglang_gets_both_requests_at_once_and_a_new_room_after_a_failure() {
 #[tokio::test]
 async fn without_a_prefill_engine_sglang_cannot_answer() {
     for (status, expected) in [(400, "too long"), (500, "no prefill engine works")] {
-        let mut apart = Apart::start(Sglang, 1, 2).await;
+        let mut apart = Apart::start(Sglang, 1, 1).await;
         let (mut client, mut decode) = (apart.send().await, apart.decode.next().await);
         let mut prefill = apart.prefill.next().await;
         prefill.answer(status, CLOSE, "too long").await;

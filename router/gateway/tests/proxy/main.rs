@@ -8,6 +8,7 @@ mod engine_faults;
 mod fleet;
 mod guard;
 mod peer_addresses;
+mod peer_faults;
 mod peer_limits;
 mod peer_load;
 mod peers;

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use router_decision::{Decide, PickerSettings, RouteRequest, Routed, Subset};
 use router_discovery::PoolView;
 use router_openai::{Headers, Refused};
+use tokio::time::Instant;
 
 use crate::fleet::{Site, eventually};
 use crate::peers::{mock_peer, peer};

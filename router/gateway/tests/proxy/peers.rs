@@ -50,7 +50,7 @@ pub(crate) async fn cluster(
     gateway
 }
 
-fn file(text: &str) -> tempfile::NamedTempFile {
+pub(crate) fn file(text: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
     file
@@ -60,7 +60,7 @@ fn keys(clients: &tempfile::NamedTempFile) -> Keys {
     Keys::read(Some(clients.path().to_owned()), None).unwrap()
 }
 
-async fn broken(mut asked: Asked) {
+pub(crate) async fn broken(mut asked: Asked) {
     asked.answer(500, "connection: close\r\n", "broken").await;
 }
 

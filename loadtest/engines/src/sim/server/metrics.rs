@@ -103,7 +103,11 @@ fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
     let config = &shared.config;
     if let Some(Apart::Nixl { .. }) = config.apart {
         // Routers tell the connector by the names of its metrics.
-        registry.register("vllm:nixl_num_failed_transfers", "", ConstCounter::new(0_u64));
+        registry.register(
+            "vllm:nixl_num_failed_transfers",
+            "",
+            ConstCounter::new(0_u64),
+        );
     }
 
     let (load, totals) = rank.state().reported;

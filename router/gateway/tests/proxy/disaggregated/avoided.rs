@@ -1,0 +1,81 @@
+//! What earlier requests and the engines' own reports change about the choice of a pair.
+
+use common_engine::Identity;
+
+use super::*;
+
+#[tokio::test]
+async fn a_pair_whose_transfers_fail_gets_no_more() {
+    let mut apart = Apart::start(Vllm, 1, 1).await;
+    for _ in 0..2 {
+        let (client, mut asked) = apart.handed_over().await;
+        asked.answer(500, CLOSE, "").await;
+        apart.ends_plain(client).await;
+    }
+
+    let client = apart.send().await;
+    apart.ends_plain(client).await;
+    assert!(apart.prefill.requests.is_empty());
+}
+
+#[tokio::test]
+async fn a_prefill_engine_without_parameters_is_used_for_as_long_as_a_shared_store_works() {
+    for (cached_tokens, avoided) in [(1000, 0), (0, 1)] {
+        let mut apart = Apart::start(Vllm, 1, 1).await;
+        let details = json!({"cached_tokens": cached_tokens});
+        let usage = json!({"usage": {"prompt_tokens": 1000, "prompt_tokens_details": details}});
+        let headers = format!("{CLOSE}content-type: application/json\r\n");
+
+        for letter in ["a ", "b ", "c "] {
+            let body = json!({"model": "q", "prompt": letter.repeat(2000)}).to_string();
+            let engines = async {
+                apart.prefill.next().await.answer(200, CLOSE, "{}").await;
+                apart
+                    .decode
+                    .next()
+                    .await
+                    .answer(200, &headers, &usage.to_string())
+                    .await;
+            };
+            tokio::join!(
+                apart.gateway.ask("POST /v1/completions", "", &body),
+                engines
+            );
+        }
+        assert_eq!(apart.gateway.engines.avoided_paths(), avoided);
+    }
+}
+
+#[tokio::test]
+async fn a_decode_engine_gets_a_prefill_engine_of_its_version() {
+    for same in 0..3 {
+        let mut apart = Apart::start(Vllm, 3, 1).await;
+        let roster = apart.gateway.engines.current();
+        for engine in roster.all() {
+            let is_new = *engine == roster.prefill[same] || *engine == roster.engines[0];
+            engine.identified(Identity {
+                kind: Vllm,
+                version: Some(if is_new { "0.35.0" } else { "0.34.0" }.to_owned()),
+                ..Identity::default()
+            });
+        }
+
+        let _client = apart.send().await;
+        assert_eq!(
+            address(&apart.prefill.next().await),
+            roster.prefill[same].id.address
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_prompt_counts_at_its_prefill_engine_until_the_decode_engine_has_read_it() {
+    let mut apart = Apart::start(Vllm, 1, 1).await;
+    let prefill = Arc::clone(&apart.gateway.engines.current().prefill[0]);
+
+    let (mut client, asked) = apart.handed_over().await;
+    assert_eq!(apart.decider.own_in_flight(&prefill), 1);
+
+    answers(asked, &mut client).await;
+    assert_eq!(apart.decider.own_in_flight(&prefill), 0);
+}
