@@ -227,6 +227,7 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
             predicted: prefill.computed(true),
             cached: Some(7),
         });
+        drop(prefill);
         assert_eq!(at_prefill(), 0);
         if !is_handed_over {
             observer.on(RequestEvent::TransferDropped);

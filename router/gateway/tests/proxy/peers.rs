@@ -260,7 +260,7 @@ async fn a_full_peer_gets_nothing_and_the_other_gets_its_own_key_only() {
             "waiting 5",
             "Bearer for-the-peer",
             " 7\r\n",
-            "x-kvatlas-hop: 0",
+            "x-kvatlas-hop: 1",
         ] {
             assert!(format!("{answer}\r\n").contains(part), "{part}: {answer}");
         }
