@@ -64,7 +64,7 @@ impl ClusterFilter {
         let own_fitness = match &own_engines {
             _ if !may_stay || roster.engines.is_empty() => Fitness::Excluded,
             Ok(engines) if self.chooses_prefill && lacks_prefill(engines, roster, requirements) => {
-                Fitness::Failing
+                fitness_of_own(engines, &requirements.model).max(Fitness::Failing)
             }
             Ok(engines) => fitness_of_own(engines, &requirements.model),
             Err(_) => Fitness::Failing,
