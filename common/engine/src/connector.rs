@@ -76,7 +76,7 @@ impl KvConnector {
     }
 
     fn of_several(parts: &[Self]) -> Self {
-        // The first works beside any other, the second ends the engine, and the third may be a shared store.
+        // NIXL works beside any other, MoRI-IO ends the engine, and an unknown one may be a shared store.
         let decisive = [Self::Nixl, Self::MORI_IO, Self::Unknown];
         let found = decisive.into_iter().find(|one| parts.contains(one));
         found.or_else(|| parts.first().copied()).unwrap_or_default()

@@ -107,7 +107,7 @@ impl Chooser {
             }
             Some(engine.attempt(prompt))
         };
-        let engines = self.prefill.with_open_path(request, eligible);
+        let engines = self.prefill.with_usable_path(request, eligible);
         let mut decode = comparison.assign(&engines, priority, begin_attempt)?;
 
         if eligible.is_large_pool

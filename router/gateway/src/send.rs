@@ -68,7 +68,7 @@ struct Sender<'a> {
     kept: Option<Answer>,
     /// The engines that have answered that they cannot serve the model.
     refusers: Vec<Arc<Engine>>,
-    /// The gateway sends prompts to prefill engines itself, and the decision's best engines for that.
+    /// See [`Transfers::prefill_choices`].
     prefill_choices: Option<Vec<Arc<Engine>>>,
     /// The decision has given the request a helper, and no try has gone without one yet.
     has_planned_transfer: bool,
@@ -169,7 +169,7 @@ impl<'a> Sender<'a> {
         self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.helper.is_some());
 
         let planned = planned.filter(|path| self.can_send_to(&path.engine));
-        let first_path = planned.or_else(|| self.other_path());
+        let first_path = planned.or_else(|| self.take_next_path());
         let mut last_path = self.try_paths(first_path, &mut transfers).await;
 
         if self.tries.refusal() == Some(Refusal::NoneReached)
@@ -200,10 +200,10 @@ impl<'a> Sender<'a> {
         loop {
             let current = self.tries.begin(next_path?);
             if self
-                .is_unsupported_at(&current.path.engine, transfers.as_deref())
+                .find_unsupported_at(&current.path.engine, transfers.as_deref())
                 .await
             {
-                next_path = self.other_path();
+                next_path = self.take_next_path();
                 continue;
             }
             let next = self.try_path(&current, transfers).await;
@@ -212,10 +212,10 @@ impl<'a> Sender<'a> {
             next_path = match next {
                 Next::RepeatWithoutRank => Some(path),
                 Next::RepeatWithoutHelper => Some(TryPath::plain(path.engine)),
-                Next::OtherPath => self.other_path(),
+                Next::OtherPath => self.take_next_path(),
                 Next::BetterEngine(status) => {
                     self.find_better_than(path.engine, status).await;
-                    self.other_path()
+                    self.take_next_path()
                 }
                 Next::End => return Some(path),
             };
@@ -248,18 +248,19 @@ impl<'a> Sender<'a> {
             result: self.result_of(engine, &answered),
         };
 
-        // A success without the rank shows that the rank has caused the refusal before it.
-        if let Some(refused_at) = self.rank_refused_at.take()
-            && matches!(answered, Ok((_, ..300)))
-        {
-            engine.rank_refused(refused_at);
-        }
+        self.learn_about(engine, &answered);
 
-        let step = self.tries.on(path, report, || self.kept = answered.ok());
+        let step = self.tries.on(path, report);
+        if path.helper.is_none() && !matches!(answered, Ok((_, ..300))) {
+            self.suspects.excuse_transfers_to(engine);
+        }
         if step.verdict != Verdict::Open {
             let at_engine = self.routed.observer.take_attempt();
             self.suspects
                 .note(step.verdict, path, engine, attempt.or(at_engine));
+        }
+        if step.keeps_answer {
+            self.kept = answered.ok();
         }
 
         if step.next == Next::RepeatWithoutRank {
@@ -284,6 +285,17 @@ impl<'a> Sender<'a> {
         give_up_prefill(transfers);
         self.drop_planned_transfer();
         Tried::at_engine(self.send_plain(current).await)
+    }
+
+    /// Notes what an answer shows of the ranks and the adapters that `engine` takes.
+    fn learn_about(&mut self, engine: &Engine, answered: &Answered) {
+        match (answered, self.rank_refused_at.take()) {
+            // A success without the rank shows that the rank has caused the refusal before it.
+            (Ok((_, ..300)), Some(refused_at)) => engine.rank_refused(refused_at),
+            // vLLM answers so if it finds an adapter and cannot load it.
+            (Ok((_, 500)), _) => engine.refused_model(&self.routed.model),
+            _ => {}
+        }
     }
 
     /// Describes what came from `engine` in the terms of the rules.

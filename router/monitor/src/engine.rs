@@ -285,7 +285,7 @@ impl Engine {
     pub(crate) fn take_sample(&self, sample: EngineLoad, is_own: bool) {
         let before = self.last_load();
         let before = before.as_deref();
-        let was_refused = std::mem::take(&mut self.process.lock().was_refused);
+        let was_refused = self.process.lock().was_refused;
         let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused))
             && (was_refused || !self.is_several_engines());
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
@@ -304,6 +304,7 @@ impl Engine {
             self.process.lock().identified_at = None;
             self.shared.description_changed();
         }
+        self.process.lock().was_refused = false;
         self.observe(|health, now| health.sampled(has_worked, is_own, now));
     }
 

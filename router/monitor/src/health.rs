@@ -16,14 +16,14 @@
 //! One that reports waiting requests and none running gets no time for prompts. If it reports running
 //! requests and fewer than three of ours wait, it gets [`STALLED_BY_ONE_AFTER`]. The time does not
 //! run while an unstreamed reply may be generated that no metric shows. No metric shows that media are
-//! being prepared either, so an engine that reports no request gets [`MEDIA_TIME`] for them. Before
-//! the verdict, the engine is asked whether it can generate.
+//! being prepared either, so an engine that reports no request gets [`MEDIA_TIME`] for them. An engine
+//! that begins to look stalled is asked whether it can generate.
 
 mod attempt;
 mod generation;
 mod state;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use common_server::backoff::Backoff;
@@ -57,7 +57,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 const STALLED_BY_ONE_AFTER: Duration = Duration::from_secs(60);
 
 /// What an engine's front end may take to download and decode a request's media.
-const MEDIA_TIME: Duration = Duration::from_secs(60);
+pub(crate) const MEDIA_TIME: Duration = Duration::from_secs(60);
 /// An engine without running requests shows work for this long after its last sign of work.
 const WORKING_FOR: Duration = Duration::from_secs(2);
 
@@ -142,6 +142,8 @@ pub(crate) struct Health {
     pub(crate) worked_at: Option<Instant>,
     /// When the newest request was sent whose KV cache SGLang has transferred.
     pub(crate) newest_transferred: Option<Instant>,
+    /// How many prompts of each length wait at this prefill engine of SGLang.
+    pub(crate) paired_prompts: BTreeMap<u32, u32>,
     /// When a request last failed or was refused as too much.
     refused_at: Option<Instant>,
     generation: GenerationChecks,
@@ -255,7 +257,9 @@ impl Health {
         match check {
             GenerationCheck::Failed => self.is_stalled |= self.waited >= DOUBTED_AFTER,
             GenerationCheck::Passed if self.generation.has_failed() => self.progressed(now),
-            _ => {}
+            // The answer has come after the verdict, which is made anew.
+            GenerationCheck::Passed => self.is_stalled = false,
+            GenerationCheck::Asked | GenerationCheck::Unsupported => {}
         }
         self.generation.note(check, now);
     }
@@ -447,6 +451,10 @@ impl Health {
         stands_still && self.generation.may_ask(now)
     }
 
+    pub(crate) fn can_generate(&self, now: Instant) -> bool {
+        self.generation.has_passed_lately(now)
+    }
+
     /// Whether a refusal can mean that the engine is full. The gauges of a dead core stand still, so
     /// running requests alone are no proof.
     pub(crate) fn shows_work(&self, now: Instant) -> bool {
@@ -605,7 +613,7 @@ impl Health {
 
     /// The longest that a prompt may take. Long prompts are slower for each token than the measured
     /// ones, so only a quarter of the measured rate is expected.
-    fn time_for(&self, tokens: u32, pool: &PoolEvidence) -> Duration {
+    pub(crate) fn time_for(&self, tokens: u32, pool: &PoolEvidence) -> Duration {
         let measured = self.rate.or(pool.rate);
         let expected = measured.map_or(RATE_UNKNOWN, |rate| rate / 4.0);
         Duration::from_secs_f64(f64::from(tokens) / expected.clamp(1.0, RATE_MAX))

@@ -34,6 +34,8 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(10);
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 /// After refusals at this many engines, an adapter stays at the engines that list it.
 const REFUSERS_MAX: usize = 3;
+/// A refusal may have been the fault of its request, so the engine gets another chance.
+const REFUSER_TTL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct OnDemandAdapters {
     unlisted: Cache<String, Arc<Mutex<UnlistedName>>>,
@@ -57,7 +59,7 @@ struct ServedName {
     role: Option<String>,
     /// Stays true when that engine restarts or leaves.
     was_listed_as_adapter: AtomicBool,
-    refusers: Mutex<Vec<EngineId>>,
+    refusers: Mutex<Vec<(EngineId, Instant)>>,
 }
 
 impl Default for OnDemandAdapters {
@@ -91,7 +93,7 @@ impl Engines {
         }
 
         let is_fresh = timeout(limit, self.relist(None)).await.is_ok();
-        let is_absent = is_fresh && self.listing(name).is_empty();
+        let is_absent = is_fresh && !self.lacks_key(false) && self.listing(name).is_empty();
 
         let mut unlisted = unlisted.lock();
         unlisted.listed_at = Some(Instant::now());
@@ -112,8 +114,10 @@ impl Engine {
         let Some(served) = self.shared.on_demand.served.get(name) else {
             return false;
         };
-        let refusers = served.refusers.lock();
-        let is_refused = refusers.len() >= REFUSERS_MAX || refusers.contains(&self.id);
+        let mut refusers = served.refusers.lock();
+        refusers.retain(|(_, refused_at)| refused_at.elapsed() < REFUSER_TTL);
+        let is_refused = refusers.len() >= REFUSERS_MAX
+            || refusers.iter().any(|(refuser, _)| *refuser == self.id);
         drop(refusers);
 
         !is_refused && served.is_adapter(name) && served.is_like(self)
@@ -164,7 +168,7 @@ impl Engine {
         if self.loads_on_demand(name)
             && let Some(served) = adapters.served.get(name)
         {
-            served.refusers.lock().push(self.id);
+            served.refusers.lock().push((self.id, Instant::now()));
             self.shared.next_generation();
         }
 
@@ -191,7 +195,8 @@ impl UnlistedName {
         let is_recent = |(refuser, refused_at): &(String, Instant)| {
             refuser == base_model && arrived < *refused_at + REFUSAL_TTL
         };
-        Some(arrived) <= self.absent_at && !self.refusals.iter().any(is_recent)
+        let was_absent = self.absent_at.is_some_and(|absent_at| arrived <= absent_at);
+        was_absent && !self.refusals.iter().any(is_recent)
     }
 }
 

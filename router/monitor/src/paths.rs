@@ -69,10 +69,13 @@ impl<'a> Path<'a> {
 
     /// False while the path is avoided and no probe is due.
     #[must_use]
-    pub fn is_open(self) -> bool {
+    pub fn is_usable(self) -> bool {
         let paths = self.paths();
         !paths.has_failures.load(Relaxed)
-            || paths.evidence.lock().is_open(&self.part(), Instant::now())
+            || paths
+                .evidence
+                .lock()
+                .is_usable(&self.part(), Instant::now())
     }
 
     /// A request takes the path. If the path is avoided, the request is its probe.
@@ -145,13 +148,13 @@ impl Engines {
         verdicts.iter().filter(|verdict| verdict.is_avoided).count()
     }
 
-    /// Follows the time and the pool.
+    /// Drops old evidence and that of engines which have left the pool, and ends connectors' trials.
     pub(crate) fn judge_paths(&self) {
         let roster = self.current();
         self.shared.paths.update(|evidence| {
             evidence.expire(Instant::now());
             evidence.forget(|engine| roster.get(engine).is_none());
         });
-        self.shared.connector_trials.judge(&roster);
+        self.shared.connector_trials.judge();
     }
 }

@@ -143,7 +143,7 @@ impl<'a> P2pSources<'a> {
             return None;
         }
         self.offers.iter().find(|offer| {
-            self.can_read(reader, offer) && Path::fetch(offer.engine, reader).is_open()
+            self.can_read(reader, offer) && Path::fetch(offer.engine, reader).is_usable()
         })
     }
 

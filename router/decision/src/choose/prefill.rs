@@ -38,9 +38,9 @@ impl PrefillRules {
         }
     }
 
-    /// The eligible engines, without those that need a prefill engine and have no open path from one. If
+    /// The eligible engines, without those that need a prefill engine and have no usable path from one. If
     /// that leaves none, all of them.
-    pub(super) fn with_open_path<'e>(
+    pub(super) fn with_usable_path<'e>(
         &self,
         request: &Admitted<'_>,
         eligible: &'e Eligible,
@@ -50,14 +50,18 @@ impl PrefillRules {
             return all;
         }
 
-        let has_open_path = |decode: &&Arc<Engine>| {
+        let has_usable_path = |decode: &&Arc<Engine>| {
             let is_partner = |prefill: &Arc<Engine>| {
-                can_transfer(prefill, decode) && Path::prefill(prefill, decode).is_open()
+                can_transfer(prefill, decode) && Path::prefill(prefill, decode).is_usable()
             };
             !needs_prefill(decode) || eligible.prefill.iter().any(is_partner)
         };
-        let open = Vec::from_iter(all.iter().filter(has_open_path).cloned());
-        if open.is_empty() { all } else { open.into() }
+        let usable = Vec::from_iter(all.iter().filter(has_usable_path).cloned());
+        if usable.is_empty() {
+            all
+        } else {
+            usable.into()
+        }
     }
 
     /// `None` if the decode engine computes the prompt itself. Otherwise `decode` is relieved of it.
@@ -78,7 +82,7 @@ impl PrefillRules {
 
         let is_needed = (self.transfers_kv || self.always) && needs_prefill(decode.engine());
         let mut engines = self.partners_of(decode.engine(), &eligible.prefill);
-        engines.retain(|engine| Path::prefill(engine, decode.engine()).is_open());
+        engines.retain(|engine| Path::prefill(engine, decode.engine()).is_usable());
         if engines.is_empty() && is_needed {
             let last_resort = eligible.last_resort_prefill(&request.requirements);
             engines = self.partners_of(decode.engine(), &last_resort);

@@ -106,7 +106,8 @@ impl Routed {
     }
 }
 
-/// The engines from which the first choice gets KV cache. It may have none, where a retry may need one.
+/// The engines from which the first choice gets KV cache. In a pool with disaggregated prefill every
+/// prompt has this, because a retry may need a prefill engine.
 pub struct Transfers {
     /// For the engine that computes the prompt.
     pub source: Option<P2pSource>,

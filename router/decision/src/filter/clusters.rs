@@ -178,7 +178,7 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
 
     match peer.health_tier() {
         _ if lacks_model => Fitness::Unlisted,
-        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_open()) => Fitness::Failing,
+        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => Fitness::Failing,
         HealthTier::Healthy if names_model && !load.is_full(limits) => Fitness::Serves,
         HealthTier::Healthy | HealthTier::Doubted => Fitness::IfNeeded,
         HealthTier::LastResort | HealthTier::Excluded => Fitness::Failing,

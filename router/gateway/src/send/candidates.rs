@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::iter::once_with;
 use std::sync::Arc;
 
+use common_engine::EngineKind;
 use http::header::AUTHORIZATION;
 use router_decision::{Transfers, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier};
@@ -32,10 +33,8 @@ impl Sender<'_> {
     }
 
     /// Takes the best path that is left.
-    pub(super) fn other_path(&self) -> Option<EnginePath> {
-        let path = self
-            .tries
-            .choose(self.candidates(self.tries.spares_tier()))?;
+    pub(super) fn take_next_path(&self) -> Option<EnginePath> {
+        let path = self.tries.choose(self.candidates())?;
 
         self.gateway.stats.sent_elsewhere.inc();
         if let Some(monitored) = path.monitored(&self.routed.model) {
@@ -74,7 +73,7 @@ impl Sender<'_> {
     }
 
     fn has_next_try(&self, fits: impl Fn(&EnginePath) -> bool) -> bool {
-        let mut candidates = self.candidates(Some(HealthTier::Doubted));
+        let mut candidates = self.candidates();
         !self.tries.is_last_try()
             && candidates.any(|(path, standing)| {
                 standing < Standing::Avoided && self.tries.permits(&path) && fits(&path)
@@ -82,12 +81,11 @@ impl Sender<'_> {
     }
 
     /// The best paths come first. The pool is searched for spares only if the caller reads that far.
-    fn candidates(
-        &self,
-        spares_tier: Option<HealthTier>,
-    ) -> impl Iterator<Item = (EnginePath, Standing)> {
+    fn candidates(&self) -> impl Iterator<Item = (EnginePath, Standing)> {
         let may_have_model = |engine: &Engine| self.lists_model(engine) != Some(false);
-        let spares = spares_tier
+        let spares = self
+            .tries
+            .spares_tier()
             .into_iter()
             .flat_map(move |worst_tier| self.untried(worst_tier, may_have_model));
 
@@ -133,19 +131,21 @@ impl Sender<'_> {
     fn spare_prefill_engines(&self) -> Candidates {
         let roster = self.gateway.engines.current();
         healthiest(roster.prefill.iter().filter(|engine| {
-            self.routed.requirements.permits(engine) && self.lists_model(engine) != Some(false)
+            self.routed.requirements.permits(engine)
+                && engine.kind() == Some(EngineKind::Sglang)
+                && self.lists_model(engine) != Some(false)
         }))
     }
 
     fn standing_of(&self, path: &EnginePath) -> Standing {
         let model = &self.routed.model;
-        let is_closed = path.monitored(model).is_some_and(|path| !path.is_open());
+        let is_avoided = path.monitored(model).is_some_and(|path| !path.is_usable());
         let is_peer_without_engine = path.engine.peer().is_some()
             && path
                 .engine
                 .mean_load(model)
                 .is_none_or(|load| load.ranks == 0);
-        if is_closed || is_peer_without_engine {
+        if is_avoided || is_peer_without_engine {
             return Standing::Avoided;
         }
 

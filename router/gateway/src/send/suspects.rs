@@ -20,6 +20,11 @@ impl Suspects {
         self.paths.iter().any(|(path, _)| path.engine == *engine)
     }
 
+    /// An engine that does not serve the plain body either has not failed by its transfer.
+    pub(super) fn excuse_transfers_to(&mut self, engine: &Arc<Engine>) {
+        self.paths.retain(|(path, _)| path.engine != *engine);
+    }
+
     /// `engine` is the part of `path` that has ended the try, and `attempt` is the request there.
     pub(super) fn note(
         &mut self,
@@ -28,11 +33,6 @@ impl Suspects {
         engine: &Engine,
         attempt: Option<Attempt>,
     ) {
-        // An engine that does not serve the plain body either has not failed by its transfer.
-        if path.helper.is_none() {
-            self.paths
-                .retain(|(failed, _)| failed.engine != path.engine);
-        }
         if !matches!(verdict, Verdict::Ended(Outcome::Unknown | Outcome::Busy)) {
             engine.check_soon();
         }
@@ -49,7 +49,7 @@ impl Suspects {
     }
 
     /// `served_by` is `None` if the client gets no successful answer.
-    pub(super) fn charge(self, served_by: Option<&EnginePath>, model: &str) {
+    pub(super) fn charge(mut self, served_by: Option<&EnginePath>, model: &str) {
         // The success comes first, because it shows a partner with which an engine works. Fetches and
         // peers are judged by the rest of the request's life.
         if let Some(path) = served_by
@@ -66,17 +66,28 @@ impl Suspects {
             !is_served && engine.peer().is_none() && engine.is_secondary_model(model)
         };
 
-        for mut attempt in self.engines {
+        for mut attempt in self.engines.drain(..) {
             if !may_be_models_fault(attempt.engine()) {
                 attempt.end(outcome);
             }
         }
 
-        for (path, fault) in &self.paths {
+        for (path, fault) in self.paths.drain(..) {
             let is_explained =
                 may_be_models_fault(&path.engine) || path.parts().any(|engine| engine.is_down());
             if !is_explained && let Some(path) = path.monitored(model) {
-                path.failed(*fault, outcome);
+                path.failed(fault, outcome);
+            }
+        }
+    }
+}
+
+impl Drop for Suspects {
+    /// The client has left during a retry, perhaps because SGLang's failing pair has taken so long.
+    fn drop(&mut self) {
+        for (path, fault) in &self.paths {
+            if let Some((Help::NeededPrefill, prefill)) = &path.helper {
+                Path::prefill(prefill, &path.engine).failed(*fault, Outcome::Abandoned);
             }
         }
     }

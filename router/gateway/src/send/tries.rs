@@ -110,6 +110,8 @@ pub(super) enum Next {
 pub(super) struct Step {
     pub(super) verdict: Verdict,
     pub(super) next: Next,
+    /// The client gets this try's answer, unless a better one comes.
+    pub(super) keeps_answer: bool,
 }
 
 /// Why the client gets no engine's answer.
@@ -129,8 +131,8 @@ pub(super) struct Tries<E> {
     /// The number of engines that have received the request.
     reached: usize,
     reached_at_start: usize,
-    /// The engine of the current try is counted in `reached`, and gets the request again.
-    is_repeating: bool,
+    /// The engine of the current try is in `reached` already, because it has had the request.
+    is_engine_counted: bool,
     has_tried_own_cluster: bool,
 
     ruled_out: Vec<E>,
@@ -162,7 +164,7 @@ impl<E: Destination> Tries<E> {
             first_choice,
             reached,
             reached_at_start: reached,
-            is_repeating: false,
+            is_engine_counted: false,
             has_tried_own_cluster: false,
             ruled_out: Vec::new(),
             answered_peers: Vec::new(),
@@ -184,7 +186,7 @@ impl<E: Destination> Tries<E> {
 
     /// Whether the engine that is tried now is the last that the request may reach.
     pub(super) fn is_last_try(&self) -> bool {
-        let uncounted = if self.is_repeating { 0 } else { 1 };
+        let uncounted = if self.is_engine_counted { 0 } else { 1 };
         self.reached + uncounted >= REACHED_MAX
     }
 
@@ -248,14 +250,8 @@ impl<E: Destination> Tries<E> {
         self.suspicions.push((engine.clone(), BYSTANDER));
     }
 
-    /// Judges a try. `keep_answer` is called if the client should get its answer unless a better one
-    /// comes.
-    pub(super) fn on(
-        &mut self,
-        path: &TryPath<E>,
-        report: Report,
-        keep_answer: impl FnOnce(),
-    ) -> Step {
+    /// Judges a try.
+    pub(super) fn on(&mut self, path: &TryPath<E>, report: Report) -> Step {
         let meaning = report.meaning(self.request.names_model);
         self.count(path, report, meaning);
 
@@ -267,30 +263,32 @@ impl<E: Destination> Tries<E> {
                 step(report.verdict_on_transfer(), Next::RepeatWithoutHelper)
             }
             _ if report.may_be_about_rank() => {
-                self.request.names_rank &= report.side == Side::Helper;
+                if report.side == Side::Engine {
+                    self.request.names_rank = false;
+                }
                 step(BLAMELESS, Next::RepeatWithoutRank)
             }
-            _ => {
-                if self.note_for_client(report, meaning) {
-                    keep_answer();
-                }
-                self.judge(path, report, meaning)
-            }
+            _ => Step {
+                keeps_answer: self.note_for_client(report, meaning),
+                ..self.judge(path, report, meaning)
+            },
         };
 
-        self.is_repeating &= matches!(
+        if !matches!(
             step.next,
             Next::RepeatWithoutRank | Next::RepeatWithoutHelper
-        );
+        ) {
+            self.is_engine_counted = false;
+        }
         step
     }
 
     /// Counts the engines that the try has reached.
     fn count(&mut self, path: &TryPath<E>, report: Report, meaning: Meaning) {
         let engines = report.engines_reached(meaning).min(REACHED_MAX);
-        if engines > 0 && !self.is_repeating {
+        if engines > 0 && !self.is_engine_counted {
             self.reached += engines;
-            self.is_repeating = true;
+            self.is_engine_counted = true;
         }
         self.has_tried_own_cluster |= path.engine.cluster().is_none();
     }
@@ -306,7 +304,7 @@ impl<E: Destination> Tries<E> {
 
         // The last engine that a request may reach is its decode engine.
         self.ruled_out.push(helper.clone());
-        self.is_repeating = false;
+        self.is_engine_counted = false;
         let next = if self.is_last_try() {
             Next::RepeatWithoutHelper
         } else {
@@ -319,8 +317,7 @@ impl<E: Destination> Tries<E> {
         let next = match meaning {
             Meaning::Final => return step(Verdict::Open, Next::End),
             Meaning::NoAnswer(Failure::Silent(_)) => Next::End,
-            Meaning::NotHere(400) if report.side == Side::Helper => Next::End,
-            Meaning::NotHere(status) if report.side == Side::Engine => Next::BetterEngine(status),
+            Meaning::NotHere(status) if report.is_refused_by_path() => Next::BetterEngine(status),
             _ => Next::OtherPath,
         };
 
@@ -406,7 +403,7 @@ impl<E: Destination> Tries<E> {
 
         self.refusal = None;
         self.spares_tier = match meaning {
-            Meaning::NotHere(_) if report.side == Side::Engine => None,
+            Meaning::NotHere(_) if report.is_refused_by_path() => None,
             _ => Some(HealthTier::Doubted),
         };
         true
@@ -435,7 +432,11 @@ impl<E> TryPath<E> {
 }
 
 fn step(verdict: Verdict, next: Next) -> Step {
-    Step { verdict, next }
+    Step {
+        verdict,
+        next,
+        keeps_answer: false,
+    }
 }
 
 /// The outcome at each of a request's `suspects`, once its tries are over.

@@ -8,7 +8,7 @@ use super::Sender;
 
 impl Sender<'_> {
     /// Also notes the refusal that the client gets if there is no other path.
-    pub(super) async fn is_unsupported_at(
+    pub(super) async fn find_unsupported_at(
         &mut self,
         engine: &Engine,
         transfers: Option<&Transfers>,

@@ -4,6 +4,7 @@
 //! background task starts all searches of the fleet, within a budget, and requests only wait for them.
 //! A search is paid for when it starts, and runs to its end even if its client leaves.
 
+use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A peer waits for its own engines.
 const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+
+const GONE_AFTER: Duration = Duration::from_secs(60);
 
 /// The budget of all searches. A lookup is one request to one engine.
 const LOOKUPS_PER_SECOND: u32 = 2_000;
@@ -219,16 +222,27 @@ impl Gateway {
             let mut lookups = FuturesUnordered::new();
             for engine in engines {
                 if query.clusters.allows(engine) {
-                    lookups.push(self.look_up(engine, path, query));
+                    lookups.push(async move {
+                        (
+                            engine.candidate_id(),
+                            self.look_up(engine, path, query).await,
+                        )
+                    });
                 }
             }
 
-            while let Some(answer) = lookups.next().await {
+            // One address of a peer answers for the whole cluster.
+            let mut answered = HashSet::new();
+            let mut unanswered = HashSet::new();
+            while let Some((candidate, answer)) = lookups.next().await {
                 match answer {
                     Location::At(_) => return answer,
-                    Location::Unanswered | Location::Unknown => location = Location::Unanswered,
-                    Location::Nowhere => {}
-                }
+                    Location::Unanswered | Location::Unknown => unanswered.insert(candidate),
+                    Location::Nowhere => answered.insert(candidate),
+                };
+            }
+            if !unanswered.is_subset(&answered) {
+                location = Location::Unanswered;
             }
         }
         location
@@ -262,6 +276,10 @@ impl Gateway {
             // An engine without the route stores no such objects.
             Ok(StatusCode::NOT_IMPLEMENTED) => Location::Nowhere,
             Ok(status) if status.is_client_error() => Location::Nowhere,
+            // An engine that has been gone for so long has lost its objects with its process.
+            Err(_) if engine.peer().is_none() && engine.unheard_for() >= GONE_AFTER => {
+                Location::Nowhere
+            }
             _ => Location::Unanswered,
         }
     }

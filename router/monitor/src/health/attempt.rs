@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Health, MEDIA_TIME, Waiting};
+use super::{Health, Waiting};
 use crate::Engine;
 
 /// A request's prompt.
@@ -41,7 +41,7 @@ pub enum Outcome {
 /// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {
     engine: Arc<Engine>,
-    prompt: Option<PromptSize>,
+    pub(crate) prompt: Option<PromptSize>,
     sent_at: Instant,
     /// Set while the wait counts towards a stall of the engine.
     waiting: Option<Waiting>,
@@ -194,10 +194,15 @@ impl Attempt {
         }
     }
 
+    /// For a request that has had the time for its prompt.
     pub(crate) fn start_timing(&mut self) {
         if self.waiting.is_none()
-            && let Some(prompt) = self.prompt
+            && let Some(PromptSize { is_streamed, .. }) = self.prompt
         {
+            let prompt = PromptSize {
+                is_streamed,
+                ..PromptSize::default()
+            };
             self.waiting = Some(self.engine.observe(|health, now| health.wait(prompt, now)));
         }
     }
@@ -212,21 +217,6 @@ impl Attempt {
     pub(crate) fn is_overtaken(&self) -> bool {
         self.engine
             .observe(|health, _| health.newest_transferred > Some(self.sent_at))
-    }
-
-    /// The longest that the prompt may take at the engine, without a queue.
-    pub(crate) fn granted_time(&self) -> Duration {
-        let prompt = self.prompt.unwrap_or_default();
-        let pool = self.engine.shared.evidence();
-        let computing = self
-            .engine
-            .observe(|health, _| health.time_for(prompt.tokens, &pool));
-
-        if prompt.has_media {
-            computing + MEDIA_TIME
-        } else {
-            computing
-        }
     }
 }
 

@@ -5,8 +5,8 @@
 //! and is not asked again if that engine ends instead. Pickers tell each other of their trials.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use common_engine::{EngineKind, KvConnector};
@@ -14,7 +14,7 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Engine, EngineId, Engines, Roster};
+use crate::{Engine, EngineId, Engines};
 
 /// An engine that lives for this long without an answer makes way for another trial.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
@@ -30,15 +30,21 @@ pub(crate) struct ConnectorTrials {
 
 enum Trial {
     Running {
-        engine: EngineId,
-        /// The engine's restarts before the trial.
-        run: u64,
+        process: Process,
         began: Instant,
         /// The requests that may have reached the engine.
         requests: u32,
     },
     Passed,
-    EndedEngine(EngineId),
+    EndedEngine(Process),
+}
+
+/// One run of an engine.
+#[derive(Clone)]
+struct Process {
+    id: EngineId,
+    engine: Weak<Engine>,
+    run: u64,
 }
 
 impl Engine {
@@ -70,7 +76,7 @@ impl Engine {
         let trials = &self.shared.connector_trials;
         match trials.by_setup.lock().get(&setup) {
             Some(Trial::Passed) => true,
-            Some(Trial::Running { engine, .. }) => *engine == self.id,
+            Some(Trial::Running { process, .. }) => process.id == self.id,
             Some(Trial::EndedEngine(_)) => false,
             None => {
                 let closed = trials.closed_elsewhere.lock();
@@ -80,13 +86,16 @@ impl Engine {
     }
 
     /// A request for prefill goes to the engine now.
-    pub fn asked_for_prefill(&self) {
+    pub fn asked_for_prefill(self: &Arc<Self>) {
         let Some(setup) = self.unknown_setup() else {
             return;
         };
         let new_trial = Trial::Running {
-            engine: self.id,
-            run: self.process.lock().run,
+            process: Process {
+                id: self.id,
+                engine: Arc::downgrade(self),
+                run: self.process.lock().run,
+            },
             began: Instant::now(),
             requests: 0,
         };
@@ -122,7 +131,7 @@ impl Engine {
     pub(super) fn ended_by_trial(&self) -> Option<EngineId> {
         let setup = self.unknown_setup()?;
         match self.shared.connector_trials.by_setup.lock().get(&setup)? {
-            Trial::EndedEngine(engine) => Some(*engine),
+            Trial::EndedEngine(process) => Some(process.id),
             _ => None,
         }
     }
@@ -143,26 +152,29 @@ impl Engine {
 
 impl ConnectorTrials {
     /// Ends the trials whose engine has ended, or has outlived them.
-    pub(super) fn judge(&self, roster: &Roster) {
-        self.by_setup.lock().retain(|_, trial| {
-            let Trial::Running {
-                engine, run, began, ..
-            } = *trial
-            else {
-                return true;
-            };
-
-            let lives = |engine: &Arc<Engine>| {
-                let has_restarted = engine.process.lock().run != run;
-                !has_restarted && (!engine.is_down() || engine.is_asleep())
-            };
-            if roster.get(engine).is_some_and(lives) {
-                return began.elapsed() < TRIAL_TIME;
+    pub(super) fn judge(&self) {
+        self.by_setup.lock().retain(|_, trial| match trial {
+            Trial::Running { process, .. } if process.lives() == Some(false) => {
+                *trial = Trial::EndedEngine(process.clone());
+                true
             }
-
-            *trial = Trial::EndedEngine(engine);
-            true
+            Trial::Running { began, .. } => began.elapsed() < TRIAL_TIME,
+            // If the same process is back, it was only out of reach.
+            Trial::EndedEngine(process) => process.lives() != Some(true),
+            Trial::Passed => true,
         });
+    }
+}
+
+impl Process {
+    /// `None` if the engine has left the pool, and its record is gone.
+    fn lives(&self) -> Option<bool> {
+        let engine = self.engine.upgrade()?;
+        let current = engine.process.lock();
+        let is_same = current.run == self.run && !current.was_refused;
+        drop(current);
+
+        Some(is_same && (!engine.is_down() || engine.is_asleep()))
     }
 }
 

@@ -82,7 +82,7 @@ struct Record<E> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Verdict<E> {
+pub(crate) struct PartVerdict<E> {
     pub(crate) part: Part<E>,
     pub(crate) fault: PathFault,
     pub(crate) is_avoided: bool,
@@ -90,7 +90,7 @@ pub(crate) struct Verdict<E> {
 
 impl<E: Copy + Eq + Hash> Evidence<E> {
     /// Whether a request may take the path: none of its parts is avoided, or their probes are due.
-    pub(crate) fn is_open(&self, path: &Part<E>, now: Instant) -> bool {
+    pub(crate) fn is_usable(&self, path: &Part<E>, now: Instant) -> bool {
         path.with_ends()
             .filter_map(|part| self.records.get(&part)?.next_probe)
             .all(|probe| probe.is_due(now))
@@ -156,7 +156,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
     }
 
     /// The parts that operators should know of. A blamed engine stands for its pairs.
-    pub(crate) fn verdicts(&self) -> Vec<Verdict<E>> {
+    pub(crate) fn verdicts(&self) -> Vec<PartVerdict<E>> {
         let mut verdicts = Vec::new();
         for (part, record) in &self.records {
             let is_avoided = record.next_probe.is_some();
@@ -164,7 +164,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
             let keeps_failing = is_path && record.failures >= REPORTED_AFTER;
 
             if (is_avoided || keeps_failing) && self.blamed_end(part).is_none() {
-                verdicts.push(Verdict {
+                verdicts.push(PartVerdict {
                     part: part.clone(),
                     fault: record.fault,
                     is_avoided,

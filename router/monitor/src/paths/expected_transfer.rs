@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Path, PathFault, TransferKind};
 use crate::{Engine, Outcome};
@@ -17,8 +17,8 @@ const JUDGED_TOKENS_MIN: u32 = 256;
 /// A transfer must bring more than this share. What the receiver held itself may be an estimate.
 const BROUGHT_SHARE_MIN: f64 = 0.125;
 
-/// The time in which a finished request shows in its engine's metrics, beside two scrapes.
-const METRICS_DELAY: Duration = Duration::from_secs(1);
+/// The time in which a finished request shows in its engine's metrics.
+const METRICS_DELAY: Duration = Duration::from_millis(500);
 
 pub struct ExpectedTransfer {
     kind: TransferKind,
@@ -46,7 +46,7 @@ impl ExpectedTransfer {
             to: Arc::clone(to),
             held_tokens,
             tokens,
-            external_hits_before: external_hits(to),
+            external_hits_before: to.load().and_then(|sample| sample.external_hit_tokens),
         }
     }
 
@@ -58,17 +58,26 @@ impl ExpectedTransfer {
         }
 
         if let Some(before) = self.external_hits_before {
-            tokio::spawn(async move {
-                sleep(METRICS_DELAY + 2 * self.to.shared.settings.interval).await;
-                if let Some(after) = external_hits(&self.to) {
-                    self.brought(after.abs_diff(before));
-                }
-            });
+            tokio::spawn(self.judge_by_metrics(before));
         } else if self.kind == TransferKind::Prefill && !self.may_have_store() {
             self.brought(0);
         } else {
             // Nothing tells, and a set-up that works must not be stopped.
             self.brought(self.tokens.into());
+        }
+    }
+
+    /// The counter is the whole engine's, so other requests' transfers can hide a failure.
+    async fn judge_by_metrics(self, hits_before: u64) {
+        let shown_at = Instant::now() + METRICS_DELAY;
+
+        // This ends at the latest when the last sample has become stale.
+        while let Some(sample) = self.to.load() {
+            if sample.sampled_at >= shown_at {
+                let hits = sample.external_hit_tokens.unwrap_or(0);
+                return self.brought(hits.abs_diff(hits_before));
+            }
+            sleep(METRICS_DELAY).await;
         }
     }
 
@@ -89,8 +98,4 @@ impl ExpectedTransfer {
             path.failed(PathFault::BringsNothing, Outcome::Failed);
         }
     }
-}
-
-fn external_hits(engine: &Engine) -> Option<u64> {
-    engine.load()?.external_hit_tokens
 }

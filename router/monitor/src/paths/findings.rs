@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use common_engine::{EngineKind, KvConnector};
 use common_server::diagnosis::{Diagnosis, Level};
 
-use super::evidence::{Part, Verdict};
+use super::evidence::{Part, PartVerdict};
 use super::{PathFault, TransferKind};
 use crate::{Engine, EngineId, Engines, Roster};
 
@@ -31,7 +31,7 @@ impl Engines {
 }
 
 /// `None` if an engine has left the pool.
-fn of_verdict(verdict: &Verdict<EngineId>, roster: &Roster) -> Option<(String, Diagnosis)> {
+fn of_verdict(verdict: &PartVerdict<EngineId>, roster: &Roster) -> Option<(String, Diagnosis)> {
     let name_of = |engine| Some(roster.get(engine)?.endpoint.name.as_str());
 
     let (kind, engine, way) = match verdict.part {
@@ -91,7 +91,7 @@ fn advice_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -
     format!("read both engines' logs, and check that {check}")
 }
 
-fn of_peer(verdict: &Verdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
+fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
     let advice = match verdict.fault {
         PathFault::Status(401) => {
             format!("check this peer's key_file, and gateway.engine_key in {peer}")
@@ -108,7 +108,7 @@ fn of_peer(verdict: &Verdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
     }
 }
 
-fn symptom(verdict: &Verdict<EngineId>) -> String {
+fn symptom(verdict: &PartVerdict<EngineId>) -> String {
     let fault = match verdict.fault {
         PathFault::Status(status) => format!("fail with status {status}"),
         PathFault::NoAnswer => "get no answer".to_owned(),

@@ -2,7 +2,8 @@
 //!
 //! Each of the two waits for the other, so the wait alone says nothing about either. An engine is
 //! timed once its partner has served a later request, which shows that the partner is not the one
-//! that stands still. Without other requests to compare with, the pair as a whole times out.
+//! that stands still. If that shows nothing, or the engine says that it can generate, the pair as a
+//! whole times out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +11,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Path, PathFault};
-use crate::{Attempt, Engine, Outcome};
+use crate::health::MEDIA_TIME;
+use crate::{Attempt, Engine, Outcome, PromptSize};
 
-// These times run beyond what the prompt may take.
+// These times run beyond what the prefill engine's longest prompt may take.
 /// A client that leaves sooner says nothing about the pair.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 /// A decode engine that cannot reach the bootstrap port says so itself after 15 s.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
-/// While both engines serve later requests, a scheduler may just prefer those.
+/// A prefill engine that serves later requests may prefer them, or have them at another rank.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
 
 /// Dropping it without an outcome means that the client has left.
@@ -25,11 +27,19 @@ pub struct PairWait {
     /// The prefill engine's attempt, and the decode engine's. `None` after the end.
     attempts: Option<[Attempt; 2]>,
     began: Instant,
+    prompt: PairedPrompt,
+}
+
+/// Counts a prompt among those at its prefill engine, behind which the others may be queued.
+struct PairedPrompt {
+    engine: Arc<Engine>,
+    size: PromptSize,
 }
 
 impl PairWait {
     #[must_use]
     pub fn new(prefill: Attempt, decode: Attempt) -> Self {
+        let prompt = PairedPrompt::new(prefill.engine(), prefill.prompt.unwrap_or_default());
         let mut attempts = [prefill, decode];
 
         // An engine with a verdict is the suspect from the start.
@@ -42,6 +52,7 @@ impl PairWait {
         Self {
             attempts: Some(attempts),
             began: Instant::now(),
+            prompt,
         }
     }
 
@@ -50,12 +61,9 @@ impl PairWait {
         let attempts = self.attempts.as_mut()?;
 
         let [prefill, decode] = attempts;
-        if decode.is_overtaken() {
-            prefill.start_timing();
-        }
-        if prefill.is_overtaken() {
-            decode.start_timing();
-        }
+        let is_late = self.began.elapsed() >= self.prompt.granted_time();
+        set_timing(prefill, is_late && decode.is_overtaken());
+        set_timing(decode, is_late && prefill.is_overtaken());
 
         let timed_out = attempts.iter().find(|attempt| attempt.has_timed_out());
         timed_out.map(Attempt::engine)
@@ -87,9 +95,9 @@ impl PairWait {
         let Some(attempts @ [prefill, _]) = &self.attempts else {
             return false;
         };
-        let granted = prefill.granted_time();
+        let granted = self.prompt.granted_time();
 
-        if attempts.iter().all(Attempt::is_overtaken) {
+        if prefill.is_overtaken() {
             return self.began.elapsed() >= granted + OVERTAKEN_FOR;
         }
 
@@ -100,6 +108,15 @@ impl PairWait {
             .filter_map(|attempt| attempt.engine().worked_at())
             .fold(self.began, Instant::max);
         unexplained_since.elapsed() >= granted + limit
+    }
+}
+
+fn set_timing(attempt: &mut Attempt, is_suspect: bool) {
+    let engine = attempt.engine();
+    if !engine.is_half_open() && engine.observe(|health, now| health.can_generate(now)) {
+        attempt.stop_timing();
+    } else if is_suspect {
+        attempt.start_timing();
     }
 }
 
@@ -116,5 +133,41 @@ impl Drop for PairWait {
         }
         prefill.end(Outcome::Abandoned);
         decode.end(Outcome::Abandoned);
+    }
+}
+
+impl PairedPrompt {
+    fn new(engine: &Arc<Engine>, size: PromptSize) -> Self {
+        engine.observe(|health, _| *health.paired_prompts.entry(size.tokens).or_default() += 1);
+        Self {
+            engine: Arc::clone(engine),
+            size,
+        }
+    }
+
+    /// For how long the prefill engine may rightly show no work.
+    fn granted_time(&self) -> Duration {
+        let pool = self.engine.shared.evidence();
+        let computing = self.engine.observe(|health, _| {
+            let longest = health.paired_prompts.keys().next_back();
+            health.time_for(longest.copied().unwrap_or(0), &pool)
+        });
+
+        if self.size.has_media {
+            computing + MEDIA_TIME
+        } else {
+            computing
+        }
+    }
+}
+
+impl Drop for PairedPrompt {
+    fn drop(&mut self) {
+        self.engine.observe(|health, _| {
+            let prompts = &mut health.paired_prompts;
+            if let Some(count @ 2..) = prompts.remove(&self.size.tokens) {
+                prompts.insert(self.size.tokens, count - 1);
+            }
+        });
     }
 }

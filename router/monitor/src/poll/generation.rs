@@ -1,11 +1,13 @@
 //! Asks an engine that seems to stand still whether it can generate, before it is called stalled.
 //!
 //! After a failed check, SGLang 1.0 says that it is not ready until another check passes. So a check
-//! is repeated until it passes.
+//! is repeated until it passes, also if that unreadiness has taken the engine out of the pool.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::Engine;
 use crate::health::GenerationCheck;
@@ -13,9 +15,11 @@ use crate::health::GenerationCheck;
 /// SGLang gives its verdict after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// For how long an engine that has left the pool is still asked.
+const REMOVED_FOR_MAX: Duration = Duration::from_secs(10 * 60);
 
 impl Engine {
-    pub(super) async fn check_generation_when_asked(&self) {
+    pub(super) async fn check_generation_when_asked(self: &Arc<Self>) {
         loop {
             self.check_generation.notified().await;
             let Some(path) = self.kind().and_then(|kind| kind.traits().generation_check) else {
@@ -23,8 +27,16 @@ impl Engine {
             };
 
             self.note_generation(GenerationCheck::Asked);
-            while !self.has_final_answer(path).await {
-                sleep(PAUSE_AFTER_FAILURE).await;
+            let _ = tokio::spawn(Arc::clone(self).ask_until_answered(path)).await;
+        }
+    }
+
+    async fn ask_until_answered(self: Arc<Self>, path: &str) {
+        let mut member_at = Instant::now();
+        while member_at.elapsed() < REMOVED_FOR_MAX && !self.has_final_answer(path).await {
+            sleep(PAUSE_AFTER_FAILURE).await;
+            if !self.is_removed.load(Relaxed) {
+                member_at = Instant::now();
             }
         }
     }

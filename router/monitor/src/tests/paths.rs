@@ -124,14 +124,43 @@ async fn a_pair_is_stuck_only_while_no_queue_explains_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_short_prompt_gets_the_time_of_a_long_one_at_its_prefill_engine() {
+    let (_engines, [p, _, a, b]) = pool(EngineKind::Sglang);
+    let long = Some(PromptSize {
+        tokens: 2000,
+        ..PromptSize::default()
+    });
+    let long = PairWait::new(p.attempt(long), b.attempt(long));
+    let short = wait_at(&p, &a);
+
+    seconds(80).await;
+    assert!(!short.is_stuck());
+    drop(long);
+    assert!(short.is_stuck());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connector_is_tried_again_if_its_engine_was_only_out_of_reach() {
+    let (engines, [p, q, ..]) = pool(EngineKind::Vllm);
+    p.asked_for_prefill();
+    p.observe(|health, _| health.unreachable());
+    engines.judge_paths();
+    assert!(!q.may_be_asked_for_prefill());
+
+    p.sampled(idle());
+    engines.judge_paths();
+    assert!(q.may_be_asked_for_prefill());
+}
+
+#[tokio::test(start_paused = true)]
 async fn clients_that_give_up_on_an_idle_pair_count_against_it() {
-    for (patience, stays_open) in [(1, true), (5, false)] {
+    for (patience, stays_usable) in [(1, true), (5, false)] {
         let (_engines, [p, _, a, _]) = pool(EngineKind::Sglang);
         for _ in 0..3 {
             let _wait = wait_at(&p, &a);
             seconds(patience).await;
         }
-        assert_eq!(Path::prefill(&p, &a).is_open(), stays_open);
+        assert_eq!(Path::prefill(&p, &a).is_usable(), stays_usable);
     }
 }
 
@@ -139,7 +168,7 @@ async fn clients_that_give_up_on_an_idle_pair_count_against_it() {
 async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
     use TransferKind::{Fetch, Prefill};
 
-    for (kind, tokens, cached, external_hits, stays_open) in [
+    for (kind, tokens, cached, external_hits, stays_usable) in [
         (Fetch, 1000, Some(1100), None, true),
         (Fetch, 1000, Some(100), None, false),
         (Fetch, 1000, None, Some(0), false),
@@ -158,6 +187,7 @@ async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
         to.sampled(after(0));
         for requests in 1..=3 {
             ExpectedTransfer::new(kind, &from, &to, 100, tokens).served(cached);
+            seconds(3).await;
             to.sampled(after(requests));
             seconds(2).await;
         }
@@ -168,8 +198,8 @@ async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
             to: &to,
         };
         assert_eq!(
-            path.is_open(),
-            stays_open,
+            path.is_usable(),
+            stays_usable,
             "{kind:?} {cached:?} {external_hits:?}"
         );
     }

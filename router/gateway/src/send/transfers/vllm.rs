@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, Transfers};
-use router_monitor::Engine;
+use router_monitor::{Engine, Outcome, Path, PathFault};
 use router_openai::{TransferBodies, UsageTap};
 use tokio::time::{Instant, timeout};
 
@@ -48,19 +48,14 @@ impl Sender<'_> {
         drop(self.routed.observer.take_attempt());
 
         // Only the first prefill engine is told of the P2P source.
-        let source = transfers.source.take();
-        let computed = self
-            .compute_prompt(&mut prefill, source.as_ref(), bodies)
-            .await;
+        let computed = match transfers.source.take() {
+            Some(source) => self.fetch_and_compute(&mut prefill, &source, bodies).await,
+            None => self.compute_prompt(&mut prefill, None, bodies).await,
+        };
         let prefill = transfers.prefill.insert(prefill);
         let answer = match computed {
             Ok(answer) => answer,
-            Err(failed) => {
-                if source.is_some() {
-                    self.routed.observer.on(RequestEvent::TransferDropped);
-                }
-                return *failed;
-            }
+            Err(failed) => return *failed,
         };
 
         self.routed.observer.on(RequestEvent::Prefilled {
@@ -77,6 +72,31 @@ impl Sender<'_> {
         self.begin_decode_attempt(transfers);
         let answered = self.send_transfer(current, body, transfers).await;
         Tried::at_engine(with_prefill_half(answered, bodies, answer).await)
+    }
+
+    /// A prefill engine that fails with its P2P source is asked again without, which shows which of the
+    /// two is at fault.
+    async fn fetch_and_compute(
+        &mut self,
+        prefill: &mut Prefill,
+        source: &P2pSource,
+        bodies: &TransferBodies,
+    ) -> Result<Vec<u8>, Box<Tried>> {
+        let failed = match self.compute_prompt(prefill, Some(source), bodies).await {
+            Ok(answer) => return Ok(answer),
+            Err(failed) => failed,
+        };
+        self.routed.observer.on(RequestEvent::TransferDropped);
+
+        let fault = match failed.answered {
+            Ok((_, status @ (400 | 422 | 500))) => PathFault::Status(status),
+            _ => return Err(failed),
+        };
+        drop(failed);
+
+        let answer = self.compute_prompt(prefill, None, bodies).await?;
+        Path::fetch(&source.engine, &prefill.engine).failed(fault, Outcome::FailedAlone);
+        Ok(answer)
     }
 
     /// Returns the body of the prefill engine's answer.
@@ -162,6 +182,7 @@ impl Sender<'_> {
         let is_lost = || {
             if !is_streamed && has_empty_queue_after(engine, sent_at + INTAKE_TIME) {
                 may_be_transferring = false;
+                // The request stops counting at the prefill engine, whose drain need not wait for it.
                 transfers.prefill = None;
             }
             (may_be_transferring && is_helper_lost()) || engine.is_down() || stands_still()

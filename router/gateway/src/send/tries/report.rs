@@ -116,6 +116,12 @@ impl Report {
         matches!(self.origin(), Some(Origin::Peer { .. } | Origin::Proxy))
     }
 
+    /// Whether [`Meaning::NotHere`] holds for the whole path. Both engines of a pair answer 400 to a
+    /// long prompt, whereas a model may be missing at the prefill engine alone.
+    pub(super) fn is_refused_by_path(self) -> bool {
+        self.side == Side::Engine || self.status() == Ok(400)
+    }
+
     pub(super) fn may_be_about_rank(self) -> bool {
         self.named_rank && matches!(self.status(), Ok(400 | 422))
     }

@@ -87,7 +87,10 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
         let rank = if current.names_rank { "+rank" } else { "" };
         seen.push(String::from_iter(current.path.parts()) + rank);
 
-        let step = tries.on(&current.path, report(word, &current), || kept = word);
+        let step = tries.on(&current.path, report(word, &current));
+        if step.keeps_answer {
+            kept = word;
+        }
         match step.verdict {
             Verdict::Open | BLAMELESS => {}
             Verdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
@@ -199,7 +202,7 @@ fn the_next_try_changes_the_suspect_parts_of_sglangs_pair() {
         (ALL, "429 200", "ap Busy bp -> 200"),
         (ALL, "helper:500 500 200", "ap PathSuspect bq PathSuspect aq -> 200"),
         (ALL, "500 helper:500 200", "ap PathSuspect bq PathSuspect bp -> 200"),
-        (ALL, "helper:400", "ap -> helper:400"),
+        ("a=p", "helper:400", "ap -> helper:400"),
         (ALL, "helper:404 200", "ap aq -> 200"),
         ("a=p a=q", "500 200", "ap PathSuspect aq -> 200"),
         ("a=p a=q! b=p b=q!", "500 200", "ap PathSuspect bp -> 200"),

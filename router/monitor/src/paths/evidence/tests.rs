@@ -68,12 +68,12 @@ fn blame_goes_to_the_pair_until_an_engine_fails_with_other_partners() {
 }
 
 #[test]
-fn a_path_on_which_every_request_fails_is_reported_but_stays_open() {
+fn a_path_on_which_every_request_fails_is_reported_but_stays_usable() {
     let now = Instant::now();
     let evidence = play("pa! pa! pa! pa! pa!", now);
 
     assert_eq!(evidence.verdicts()[0].part, pair("pa"));
-    assert!(evidence.is_open(&pair("pa"), now));
+    assert!(evidence.is_usable(&pair("pa"), now));
 }
 
 #[test]
@@ -82,15 +82,15 @@ fn an_avoided_engine_gets_one_probe_for_all_its_partners() {
     let after = |seconds| now + Duration::from_secs(seconds);
     let mut evidence = play("pa- pb-", now);
 
-    assert!(!evidence.is_open(&pair("pc"), after(9)));
-    assert!(evidence.is_open(&pair("qa"), after(9)));
-    assert!(evidence.is_open(&pair("pc"), after(10)));
+    assert!(!evidence.is_usable(&pair("pc"), after(9)));
+    assert!(evidence.is_usable(&pair("qa"), after(9)));
+    assert!(evidence.is_usable(&pair("pc"), after(10)));
 
     evidence.taken(&pair("pc"), after(10));
-    assert!(!evidence.is_open(&pair("pa"), after(29)));
+    assert!(!evidence.is_usable(&pair("pa"), after(29)));
 
     evidence.worked(&pair("pc"));
-    assert!(evidence.is_open(&pair("pa"), after(11)));
+    assert!(evidence.is_usable(&pair("pa"), after(11)));
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn kinds_of_transfer_and_models_of_a_peer_are_judged_apart() {
         evidence.worked(&model("y"));
     }
 
-    assert!(evidence.is_open(&fetch, now));
-    assert!(evidence.is_open(&model("y"), now));
-    assert!(!evidence.is_open(&model("x"), now));
+    assert!(evidence.is_usable(&fetch, now));
+    assert!(evidence.is_usable(&model("y"), now));
+    assert!(!evidence.is_usable(&model("x"), now));
 }
 
 #[test]
