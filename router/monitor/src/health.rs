@@ -64,7 +64,7 @@ const WORKING_FOR: Duration = Duration::from_secs(2);
 /// A request waits at least this much longer than its prompt may take.
 const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 /// A client that leaves sooner says nothing about the engine.
-const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// Prompt tokens a second that are expected of an engine: before any was measured, and at most.
 const RATE_UNKNOWN: f64 = 25.0;
@@ -187,6 +187,8 @@ struct Abandoned {
     count: u32,
     longest_prompt_tokens: u32,
     had_media: bool,
+    /// When the first was sent of those that waited at a pair of SGLang's engines.
+    first_paired_at: Option<Instant>,
 }
 
 /// The requests that should have had a token by now.
@@ -255,7 +257,10 @@ impl Health {
 
     pub(crate) fn generation_checked(&mut self, check: GenerationCheck, now: Instant) {
         match check {
-            GenerationCheck::Failed => self.is_stalled |= self.waited >= DOUBTED_AFTER,
+            GenerationCheck::Failed => {
+                self.is_stalled |=
+                    self.waited >= DOUBTED_AFTER || self.abandoned.first_paired_at.is_some();
+            }
             GenerationCheck::Passed if self.generation.has_failed() => self.progressed(now),
             // The answer has come after the verdict, which is made anew.
             GenerationCheck::Passed => self.is_stalled = false,
@@ -311,6 +316,15 @@ impl Health {
         if self.waiting.is_empty() && self.abandoned.count == 0 {
             self.waited = Duration::ZERO;
         }
+    }
+
+    /// A client has left a pair with this engine. Returns for how long clients have done so without a
+    /// sign of work from the engine.
+    pub(crate) fn pair_abandoned(&mut self, sent_at: Instant, now: Instant) -> Duration {
+        let idle_since = self
+            .worked_at
+            .map_or(sent_at, |worked_at| worked_at.max(sent_at));
+        now.duration_since(*self.abandoned.first_paired_at.get_or_insert(idle_since))
     }
 
     /// Learns from a request that has got its first token, and returns the new rate.
@@ -449,6 +463,10 @@ impl Health {
     pub(crate) fn needs_generation_check(&self, pool: &PoolEvidence, now: Instant) -> bool {
         let stands_still = !self.waiting.is_empty() && self.overdue(pool).by >= DOUBTED_AFTER;
         stands_still && self.generation.may_ask(now)
+    }
+
+    pub(crate) fn may_check_generation(&self, now: Instant) -> bool {
+        self.generation.may_ask(now)
     }
 
     pub(crate) fn can_generate(&self, now: Instant) -> bool {

@@ -150,8 +150,10 @@ impl Sender<'_> {
         }
 
         let standing = |engine: &Arc<Engine>| match engine.health_tier() {
-            HealthTier::Healthy if !engine.is_half_open() => Standing::Good,
-            HealthTier::Healthy | HealthTier::Doubted => Standing::Doubted,
+            HealthTier::Healthy if engine.is_half_open() => Standing::Doubted,
+            HealthTier::Healthy if engine.has_refused_lately() => Standing::RefusedLately,
+            HealthTier::Healthy => Standing::Good,
+            HealthTier::Doubted => Standing::Doubted,
             HealthTier::LastResort | HealthTier::Excluded => Standing::Avoided,
         };
         path.parts()

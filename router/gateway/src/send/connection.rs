@@ -32,7 +32,7 @@ pub(crate) enum EngineError {
     BrokenOff(#[source] hyper::Error),
     #[error("nothing came for {0:?}")]
     Silent(Duration),
-    #[error("the engine is stalled or silent")]
+    #[error("the engine or its KV transfer is stalled or silent")]
     TimedOut,
     #[error("no KV transfer: {0}")]
     TransferWithdrawn(&'static str),

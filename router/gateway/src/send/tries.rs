@@ -57,6 +57,8 @@ pub(super) enum Help {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
     Good = 0,
+    /// One of its engines has just been full, or has failed a request.
+    RefusedLately = 1,
     /// One of its engines is doubted, or due for a half-open probe.
     Doubted = 3,
     Avoided = 6,
@@ -367,7 +369,7 @@ impl<E: Destination> Tries<E> {
                 .any(|failed| failed.cluster() == Some(cluster));
             let is_own_clusters_turn = self.is_last_try() && !self.has_tried_own_cluster;
             if has_failed_address || is_own_clusters_turn {
-                suspicion += BYSTANDER;
+                suspicion += REPORTER;
             }
         }
         suspicion

@@ -151,3 +151,24 @@ async fn an_engine_that_breaks_its_answers_off_is_left_out() {
     }
     assert_eq!(states(&gateway), [EngineState::Failing, EngineState::Up]);
 }
+
+#[tokio::test]
+async fn a_retry_passes_over_engines_that_have_just_been_full() {
+    async fn full(mut asked: Asked) {
+        asked.answer(429, "connection: close\r\n", "full").await;
+    }
+    let mut engines = vec![TestEngine::start("q", good).await.address];
+    for _ in 0..6 {
+        engines.push(TestEngine::start("q", full).await.address);
+    }
+    let gateway = TestGateway::without_scorer(&engines).await;
+
+    let mut refused = 0;
+    for _ in 0..40 {
+        if gateway.chat().await.ends_with("full") {
+            refused += 1;
+        }
+    }
+    assert!(refused <= 6, "{refused}");
+    assert_eq!(states(&gateway), [EngineState::Up; 7]);
+}

@@ -59,7 +59,8 @@ fn of_verdict(verdict: &PartVerdict<EngineId>, roster: &Roster) -> Option<(Strin
     };
     let subject = match verdict.fault {
         PathFault::BringsNothing => format!("{transfers} that bring nothing"),
-        _ => format!("{transfers} that fail"),
+        PathFault::NoAnswer => format!("{transfers} that hang"),
+        PathFault::Status(_) => format!("{transfers} that fail"),
     };
     let finding = Diagnosis {
         level: Level::Warning,

@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Path, PathFault};
-use crate::health::MEDIA_TIME;
+use crate::health::{ABANDONED_AFTER, MEDIA_TIME};
 use crate::{Attempt, Engine, Outcome, PromptSize};
 
 // These times run beyond what the prefill engine's longest prompt may take.
-/// A client that leaves sooner says nothing about the pair.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3);
+/// Clients that leave count against the pair once an engine has shown no work for this long.
+const IDLE_FOR: Duration = Duration::from_secs(3);
 /// A decode engine that cannot reach the bootstrap port says so itself after 15 s.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// A prefill engine that serves later requests may prefer them, or have them at another rank.
@@ -72,7 +72,16 @@ impl PairWait {
     /// Whether the request should leave the pair, although neither engine is known to be at fault.
     #[must_use]
     pub fn is_stuck(&self) -> bool {
-        self.is_overdue_by(STUCK_AFTER)
+        let Some([prefill, _]) = &self.attempts else {
+            return false;
+        };
+        let granted = self.prompt.granted_time();
+
+        if prefill.is_overtaken() {
+            self.began.elapsed() >= granted + OVERTAKEN_FOR
+        } else {
+            self.unexplained_for() >= granted + STUCK_AFTER
+        }
     }
 
     /// The prefill engine has done its work. The decode engine has yet to answer.
@@ -91,23 +100,35 @@ impl PairWait {
         attempts.find(|attempt| attempt.engine() == engine)
     }
 
-    fn is_overdue_by(&self, limit: Duration) -> bool {
-        let Some(attempts @ [prefill, _]) = &self.attempts else {
-            return false;
-        };
-        let granted = self.prompt.granted_time();
-
-        if prefill.is_overtaken() {
-            return self.began.elapsed() >= granted + OVERTAKEN_FOR;
-        }
-
-        // An engine that works on earlier requests may have this one in its queue.
-        let unexplained_since = attempts
+    /// An engine that works on earlier requests may have this one in its queue, which explains the wait.
+    fn unexplained_for(&self) -> Duration {
+        self.attempts
             .iter()
+            .flatten()
             .filter(|attempt| !attempt.is_overtaken())
             .filter_map(|attempt| attempt.engine().worked_at())
-            .fold(self.began, Instant::max);
-        unexplained_since.elapsed() >= granted + limit
+            .fold(self.began, Instant::max)
+            .elapsed()
+    }
+
+    /// The waits of impatient clients add up, for as long as one of the two engines shows no work.
+    fn note_abandoned(&self, prefill: &Engine, decode: &Engine) {
+        let limit = self.prompt.granted_time() + IDLE_FOR;
+        let mut has_idle_engine = false;
+
+        for engine in [prefill, decode] {
+            if engine.observe(|health, now| health.pair_abandoned(self.began, now)) < limit {
+                continue;
+            }
+            has_idle_engine = true;
+            if engine.observe(|health, now| health.may_check_generation(now)) {
+                engine.check_generation.notify_waiters();
+            }
+        }
+
+        if has_idle_engine {
+            Path::prefill(prefill, decode).failed(PathFault::NoAnswer, Outcome::Abandoned);
+        }
     }
 }
 
@@ -122,17 +143,17 @@ fn set_timing(attempt: &mut Attempt, is_suspect: bool) {
 
 impl Drop for PairWait {
     fn drop(&mut self) {
-        let is_overdue = self.is_overdue_by(ABANDONED_AFTER);
-        let Some([prefill, decode]) = &mut self.attempts else {
-            return;
-        };
-
-        if is_overdue {
-            let path = Path::prefill(prefill.engine(), decode.engine());
-            path.failed(PathFault::NoAnswer, Outcome::Abandoned);
+        if let Some([prefill, decode]) = &self.attempts {
+            let is_explained =
+                self.unexplained_for() < ABANDONED_AFTER.max(self.began.elapsed() / 2);
+            if !is_explained {
+                self.note_abandoned(prefill.engine(), decode.engine());
+            }
         }
-        prefill.end(Outcome::Abandoned);
-        decode.end(Outcome::Abandoned);
+
+        for attempt in self.attempts.iter_mut().flatten() {
+            attempt.end(Outcome::Abandoned);
+        }
     }
 }
 

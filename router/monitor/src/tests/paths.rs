@@ -154,13 +154,13 @@ async fn a_connector_is_tried_again_if_its_engine_was_only_out_of_reach() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_give_up_on_an_idle_pair_count_against_it() {
-    for (patience, stays_usable) in [(1, true), (5, false)] {
-        let (_engines, [p, _, a, _]) = pool(EngineKind::Sglang);
-        for _ in 0..3 {
+    for (patience, stays_usable) in [(0, true), (1, false), (5, false)] {
+        let (engines, [p, _, a, _]) = pool(EngineKind::Sglang);
+        for _ in 0..6 {
             let _wait = wait_at(&p, &a);
             seconds(patience).await;
         }
-        assert_eq!(Path::prefill(&p, &a).is_usable(), stays_usable);
+        assert_eq!(engines.avoided_paths() == 0, stays_usable);
     }
 }
 
