@@ -42,6 +42,7 @@ pub struct Engine {
     /// As it was when the engine joined the pool. The roster's view has its present labels, and says
     /// whether it is terminating.
     pub endpoint: Arc<PoolEndpoint>,
+    pub(crate) joined_at: Instant,
     pub(crate) client: EngineClient,
     pub(crate) peer: Option<Box<Peer>>,
     pub(crate) shared: Arc<Shared>,
@@ -104,6 +105,7 @@ impl Engine {
 
         Self {
             id,
+            joined_at: Instant::now(),
             client,
             peer,
             endpoint,

@@ -148,7 +148,7 @@ pub(crate) struct Health {
     refused_at: Option<Instant>,
     generation: GenerationChecks,
     has_been_up: bool,
-    heard_at: Option<Instant>,
+    pub(crate) heard_at: Option<Instant>,
     /// When the first query was sent that no answer has followed.
     unanswered_since: Option<Instant>,
     is_unreachable: bool,
@@ -489,11 +489,6 @@ impl Health {
     pub(crate) fn has_refused_lately(&self, now: Instant) -> bool {
         self.refused_at
             .is_some_and(|refused_at| now.duration_since(refused_at) < VERDICT_WITHIN)
-    }
-
-    pub(crate) fn unheard_for(&self, now: Instant) -> Duration {
-        self.heard_at
-            .map_or(Duration::MAX, |heard_at| now.duration_since(heard_at))
     }
 
     /// Whether the next request is more likely to fail than at an engine that works.

@@ -67,9 +67,9 @@ impl Engine {
         }
     }
 
-    /// How long the engine has not answered this picker. Endless if it never has.
+    /// How long the engine has not answered this picker.
     pub fn unheard_for(&self) -> Duration {
-        self.observe(|health, now| health.unheard_for(now))
+        self.observe(|health, now| now - health.heard_at.unwrap_or(self.joined_at))
     }
 
     pub(crate) fn worked_at(&self) -> Option<Instant> {
