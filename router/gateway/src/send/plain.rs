@@ -13,10 +13,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
+use super::upstream::EngineAnswer;
 use super::{Answered, EngineTry, Sender};
 
 /// How often a waiting request asks whether it has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An engine that has shown no work for this long may be about to be called stalled.
+const STANDS_STILL_AFTER: Duration = Duration::from_secs(2);
 
 /// The silence of a link that a request outlasts if it has nowhere else to go: before it is sent, and
 /// while the peer has it.
@@ -44,7 +48,7 @@ impl Sender<'_> {
         let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
-        let first_event_timeout = self.first_event_timeout(current);
+        let awaits_first_event = self.awaits_first_event(current);
 
         let upstream = self.gateway.upstreams.of(engine);
         let mut answer = if self.routed.is_single_use {
@@ -55,26 +59,44 @@ impl Sender<'_> {
         };
 
         let mut status = answer.response.status().as_u16();
-        if let Some(limit) = first_event_timeout
+        if awaits_first_event
             && status == 200
-            && let Ok(opening) = timeout(limit, answer.read_opening()).await
-            && let Some(error_status) = opening?
+            && let Some(error_status) = self.hold_head(engine, &mut answer).await?
         {
             status = error_status;
         }
         Ok((answer, status))
     }
 
-    /// How long the client's answer waits for a stream's first event, which may be a refusal. `None`
-    /// where a refusal is unlikely and the wait would delay the head.
-    fn first_event_timeout(&self, current: &EngineTry) -> Option<Duration> {
-        let engine = &current.path.engine;
+    /// Waits for a stream's first event, and returns the status of an error in it. The client gets the head
+    /// when a keep-alive comment is due, unless the request may have to leave an engine that stands still.
+    async fn hold_head(
+        &self,
+        engine: &Arc<Engine>,
+        answer: &mut EngineAnswer,
+    ) -> Result<Option<u16>, EngineError> {
         let settings = &self.gateway.settings;
+        let began = Instant::now();
 
-        // A probe must stay free to leave, however long its prompt may take.
-        if engine.is_half_open() && self.can_leave(engine) {
-            return Some(settings.silence_timeout);
+        loop {
+            if let Ok(opening) = timeout(settings.comment_interval, answer.read_opening()).await {
+                return opening;
+            }
+
+            let stands_still =
+                !engine.answers() || engine.time_without_work() >= STANDS_STILL_AFTER;
+            if !stands_still
+                || !self.can_leave(engine)
+                || began.elapsed() >= settings.silence_timeout
+            {
+                return Ok(None);
+            }
         }
+    }
+
+    /// Whether the client's answer waits for a stream's first event, which may be a refusal.
+    fn awaits_first_event(&self, current: &EngineTry) -> bool {
+        let engine = &current.path.engine;
 
         // SGLang sends its head with the first event, and a peer that has sent this request waits for it.
         let costs_nothing =
@@ -86,7 +108,7 @@ impl Sender<'_> {
             || (current.names_rank && !engine.accepts_ranks())
             || engine.peer().is_some();
 
-        (costs_nothing || is_likely).then_some(settings.comment_interval)
+        costs_nothing || is_likely
     }
 
     fn plain_request(&self, current: &EngineTry) -> Request<Full<Bytes>> {

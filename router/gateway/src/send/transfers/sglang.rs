@@ -98,6 +98,9 @@ impl Sender<'_> {
 
     /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
     async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> Side {
+        // A connection that does not open must say so itself, because then the try does not count.
+        sleep(self.gateway.settings.connect_timeout).await;
+
         loop {
             sleep(WATCH_INTERVAL).await;
 

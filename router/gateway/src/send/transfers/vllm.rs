@@ -113,7 +113,11 @@ impl Sender<'_> {
 
         let body = bodies.prefill(source.map(P2pSource::params));
         let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
-        let is_lost = || engine.is_down() || attempt.has_timed_out() || is_source_lost();
+
+        // A connection that does not open must say so itself, because then the try does not count.
+        let connected_by = Instant::now() + self.gateway.settings.connect_timeout;
+        let is_down = || engine.is_down() && Instant::now() > connected_by;
+        let is_lost = || is_down() || attempt.has_timed_out() || is_source_lost();
         let computed = watched(self.send_prefill(prefill, body), is_lost).await;
 
         let answered = match computed {
