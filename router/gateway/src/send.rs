@@ -251,7 +251,8 @@ impl<'a> Sender<'a> {
         self.learn_about(engine, &answered);
 
         let step = self.tries.on(path, report);
-        if path.helper.is_none() && !matches!(answered, Ok((_, ..300))) {
+        let has_worked = || matches!(answered, Ok((_, ..300))) && engine.is_up_since(sent_at);
+        if path.helper.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
             self.suspects.excuse_transfers_to(engine);
         }
         if step.verdict != Verdict::Open {

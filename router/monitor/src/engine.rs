@@ -62,6 +62,8 @@ pub struct Engine {
     pub(crate) early_scrape: EarlyPoll,
     pub(crate) sharing: Mutex<Sharing>,
     is_drained: AtomicBool,
+    /// When the engine last left another state than `up`.
+    recovered_at: Mutex<Option<Instant>>,
     drain: Mutex<Option<Drain>>,
     named_prefill: Mutex<NamedPrefill>,
     load: ArcSwapOption<EngineLoad>,
@@ -115,6 +117,7 @@ impl Engine {
             scrape_failures: AtomicU32::new(0),
             has_worked: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
+            recovered_at: Mutex::default(),
             drain: Mutex::default(),
             named_prefill: Mutex::default(),
             p2p_ports: P2pPorts::default(),
@@ -173,6 +176,12 @@ impl Engine {
     /// Whether the engine does not answer, or says itself that it does not work.
     pub fn is_down(&self) -> bool {
         self.cause().is_some_and(Cause::is_down)
+    }
+
+    /// Whether the engine has been up at all times since then.
+    pub fn is_up_since(&self, since: Instant) -> bool {
+        let recovered_at = *self.recovered_at.lock();
+        self.cause().is_none() && recovered_at.is_none_or(|recovered_at| recovered_at <= since)
     }
 
     /// False once the engine is drained or has left the pool.
@@ -366,6 +375,9 @@ impl Engine {
 
         if cause_before != cause {
             self.log_state(cause_before, cause);
+            if cause_before.is_some() {
+                *self.recovered_at.lock() = Some(now);
+            }
             if cause_before.is_some_and(Cause::is_down) {
                 self.shared.paths.forget(self.id);
             }

@@ -20,7 +20,7 @@ impl Suspects {
         self.paths.iter().any(|(path, _)| path.engine == *engine)
     }
 
-    /// An engine that does not serve the plain body either has not failed by its transfer.
+    /// An engine that fails or stalls with the plain body too has not failed by its transfer.
     pub(super) fn excuse_transfers_to(&mut self, engine: &Arc<Engine>) {
         self.paths.retain(|(path, _)| path.engine != *engine);
     }

@@ -79,3 +79,20 @@ async fn a_prompt_counts_at_its_prefill_engine_until_the_decode_engine_has_read_
     answers(asked, &mut client).await;
     assert_eq!(apart.decider.own_in_flight(&prefill), 0);
 }
+
+#[tokio::test]
+async fn a_pair_is_not_blamed_for_requests_that_fail_without_a_transfer_too() {
+    let mut apart = Apart::start(Vllm, 1, 1).await;
+    for _ in 0..4 {
+        let (mut client, mut asked) = apart.handed_over().await;
+        asked.answer(422, CLOSE, "").await;
+        apart
+            .decode
+            .next()
+            .await
+            .answer(422, CLOSE, "no such picture")
+            .await;
+        until(&mut client, "no such picture").await;
+    }
+    assert_eq!(apart.gateway.engines.avoided_paths(), 0);
+}
