@@ -21,6 +21,8 @@ const IDLE_FOR: Duration = Duration::from_secs(3);
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// A prefill engine that serves later requests may prefer them, or have them at another rank.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
+/// An engine's work may be that of other pickers, and then this one never sees a request overtaken.
+const QUEUED_FOR: Duration = Duration::from_secs(100);
 
 /// Dropping it without an outcome means that the client has left.
 pub struct PairWait {
@@ -81,6 +83,7 @@ impl PairWait {
             self.began.elapsed() >= granted + OVERTAKEN_FOR
         } else {
             self.unexplained_for() >= granted + STUCK_AFTER
+                || self.began.elapsed() >= granted + QUEUED_FOR
         }
     }
 

@@ -109,7 +109,7 @@ async fn the_engine_is_stalled_whose_partner_serves_later_requests() {
 #[tokio::test(start_paused = true)]
 async fn a_pair_is_stuck_only_while_no_queue_explains_the_wait() {
     let (_engines, [p, _, a, b]) = pool(EngineKind::Sglang);
-    let earlier = Vec::from_iter((0..20).map(|_| wait_at(&p, &b)));
+    let earlier = Vec::from_iter((0..7).map(|_| wait_at(&p, &b)));
     seconds(1).await;
     let mut wait = wait_at(&p, &a);
 
@@ -121,6 +121,18 @@ async fn a_pair_is_stuck_only_while_no_queue_explains_the_wait() {
     }
     seconds(21).await;
     assert!(wait.is_stuck());
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_for_other_pickers_does_not_explain_a_wait_for_ever() {
+    let (_engines, [p, _, a, _]) = pool(EngineKind::Sglang);
+    let wait = wait_at(&p, &a);
+
+    for expected in [false, true] {
+        seconds(60).await;
+        a.observe(|health, now| health.progressed(now));
+        assert_eq!(wait.is_stuck(), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
