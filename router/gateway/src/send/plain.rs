@@ -1,7 +1,6 @@
 //! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,19 +33,8 @@ const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 impl Sender<'_> {
     pub(super) async fn send_plain(&mut self, current: &EngineTry) -> Answered {
         self.report_sending(current);
-
-        let engine = &current.path.engine;
-        let sendings = AtomicUsize::new(0);
-        let answered = self
-            .unless_given_up(engine, self.answer_to(current, &sendings))
-            .await;
-
-        // A request is sent again if a reused connection closes at once. Unlike an engine, a peer may
-        // give the second copy to another engine than the first.
-        if engine.peer().is_some() && sendings.into_inner() > 1 {
-            self.tries.count_lost_copy();
-        }
-        answered
+        let answer = self.answer_to(current);
+        self.unless_given_up(&current.path.engine, answer).await
     }
 
     pub(super) fn report_sending(&mut self, current: &EngineTry) {
@@ -56,18 +44,17 @@ impl Sender<'_> {
         });
     }
 
-    async fn answer_to(&self, current: &EngineTry, sendings: &AtomicUsize) -> Answered {
+    async fn answer_to(&self, current: &EngineTry) -> Answered {
         let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
         let awaits_first_event = self.awaits_first_event(current);
 
         let upstream = self.gateway.upstreams.of(engine);
-        let request = || self.plain_request(current, sendings.fetch_add(1, Relaxed));
-        let is_last_copy = engine.peer().is_some() && self.tries.is_last_try();
-        let mut answer = if self.routed.is_single_use || is_last_copy {
-            Box::pin(upstream.send_once(request(), settings)).await?
+        let mut answer = if self.routed.is_single_use {
+            Box::pin(upstream.send_once(self.plain_request(current), settings)).await?
         } else {
+            let request = || self.plain_request(current);
             upstream.send(request, settings).await?
         };
 
@@ -124,7 +111,7 @@ impl Sender<'_> {
         costs_nothing || is_likely
     }
 
-    fn plain_request(&self, current: &EngineTry, lost_copies: usize) -> Request<Full<Bytes>> {
+    fn plain_request(&self, current: &EngineTry) -> Request<Full<Bytes>> {
         let engine = &current.path.engine;
         let names_helpers = current.is_first_choice || needs_prefill(engine);
         let mut request = self
@@ -136,8 +123,7 @@ impl Sender<'_> {
             let has_fallback = self.has_fallback_for(engine);
             let kept_tries = if has_fallback { 1 } else { 0 };
 
-            let mut added =
-                cluster_hop.headers(peer, self.tries.reached() + lost_copies + kept_tries);
+            let mut added = cluster_hop.headers(peer, self.tries.reached() + kept_tries);
             added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, models.clone()));

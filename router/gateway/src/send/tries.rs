@@ -247,11 +247,6 @@ impl<E: Destination> Tries<E> {
         }
     }
 
-    /// A copy of the request may have reached an engine of a peer, and no answer tells.
-    pub(super) fn count_lost_copy(&mut self) {
-        self.reached += 1;
-    }
-
     /// Other engines are preferred to this one, which would refuse the request for a moment.
     pub(super) fn put_last(&mut self, engine: &E) {
         self.suspicions.push((engine.clone(), BYSTANDER));
