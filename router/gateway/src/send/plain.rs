@@ -1,6 +1,7 @@
 //! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,8 +34,17 @@ const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 impl Sender<'_> {
     pub(super) async fn send_plain(&mut self, current: &EngineTry) -> Answered {
         self.report_sending(current);
-        let answer = self.answer_to(current);
-        self.unless_given_up(&current.path.engine, answer).await
+
+        let engine = &current.path.engine;
+        let sendings = AtomicUsize::new(0);
+        let answered = self
+            .unless_given_up(engine, self.answer_to(current, &sendings))
+            .await;
+
+        if engine.peer().is_some() && sendings.into_inner() > 1 {
+            self.tries.count_lost_copy();
+        }
+        answered
     }
 
     pub(super) fn report_sending(&mut self, current: &EngineTry) {
@@ -44,18 +54,18 @@ impl Sender<'_> {
         });
     }
 
-    async fn answer_to(&self, current: &EngineTry) -> Answered {
+    async fn answer_to(&self, current: &EngineTry, sendings: &AtomicUsize) -> Answered {
         let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
         let awaits_first_event = self.awaits_first_event(current);
 
         let upstream = self.gateway.upstreams.of(engine);
-        let mut answer = if self.routed.is_single_use {
-            Box::pin(upstream.send_once(self.plain_request(current), settings)).await?
-        } else {
-            let request = || self.plain_request(current);
+        let request = || self.plain_request(current, sendings.fetch_add(1, Relaxed));
+        let mut answer = if self.may_send_twice(engine) {
             upstream.send(request, settings).await?
+        } else {
+            Box::pin(upstream.send_once(request(), settings)).await?
         };
 
         let mut status = answer.response.status().as_u16();
@@ -66,6 +76,17 @@ impl Sender<'_> {
             status = error_status;
         }
         Ok((answer, status))
+    }
+
+    /// Whether the request is repeated on a new connection if a reused one closes at once.
+    fn may_send_twice(&self, engine: &Arc<Engine>) -> bool {
+        if self.routed.is_single_use {
+            return false;
+        }
+
+        // A peer may have given the first copy to an engine, so the second copy costs a try. Any other
+        // path is a better use of that try.
+        engine.peer().is_none() || !(self.tries.is_last_try() || self.can_leave(engine))
     }
 
     /// Waits for a stream's first event, and returns the status of an error in it. The client gets the head
@@ -111,7 +132,7 @@ impl Sender<'_> {
         costs_nothing || is_likely
     }
 
-    fn plain_request(&self, current: &EngineTry) -> Request<Full<Bytes>> {
+    fn plain_request(&self, current: &EngineTry, lost_copies: usize) -> Request<Full<Bytes>> {
         let engine = &current.path.engine;
         let names_helpers = current.is_first_choice || needs_prefill(engine);
         let mut request = self
@@ -123,7 +144,8 @@ impl Sender<'_> {
             let has_fallback = self.has_fallback_for(engine);
             let kept_tries = if has_fallback { 1 } else { 0 };
 
-            let mut added = cluster_hop.headers(peer, self.tries.reached() + kept_tries);
+            let mut added =
+                cluster_hop.headers(peer, self.tries.reached() + lost_copies + kept_tries);
             added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, models.clone()));

@@ -247,6 +247,11 @@ impl<E: Destination> Tries<E> {
         }
     }
 
+    /// A copy of the request may have reached an engine of a peer, and no answer tells.
+    pub(super) fn count_lost_copy(&mut self) {
+        self.reached += 1;
+    }
+
     /// Other engines are preferred to this one, which would refuse the request for a moment.
     pub(super) fn put_last(&mut self, engine: &E) {
         self.suspicions.push((engine.clone(), BYSTANDER));
@@ -367,8 +372,12 @@ impl<E: Destination> Tries<E> {
                 .ruled_out
                 .iter()
                 .any(|failed| failed.cluster() == Some(cluster));
+            if has_failed_address {
+                suspicion += REPORTER;
+            }
+
             let is_own_clusters_turn = self.is_last_try() && !self.has_tried_own_cluster;
-            if has_failed_address || is_own_clusters_turn {
+            if is_own_clusters_turn {
                 suspicion += REPORTER;
             }
         }

@@ -189,11 +189,21 @@ pub(crate) fn tried_paths(trace: &Trace) -> Vec<Path> {
         paths.insert(path_to(&visit.engine, visit.helper, link));
     }
 
-    // A crossing, a prefill and the plain body after a transfer are steps of a longer path.
+    // A crossing, a prefill and the plain body after a transfer are steps of a longer path. A fetch
+    // sends its P2P source no request, so a visit there is a try of its own.
+    let is_try_at_source = |path: &Path, longer: &Path| {
+        let at_p2p = |visit: &&Visit| visit.engine.setup == Setup::VllmP2p;
+        trace.visits.iter().filter(at_p2p).any(|reader| {
+            reader.helper.is_some_and(|source| {
+                path.contains(&Part::Engine(source))
+                    && longer.contains(&Part::Pair(source, reader.engine.id))
+            })
+        })
+    };
     let is_step = |path: &Path| {
         paths
             .iter()
-            .any(|other| other != path && other.is_superset(path))
+            .any(|other| other != path && other.is_superset(path) && !is_try_at_source(path, other))
     };
     paths
         .iter()

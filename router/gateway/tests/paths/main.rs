@@ -43,6 +43,15 @@ fn the_first_seeds_keep_the_invariants() {
     }
 }
 
+/// In these seeds a peer cuts a reused connection, before or after an engine has got the request.
+#[test]
+fn a_cut_connection_to_a_peer_costs_one_try() {
+    for seed in [3502, 6419, 6642, 7578] {
+        let report = Report::of_run(Scenario::of_seed(seed));
+        assert!(report.violations.is_empty(), "seed {seed}\n{report}");
+    }
+}
+
 /// Faults on paths that no request takes would show nothing.
 #[test]
 fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
