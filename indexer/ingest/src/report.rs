@@ -64,6 +64,8 @@ impl IngestReport {
     /// The report of a running ingestor.
     pub async fn of(monitor: &Monitor) -> Self {
         let findings = monitor.findings().list();
+        // In this order, a connection whose first event comes in between is listed at least once.
+        let silent_hosts = monitor.silent_peers().await;
         let publishers = monitor.publishers().await;
         let pool = monitor.pool();
         let engine = |engine: &PoolEngine| ReportedEngine {
@@ -75,7 +77,7 @@ impl IngestReport {
         Self {
             findings: findings.into_iter().map(ReportedFinding::of).collect(),
             publishers: publishers.iter().map(ReportedPublisher::of).collect(),
-            silent_hosts: monitor.silent_peers().await,
+            silent_hosts,
             engines: pool.engines.iter().map(engine).collect(),
         }
     }

@@ -105,6 +105,10 @@ fn examine_publishers(
         .any(|finding| finding.subject.starts_with(STORE_FULL));
     let mut context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
     context.is_scorer_stale = stats.state() == ReplicaState::Stale;
+    let pooled = evidence.pool.iter().flat_map(|pool| &pool.endpoints);
+    let peers = pooled.filter(|endpoint| endpoint.peer.is_some());
+    context.peers = peers.map(|peer| peer.address.to_string()).collect();
+
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)
 }

@@ -54,10 +54,13 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         }
     }
 
-    // Without any load, the first kind names the missing metric in the error.
+    kinds.iter_mut().for_each(KindMetrics::fill_in_if_unused);
+
+    // Without any load, the error names the missing metric as the engine's kind does.
     let kind = kinds
         .iter()
         .find(|kind| kind.has_load())
+        .or_else(|| kinds.iter().find(|kind| kind.has_series))
         .unwrap_or(&kinds[0]);
     Ok(EngineLoad {
         process_start_ms,
@@ -82,6 +85,8 @@ fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 struct KindMetrics {
     kind: EngineKind,
     names: &'static MetricNames,
+    /// Any series has the kind's prefix.
+    has_series: bool,
     waiting: Metric,
     running: Metric,
     usage: Metric,
@@ -114,6 +119,7 @@ impl KindMetrics {
         Some(Self {
             kind,
             names,
+            has_series: false,
             waiting: Metric::named(names.waiting),
             running: Metric::named(names.running),
             usage,
@@ -139,6 +145,7 @@ impl KindMetrics {
     /// Reads one series, and returns whether its metric matters. `None` if it is another kind's.
     fn add(&mut self, name: &[u8], rest: &[u8]) -> Option<bool> {
         let name = name.strip_prefix(self.names.prefix.as_bytes())?;
+        self.has_series = true;
 
         // A metric may matter to several readers.
         let mut matters = false;
@@ -178,6 +185,19 @@ impl KindMetrics {
 
     fn has_load(&self) -> bool {
         self.waiting.is_present() || self.running.is_present() || self.usage.is_present()
+    }
+
+    /// SGLang 1.0.1 lists its cache's size from its start, but its queues only after its first batch
+    /// or 30 s. Until then they are empty.
+    fn fill_in_if_unused(&mut self) {
+        if self.has_load() || self.finished_requests.is_present() {
+            return;
+        }
+
+        for rank in self.kv_tokens.by_rank.keys() {
+            self.waiting.by_rank.insert(*rank, 0.0);
+            self.running.by_rank.insert(*rank, 0.0);
+        }
     }
 
     fn sample(&self) -> Result<EngineLoad, ScrapeError> {

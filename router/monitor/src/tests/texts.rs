@@ -189,6 +189,19 @@ fn queues_count_where_the_cache_has_no_figure() {
 }
 
 #[test]
+fn an_sglang_without_queues_is_idle_until_it_has_served() {
+    let unused = "sglang:max_total_num_tokens{tp_rank=\"0\"} 2048.0\n";
+    let load = read(unused).unwrap().load;
+    assert_eq!((load.waiting, load.running, load.kv_tokens), (0, 0, 2048));
+
+    let used = format!("{unused}sglang:e2e_request_latency_seconds_count 3.0\n");
+    let Err(ScrapeError::Missing { metric }) = read(used) else {
+        panic!("the queue is not missed");
+    };
+    assert_eq!(metric, "sglang:num_queue_reqs");
+}
+
+#[test]
 fn what_is_missing_is_named() {
     for metric in ["vllm:num_requests_waiting", "vllm:num_requests_running"] {
         let Err(ScrapeError::Missing { metric: named }) = with(metric, b"") else {

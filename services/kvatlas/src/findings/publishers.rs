@@ -24,6 +24,8 @@ pub(super) struct PublisherContext<'a> {
     pub(super) engines: BTreeMap<SocketAddr, bool>,
     /// The hosts from which a connection has published nothing yet.
     pub(super) silent_hosts: BTreeSet<IpAddr>,
+    /// The addresses of other clusters' gateways. They get requests, and have no events.
+    pub(super) peers: BTreeSet<String>,
 }
 
 impl PublisherContext<'_> {
@@ -41,6 +43,7 @@ impl PublisherContext<'_> {
             .ok()
             .and_then(|engine| self.engines.get(&engine));
         can_publish == Some(&false)
+            || self.peers.contains(address)
             || self.may_be_idle(address)
             || self
                 .connected
@@ -321,6 +324,16 @@ mod tests {
     #[test]
     fn a_healthy_fleet_has_no_findings() {
         assert_eq!(at(&[endpoint(Trust::Exact)], 1_010), []);
+    }
+
+    #[test]
+    fn a_peer_gets_requests_and_needs_no_events() {
+        let context = PublisherContext {
+            peers: ["10.9.0.1:8080".to_owned()].into(),
+            ..PublisherContext::default()
+        };
+        let listed = [endpoint(Trust::Exact), routed("10.9.0.1:8080")];
+        assert_eq!(endpoints(&listed, 1_010, 300, &context), []);
     }
 
     #[test]
