@@ -133,7 +133,7 @@ def stall(engine: Server) -> None:
 
 
 def vllm_lease(run: Run) -> None:
-    """The decode engine stands still until the lease has ended. It must not read the blocks after that."""
+    """The decode engine stands still until the lease has ended. No answer may use the blocks after that."""
     prefill, decode = run.engines
     start(run)
     stops: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
@@ -149,6 +149,7 @@ def vllm_lease(run: Run) -> None:
         for asked in questions:
             asked.text(prefill.address)
         before = total(decode, "nixl_bytes_transferred_sum")
+        used_before = tokens_from(decode, "external_kv_transfer")
         with ThreadPoolExecutor() as pool:
             stop()
             try:
@@ -157,7 +158,33 @@ def vllm_lease(run: Run) -> None:
             finally:
                 go_on()
             expect_right(run, when, sent)
-        run.expect(total(decode, "nixl_bytes_transferred_sum") == before, f"{when}: blocks were read after their lease")
+        run.expect(tokens_from(decode, "external_kv_transfer") == used_before, f"{when}: an answer used late blocks")
+
+        if total(decode, "nixl_bytes_transferred_sum") == before:
+            continue
+        if when == "stalled" and any(reads_an_aborted_transfer(prefill, decode) for _ in range(3)):
+            run.notes.append("stalled: vLLM read the blocks of an aborted request, as it does without KVAtlas")
+        else:
+            run.violations.append(f"{when}: blocks were read after their lease")
+
+
+def reads_an_aborted_transfer(prefill: Server, decode: Server) -> bool:
+    """Hands a prompt over without KVAtlas, and leaves the decode engine while its scheduler stands still."""
+    asked = question(prefill, APIS[0], streamed=False)
+    to_prefill = {**asked.body, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+    transfer = ask(prefill.address, asked.path, to_prefill)["kv_transfer_params"]
+    before = total(decode, "nixl_bytes_transferred_sum")
+
+    stall(decode)
+    try:
+        call(decode.address, asked.path, {**asked.body, "kv_transfer_params": transfer}, timeout=3)
+        time.sleep(3)
+    finally:
+        decode.signal(signal.SIGCONT)
+
+    # The metrics are updated with the next answer.
+    asked.text(decode.address)
+    return total(decode, "nixl_bytes_transferred_sum") > before
 
 
 def vllm_deaths(run: Run) -> None:
