@@ -10,6 +10,7 @@ pub mod backoff;
 pub mod config;
 pub mod diagnosis;
 pub mod drain;
+pub mod escape;
 pub mod guard;
 pub mod http;
 pub mod listener;

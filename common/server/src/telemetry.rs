@@ -127,7 +127,10 @@ where
         .with_writer(writer)
         .with_ansi(colours);
     Ok(match settings.log_format {
-        LogFormat::Text => layer.with_filter(filter).boxed(),
+        LogFormat::Text => layer
+            .fmt_fields(crate::escape::EscapedFields)
+            .with_filter(filter)
+            .boxed(),
         LogFormat::Json => layer
             .json()
             .flatten_event(true)

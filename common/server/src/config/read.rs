@@ -132,8 +132,9 @@ impl Remaining {
                 "an unknown key"
             };
             let known = names_in(expectation(message).unwrap_or_default());
-            let want = hint(key.trim_start(), &known, defaults);
-            mistakes.push(setting.original.to_string(), saw, want);
+            let path = setting.original.to_string();
+            let want = hint(&path, key.trim_start(), &known, defaults);
+            mistakes.push(path, saw, want);
             return;
         }
 
@@ -274,7 +275,7 @@ fn in_words(want: &str) -> String {
 }
 
 /// Suggests the key that an unknown key probably stands for.
-fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
+fn hint(path: &str, key: &str, known: &[&str], defaults: &Value) -> String {
     let folded = key.to_lowercase().replace('-', "_");
     let distance_max = (folded.chars().count() / 3).clamp(1, 3);
     let nearest = known
@@ -288,7 +289,16 @@ fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
 
     let mut elsewhere = Vec::new();
     find_key(key, defaults, &KeyPath::root(), &mut elsewhere);
+
+    // A key of the same name in another section often means something else.
+    let is_in_other_section = |other: &KeyPath| {
+        let section = path.split_once('.').map(|(section, _)| section);
+        section.is_some_and(|section| other.to_string().split('.').next() != Some(section))
+    };
     match (elsewhere.as_slice(), known) {
+        ([only], [_, ..]) if is_in_other_section(only) => {
+            format!("one of {}; another section has {only}", known.join(", "))
+        }
         ([only], _) => format!("{only} (the same key, where it is known)"),
         (_, []) => "no keys here".to_owned(),
         _ => format!("one of {}", known.join(", ")),

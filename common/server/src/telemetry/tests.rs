@@ -48,6 +48,16 @@ fn json_lines_are_objects_with_fields_and_span() {
 }
 
 #[test]
+fn a_name_in_the_text_log_neither_turns_nor_ends_its_line() {
+    let name = "é\u{202e}\n";
+    let log = logged(LogFormat::Text, "info", || {
+        let _entered = tracing::info_span!("score", model = %name).entered();
+        tracing::info!(model = %name, "no tokenizer for {name}");
+    });
+    assert_eq!(log.matches(r"é\u{202e}\n").count(), 3, "{log}");
+}
+
+#[test]
 fn the_filter_knows_targets() {
     let log = logged(LogFormat::Text, "warn,chatty=debug", || {
         tracing::info!("hidden");

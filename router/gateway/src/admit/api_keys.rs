@@ -54,7 +54,7 @@ struct KeyTable {
     contradicted: Vec<[u8; 32]>,
     /// The first line that was left out.
     wrong: Option<String>,
-    /// The first plain key that looks like more than a key.
+    /// The first line that is probably meant otherwise.
     doubtful: Option<String>,
 }
 
@@ -85,10 +85,9 @@ impl KeyTable {
 
     fn add_line(&mut self, number: usize, line: &str, before: &Self) -> Result<(), String> {
         let (key, attributes) = key_line::parse(line)?;
-        if key.contains([' ', ',', '"', '\'']) && self.doubtful.is_none() {
-            self.doubtful = Some(format!(
-                "line {number}: the key has spaces, commas or quotes"
-            ));
+        if self.doubtful.is_none() {
+            let doubt = key_line::doubt(key, attributes.as_ref());
+            self.doubtful = doubt.map(|doubt| format!("line {number}: {doubt}"));
         }
 
         let key = digest(key.as_bytes());
@@ -120,7 +119,7 @@ impl KeyTable {
             path,
             Level::Warning,
             doubtful,
-            "the whole line is the key",
+            "the line counts as it is written",
         ))
     }
 }
@@ -168,9 +167,19 @@ impl Keys {
     /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let pause = || stop.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL));
+        let mut loaded_text = None;
         while pause().await.is_some() {
-            if let Some(path) = &self.clients_file {
-                self.refresh(path, self.load(path));
+            let Some(path) = &self.clients_file else {
+                continue;
+            };
+
+            // To compare a large file is far cheaper than to hash each of its keys.
+            let text = std::fs::read(path).ok();
+            if text.is_none() || text != loaded_text {
+                let table = self.load(path);
+                let is_unchanged = std::fs::read(path).ok() == text;
+                loaded_text = text.filter(|_| table.is_ok() && is_unchanged);
+                self.refresh(path, table);
             }
         }
     }

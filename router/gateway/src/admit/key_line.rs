@@ -103,6 +103,23 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
     Ok((key, Some(attributes)))
 }
 
+/// Why a valid line is probably meant otherwise.
+pub(crate) fn doubt(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'static str> {
+    let models = attributes.and_then(|attributes| attributes.models.as_ref());
+    let has_inner_star = |name: &String| name.strip_suffix('*').unwrap_or(name).contains('*');
+
+    if key.contains([' ', ',', '"', '\'']) {
+        Some("the key has spaces, commas or quotes")
+    } else if key.trim_end_matches('=').contains('=') {
+        // Only the padding of Base64 is usual.
+        Some("the key has an `=`, as if it began with a variable's name")
+    } else if models.is_some_and(|models| models.0.iter().any(has_inner_star)) {
+        Some("`models` has a `*` that is no wildcard, because it does not end a name")
+    } else {
+        None
+    }
+}
+
 fn is_attribute(word: &str) -> bool {
     word.split_once('=')
         .is_some_and(|(name, _)| ATTRIBUTES.contains(&name))
@@ -148,6 +165,23 @@ mod tests {
 
     fn owner(line: &str) -> KeyAttributes {
         parse(line).unwrap().1.unwrap()
+    }
+
+    #[test]
+    fn a_line_that_is_probably_meant_otherwise_is_doubted() {
+        for (line, is_doubted) in [
+            ("OPENAI_API_KEY=sk-1", true),
+            ("sk-1 models=*-8B", true),
+            ("c2stMQ==", false),
+            ("sk-1 models=Qwen*,*", false),
+        ] {
+            let (key, attributes) = parse(line).unwrap();
+            assert_eq!(
+                doubt(key, attributes.as_ref()).is_some(),
+                is_doubted,
+                "{line}"
+            );
+        }
     }
 
     #[test]

@@ -145,7 +145,9 @@ fn check_api_keys(
     notes: &mut Vec<String>,
 ) -> Result<()> {
     if let Some(doubt) = Keys::check_files(of_clients, of_engines)? {
-        notes.push(format!("gateway.keys, {doubt}; the whole line is the key"));
+        notes.push(format!(
+            "gateway.keys, {doubt}; the line counts as it is written"
+        ));
     }
     Ok(())
 }

@@ -169,7 +169,7 @@ fn as_text(answer: &FindingsAnswer) -> String {
             text += &format!("model {name}: files of commit {}\n", escaped(&model.commit));
         }
         text += &format!(
-            "{} endpoints, {} models, ",
+            "{} endpoints in the index, {} models, ",
             index.endpoints,
             index.models.len()
         );

@@ -153,6 +153,9 @@ fn state(endpoint: &EndpointListing) -> &str {
     if state == "draining" && endpoint.drained && !endpoint.is_needed() {
         return "drained";
     }
+    if state == "up" && endpoint.peer.as_ref().is_some_and(|peer| peer.ranks == 0) {
+        return "empty";
+    }
     state
 }
 

@@ -8,20 +8,9 @@ use terminal_size::terminal_size_of;
 /// Columns are never truncated below this width, so every number fits.
 const COLUMN_WIDTH_MIN: usize = 20;
 
-const GAP: &str = "  ";
+pub(crate) use common_server::escape::escaped;
 
-/// Escapes control characters, invisible characters and bidirectional controls. Names are untrusted
-/// input from engines and clients.
-pub(crate) fn escaped(text: &str) -> String {
-    let mut output = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '"' | '\'' | '\\' => output.push(character),
-            _ => output.extend(character.escape_debug()),
-        }
-    }
-    output
-}
+const GAP: &str = "  ";
 
 /// How long ago a Unix time was, by this machine's clock.
 pub(crate) fn ago(time: Duration) -> String {

@@ -43,8 +43,9 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     name = "kvatlas",
     version,
     long_version = LONG_VERSION.as_str(),
-    about = "Which endpoint already holds how much of a prompt?",
-    long_about = "KVAtlas listens to the KV-cache events of LLM engines, keeps one index of which \
+    about = "Routes LLM requests to the engine that has their prefix in its KV cache",
+    long_about = "KVAtlas routes each LLM request to the engine that already has its prefix in the \
+                  KV cache. It listens to the engines' KV-cache events, keeps one index of which \
                   endpoint holds which blocks, and tells for any prompt how many tokens of it each \
                   endpoint would reuse.",
     after_help = "Start here:\n  \
