@@ -7,6 +7,7 @@ from pathlib import Path
 
 import admission
 import apart
+import causes
 import rolling_update
 import scenarios
 import sglang_apart
@@ -21,6 +22,7 @@ from traffic import Traffic
 
 # Scenarios with the same engines follow each other, and one that stops engines is the last of them.
 SCENARIOS = {
+    **causes.SCENARIOS,
     **scenarios.VLLM_SCENARIOS,
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,

@@ -56,6 +56,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
             "ScoreResponse.error",
             "ScoreResponse.no_tokens",
             "ScoreResponse.by_text",
+            "ScoreResponse.trace",
             "Space.lookahead",
             "Space.group",
             "StatsResponse.left_out",
@@ -175,6 +176,12 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .type_attribute(".kvatlas.v1.ConsideredPeer", JSON)
         .type_attribute(".kvatlas.v1.Causes", JSON)
         .type_attribute(".kvatlas.v1.RequestTokens", JSON)
+        .type_attribute(".kvatlas.v1.Causes", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.RequestTokens.estimated", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.Decision.estimated", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.Decision.several_samples", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.Decision.trace", "#[serde(skip)]")
+        .field_attribute(".kvatlas.v1.Decision.held_prefix_removed", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.marks", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.token_seconds", "#[serde(skip)]")

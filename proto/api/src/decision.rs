@@ -26,6 +26,20 @@ impl v1::Decision {
     pub fn decoded(encoded: &[u8]) -> Option<Self> {
         Self::decode(encoded).ok()
     }
+
+    /// Empty if no scorer has traced the prompt.
+    #[must_use]
+    pub fn prefix_trace(&self) -> v1::PrefixTrace {
+        v1::PrefixTrace::decode(&self.trace[..]).unwrap_or_default()
+    }
+}
+
+impl v1::PrefixTrace {
+    /// For [`v1::Decision::trace`].
+    #[must_use]
+    pub fn encoded(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
 }
 
 impl v1::ReportDecisionsRequest {

@@ -89,6 +89,7 @@ impl Decisions {
                 _ => prompts.explain(&decision, &checkpoints, model, &self.tally, now),
             };
 
+            decision.trace.clear();
             ring.insert(decision, now);
         }
     }

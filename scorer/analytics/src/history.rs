@@ -85,6 +85,8 @@ struct Traffic {
     cached_tokens: u64,
     /// The part of `prompt_tokens` of which no engine said how much it reused.
     unreported_tokens: u64,
+    /// The part of `unreported_tokens` whose cached tokens are an estimate.
+    estimated_tokens: u64,
     saved_seconds: f64,
     first_token: Latency,
     /// Whole answers that were not streamed.
@@ -291,6 +293,9 @@ impl Traffic {
         if !tokens.reported {
             self.unreported_tokens += u64::from(tokens.prompt);
         }
+        if tokens.estimated {
+            self.estimated_tokens += u64::from(tokens.prompt);
+        }
 
         let token_seconds = f64::from(decision.token_seconds);
         if token_seconds.is_normal() {
@@ -313,6 +318,7 @@ impl Traffic {
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
         self.unreported_tokens += other.unreported_tokens;
+        self.estimated_tokens += other.estimated_tokens;
         self.saved_seconds += other.saved_seconds;
         self.first_token.add(&other.first_token);
         self.answer.add(&other.answer);

@@ -1,7 +1,7 @@
 //! What caches save, why tokens were computed all the same, and what would help.
 //!
 //! ```text
-//!  decisions of all pickers ─▶ causes ─────────────────▶ tally ─┐
+//!  decisions of all pickers ─▶ prompt_history, causes ─▶ tally ─┐
 //!  a store's deltas ─────────▶ stored_blocks, evicted ─▶ tally ─┴─▶ Savings, metrics
 //! ```
 //! Every scorer gets all decisions and all deltas, so each has the sums of the whole fleet.
@@ -9,12 +9,19 @@
 mod causes;
 mod decode_engines;
 mod evicted;
+mod hits;
+mod more_cache;
+mod prompt_history;
+mod reasons;
 mod replay;
 mod requesters;
 mod stored_blocks;
 mod tally;
 
-pub(crate) use causes::PromptHistory;
+pub use hits::{Basis, Hits};
+pub use more_cache::MoreCache;
+pub(crate) use prompt_history::PromptHistory;
+pub use reasons::causes_in_words;
 pub use stored_blocks::StoredBlocks;
 pub use tally::{SavingsCollector, Tally};
 
@@ -22,36 +29,28 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use proto_api::v1::Causes;
 use serde::{Deserialize, Serialize};
 
 use crate::Decisions;
+use more_cache::Outlook;
+use reasons::{CauseKind, Reason};
 use requesters::Attribute;
 use tally::{Sum, Sums};
 
 /// The keys, tenants or conversations that a cause lists.
 const LISTED_MAX: usize = 5;
 
-/// The multiples of today's caches that are predicted.
-const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
+/// With fewer requests, a few conversations decide every share.
+const REQUESTS_MIN: u64 = 30;
 
-/// Each cause's name, its label and its sum.
-const CAUSES: [(&str, &str, Sum); 4] = [
-    ("new", "new", Sum::New),
-    (
-        "held_elsewhere",
-        "held by another engine",
-        Sum::HeldElsewhere,
-    ),
-    ("evicted", "evicted", Sum::Evicted),
-    ("changed", "changed by the client", Sum::Changed),
-];
+const TOO_FEW_REQUESTS: &str = "These are too few requests to plan by.";
+const HITS_ARE_ESTIMATED: &str = "The estimate assumes that an engine keeps every prompt, so the \
+    true hit rate may be far lower. vLLM reports hits with --enable-prompt-tokens-details, and \
+    SGLang with --enable-cache-report. Ollama reports none, and keeps only OLLAMA_NUM_PARALLEL \
+    prompts.";
 
-const FOR_NEW: &str = "No cache can have these. To have fewer, begin prompts with what they share.";
-const FOR_HELD_ELSEWHERE: &str = "The engine with the prefix was too busy. Let engines fetch \
-    prefixes from each other (--fetch), or add engines.";
-const FOR_EVICTED: &str = "Give the engines more cache, such as a tier in CPU memory, or add \
-    engines. Prefixes are also lost with an engine that restarts or is drained.";
+const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer before you add any.";
+const FOR_OUT_OF_REACH: &str = "Only a far larger cache would keep these, such as a tier on disk.";
 const FOR_THRASHING: &str = "Prefixes are evicted between the turns of their conversations. Give \
     the engines more cache or add engines, or let new conversations wait for room \
     (--admit-by-cache).";
@@ -60,26 +59,6 @@ const FOR_OTHER_ROUTER: &str = "Route by prefix: send requests through kvatlas g
 
 /// A prefix that is needed again within this time belongs to a live conversation.
 const PAUSE_SECONDS_MAX: u64 = 120;
-
-/// Each part of a prompt that a client may change: its sum, its name and the remedy.
-const CHANGES: [(Sum, &str, &str); 3] = [
-    (
-        Sum::ChangedInTools,
-        "the tools",
-        "Send the same tools, in the same order, with every request.",
-    ),
-    (
-        Sum::ChangedInSystem,
-        "the system text",
-        "Move what varies, such as a date or an id, from the system text to the last message.",
-    ),
-    (
-        Sum::ChangedInMessages,
-        "messages or plain prompts",
-        "Only append to a conversation, and put what varies after what stays. All text after an \
-         edit is computed again.",
-    ),
-];
 
 /// The answer of `GET /v1/savings`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -97,17 +76,26 @@ pub struct ModelSavings {
     pub requests: u64,
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
-    /// The part of `prompt_tokens` whose cached tokens are predicted, because no engine reported them.
+    /// The part of `prompt_tokens` whose cached tokens no engine reported.
     #[serde(default)]
     pub unreported_tokens: u64,
-    /// Computed tokens without a cause, because their prompts were not compared with earlier ones.
+    /// The tokens of the cause `unexplained`.
     #[serde(default)]
     pub unexplained_tokens: u64,
     pub hit_rate: Option<f64>,
+    /// The parts of `prompt_tokens` and `cached_tokens`, by how the cached tokens are known.
+    #[serde(default)]
+    pub hits: Vec<Hits>,
+    /// Sentences that say why the figures of requests may mislead.
+    #[serde(default)]
+    pub caveats: Vec<String>,
     /// The largest first.
     pub causes: Vec<Cause>,
     /// Empty without events.
     pub more_cache: Vec<MoreCache>,
+    /// Set where the figures of `more_cache` say nothing, or rest on too few samples.
+    #[serde(default)]
+    pub more_cache_note: Option<String>,
     pub events: Option<EventSums>,
 }
 
@@ -118,6 +106,9 @@ pub struct Cause {
     pub tokens: u64,
     /// The share of the prompt tokens that were computed.
     pub share: f64,
+    /// The largest first. The detail, the remedy and the example are those of the first.
+    #[serde(default)]
+    pub reasons: Vec<ReasonShare>,
     pub detail: Option<String>,
     pub remedy: String,
     /// The id of a recent request of which this was the largest cause.
@@ -131,6 +122,14 @@ pub struct Cause {
     pub conversations: Vec<RequesterShare>,
 }
 
+/// The part of a cause that has one reason.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReasonShare {
+    pub reason: String,
+    pub tokens: u64,
+    pub remedy: String,
+}
+
 /// The part of a cause that belongs to one key, tenant or conversation.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RequesterShare {
@@ -139,14 +138,6 @@ pub struct RequesterShare {
     pub tokens: u64,
     /// The share of the cause's tokens.
     pub share: f64,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct MoreCache {
-    pub times: u32,
-    pub saved_tokens: u64,
-    /// `None` if another router sends the requests.
-    pub hit_rate: Option<f64>,
 }
 
 /// What events alone tell, whoever routes.
@@ -205,11 +196,14 @@ impl ModelSavings {
             requests: sums[Sum::Requests],
             prompt_tokens: sums[Sum::Prompt],
             cached_tokens: sums[Sum::Cached],
-            unreported_tokens: sums[Sum::Unreported],
-            unexplained_tokens: sums[Sum::Prompt] - sums[Sum::Cached] - sums.explained(),
+            unreported_tokens: sums[Sum::Prompt] - sums[Sum::ReportedPrompt],
+            unexplained_tokens: sums.of_cause(CauseKind::Unexplained),
             hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]),
+            hits: Hits::all(sums),
+            caveats: caveats(sums),
             causes: Cause::all(sums, remembered),
             more_cache: MoreCache::all(sums),
+            more_cache_note: Outlook::of(sums).note().map(str::to_owned),
             events: EventSums::of(sums),
         }
     }
@@ -218,73 +212,54 @@ impl ModelSavings {
 impl Cause {
     /// The causes that have tokens, the largest first.
     fn all(sums: &Sums, remembered: Duration) -> Vec<Self> {
-        let computed = sums[Sum::Prompt] - sums[Sum::Cached];
-        let mut causes = Vec::new();
-        for (index, (name, label, sum)) in CAUSES.into_iter().enumerate() {
-            if sums[sum] == 0 {
-                continue;
-            }
-
-            let example = match sum {
-                Sum::Changed => &sums.examples[most_changed(sums).0 as usize],
-                _ => &sums.examples[sum as usize],
-            };
-            let (detail, remedy) = advice(sum, sums, remembered);
-            let largest = |attribute| RequesterShare::largest(sums, index, attribute);
-            causes.push(Self {
-                cause: name.to_owned(),
-                label: label.to_owned(),
-                tokens: sums[sum],
-                share: share(sums[sum], computed).unwrap_or(0.0),
-                detail,
-                remedy: remedy.to_owned(),
-                example: (!example.is_empty()).then(|| example.clone()),
-                keys: largest(Attribute::Key),
-                tenants: largest(Attribute::Tenant),
-                conversations: largest(Attribute::Conversation),
-            });
-        }
-
+        let mut causes: Vec<_> = CauseKind::ALL
+            .into_iter()
+            .filter_map(|kind| Self::of(kind, sums, remembered))
+            .collect();
         causes.sort_by_key(|cause| Reverse(cause.tokens));
         causes
+    }
+
+    fn of(kind: CauseKind, sums: &Sums, remembered: Duration) -> Option<Self> {
+        let mut reasons: Vec<_> = kind.reasons().filter(|reason| sums[*reason] > 0).collect();
+        reasons.sort_by_key(|reason| Reverse(sums[*reason]));
+        let largest = *reasons.first()?;
+
+        let tokens = sums.of_cause(kind);
+        let example = &sums.examples[largest as usize];
+        let requesters = |attribute| RequesterShare::largest(sums, kind, attribute);
+        let with_tokens = |reason: Reason| ReasonShare {
+            reason: reason.text().name.to_owned(),
+            tokens: sums[reason],
+            remedy: remedy(reason, sums).to_owned(),
+        };
+
+        Some(Self {
+            cause: kind.name().to_owned(),
+            label: kind.label().to_owned(),
+            tokens,
+            share: share(tokens, sums.computed())?,
+            reasons: reasons.into_iter().map(with_tokens).collect(),
+            detail: detail(largest, sums, remembered),
+            remedy: remedy(largest, sums).to_owned(),
+            example: (!example.is_empty()).then(|| example.clone()),
+            keys: requesters(Attribute::Key),
+            tenants: requesters(Attribute::Tenant),
+            conversations: requesters(Attribute::Conversation),
+        })
     }
 }
 
 impl RequesterShare {
-    /// `cause` is an index of [`CAUSES`].
-    fn largest(sums: &Sums, cause: usize, attribute: Attribute) -> Vec<Self> {
-        let (_, _, sum) = CAUSES[cause];
+    fn largest(sums: &Sums, cause: CauseKind, attribute: Attribute) -> Vec<Self> {
         let largest = sums.requesters.largest(cause, attribute, LISTED_MAX);
 
         let with_share = |(name, tokens): (&str, u64)| Self {
             name: name.to_owned(),
             tokens,
-            share: share(tokens, sums[sum]).unwrap_or(0.0),
+            share: share(tokens, sums.of_cause(cause)).unwrap_or(0.0),
         };
         largest.into_iter().map(with_share).collect()
-    }
-}
-
-impl MoreCache {
-    fn all(sums: &Sums) -> Vec<Self> {
-        if sums[Sum::Stored] == 0 {
-            return Vec::new();
-        }
-
-        let prompt = sums[Sum::Prompt];
-        let predict = |(times, sum): (u32, Sum)| {
-            let hit_rate = if is_routed_here(sums) {
-                share((sums[Sum::Cached] + sums[sum]).min(prompt), prompt)
-            } else {
-                None
-            };
-            Self {
-                times,
-                saved_tokens: sums[sum],
-                hit_rate,
-            }
-        };
-        TIMES.map(predict).into()
     }
 }
 
@@ -293,7 +268,7 @@ impl EventSums {
     fn of(sums: &Sums) -> Option<Self> {
         let elsewhere = sums[Sum::StoredElsewhere];
         let evicted = sums[Sum::Within8];
-        let has_other_router = sums.explained() == 0 || !is_routed_here(sums);
+        let has_other_router = sums.compared() == 0 || !is_routed_here(sums);
 
         Some(Self {
             computed_tokens: sums[Sum::Stored],
@@ -310,64 +285,52 @@ impl EventSums {
 /// may err a little, so only twice as many tokens prove another router.
 fn is_routed_here(sums: &Sums) -> bool {
     let avoidable = sums[Sum::Within8] + sums[Sum::StoredElsewhere];
-    avoidable / 2 <= sums.explained()
+    avoidable / 2 <= sums.compared()
 }
 
 fn share(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part as f64 / whole as f64)
 }
 
-/// What else is known of a cause, and its remedy.
-fn advice(cause: Sum, sums: &Sums, remembered: Duration) -> (Option<String>, &'static str) {
-    match cause {
-        Sum::New => (
-            Some(format!("compared with the last {}", span(remembered))),
-            FOR_NEW,
-        ),
-        Sum::HeldElsewhere => (None, FOR_HELD_ELSEWHERE),
-        Sum::Evicted => {
-            let mean_seconds = sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens]);
-            let detail = mean_seconds.map(|seconds| {
-                let mean = span(Duration::from_secs(seconds));
-                format!("last used {mean} before, on average")
-            });
-            match mean_seconds {
-                Some(1..=PAUSE_SECONDS_MAX) => (detail, FOR_THRASHING),
-                _ => (detail, FOR_EVICTED),
-            }
+fn caveats(sums: &Sums) -> Vec<String> {
+    let mut caveats = Vec::new();
+    if hits::rest_on_estimates(sums) {
+        caveats.push(HITS_ARE_ESTIMATED.to_owned());
+    }
+    if (1..REQUESTS_MIN).contains(&sums[Sum::Requests]) {
+        caveats.push(TOO_FEW_REQUESTS.to_owned());
+    }
+    caveats
+}
+
+/// What else is known of the cause whose largest reason this is.
+fn detail(reason: Reason, sums: &Sums, remembered: Duration) -> Option<String> {
+    Some(match reason {
+        Reason::New => format!("compared with the last {}", span(remembered)),
+        Reason::Removed => {
+            let mean = span(Duration::from_secs(mean_unused_seconds(sums)?));
+            format!("last used {mean} before, on average")
         }
-        _ => {
-            let (_, part, remedy) = most_changed(sums);
-            (Some(format!("most in {part}")), remedy)
-        }
+        _ => format!("most {}", reason.text().detail?),
+    })
+}
+
+/// The advice about evictions follows what the report says of larger caches.
+fn remedy(reason: Reason, sums: &Sums) -> &'static str {
+    if reason != Reason::Removed {
+        return reason.text().remedy;
+    }
+
+    match (Outlook::of(sums), mean_unused_seconds(sums)) {
+        (Outlook::TooFewSamples, _) => FOR_FEW_EVICTIONS,
+        (Outlook::OutOfReach, _) => FOR_OUT_OF_REACH,
+        (_, Some(1..=PAUSE_SECONDS_MAX)) => FOR_THRASHING,
+        _ => reason.text().remedy,
     }
 }
 
-fn most_changed(sums: &Sums) -> (Sum, &'static str, &'static str) {
-    let most = CHANGES.into_iter().max_by_key(|(sum, ..)| sums[*sum]);
-    most.unwrap_or(CHANGES[0])
-}
-
-/// The causes of one request as lines of text, the largest first.
-pub fn causes_in_words(causes: &Causes) -> Vec<String> {
-    let mut lines = Vec::new();
-    for ((_, label, sum), tokens) in CAUSES.into_iter().zip(causes::tokens(causes)) {
-        if tokens == 0 {
-            continue;
-        }
-        let detail = match (sum, causes.unused_ms, &causes.changed_at) {
-            (Sum::Evicted, Some(ms), _) => {
-                let unused = span(Duration::from_millis(ms.into()));
-                format!(", last used {unused} before")
-            }
-            (Sum::Changed, _, Some(part)) => format!(", at {part}"),
-            _ => String::new(),
-        };
-        lines.push((tokens, format!("{tokens} tokens computed: {label}{detail}")));
-    }
-
-    lines.sort_by_key(|(tokens, _)| Reverse(*tokens));
-    lines.into_iter().map(|(_, line)| line).collect()
+fn mean_unused_seconds(sums: &Sums) -> Option<u64> {
+    sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens])
 }
 
 /// A time in the unit that suits it.

@@ -145,7 +145,7 @@ impl Scorer {
     }
 
     /// Keeps a picker's decisions, and checks their predictions against what engines reported.
-    pub fn report(&self, decisions: Vec<Decision>) {
+    pub fn report(&self, mut decisions: Vec<Decision>) {
         if let Some(counter) = self.counter.get() {
             self.decisions.count(&decisions, &**counter);
         }
@@ -161,8 +161,21 @@ impl Scorer {
             }
         }
 
+        for decision in &mut decisions {
+            decision.held_prefix_removed = self.was_held_prefix_removed(decision);
+        }
+
         let bases = self.base_models(&decisions);
         self.decisions.keep(decisions, &bases);
+    }
+
+    /// An engine may evict a prefix while the request for it waits in its queue.
+    fn was_held_prefix_removed(&self, decision: &Decision) -> bool {
+        let Some(key) = decision.prefix_trace().last_held_key else {
+            return false;
+        };
+        let mut histories = self.scoring.replicas().block_histories();
+        histories.any(|history| history.was_removed(proto_model::BlockKey(key)))
     }
 
     /// The base model of each name that is known. Adapters are too many to have sums of their own.

@@ -39,7 +39,7 @@ use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
 use keys::{KeyPlan, KeySource, RouteKeyLists};
-use lookup::{BestHolders, HolderMatch, IndexQuery, SharedTier, TierLookup};
+use lookup::{BestHolders, HolderMatch, IndexQuery, SharedTier, TierLookup, Tracer};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
 /// prompts differ from all others early.
@@ -259,7 +259,16 @@ impl Scoring {
 
         let plans = key_plans(&view, target, &prepared, &mut warnings)?;
         let peer_plans = self.peers.plans(target, &prepared);
-        self.tokenize_held_prefix(target, &queries, &plans, &peer_plans, &mut prepared)?;
+        let mut tracer =
+            (query.include_trace && view.is_live()).then(|| Tracer::new(&self.replicas));
+        self.tokenize_held_prefix(
+            target,
+            &queries,
+            &plans,
+            &peer_plans,
+            tracer.as_ref(),
+            &mut prepared,
+        )?;
         let source = self.key_source(target, &prepared);
 
         // From here on, the best holders count as candidates.
@@ -275,7 +284,14 @@ impl Scoring {
 
         let mut route_keys = RouteKeyLists::default();
         let wanted_keys = query.include_route_keys.then_some(&mut route_keys);
-        let matches = lookup::lookup(&queries, &plans, &source, wanted_keys, &mut warnings);
+        let matches = lookup::lookup(
+            &queries,
+            &plans,
+            &source,
+            wanted_keys,
+            tracer.as_mut(),
+            &mut warnings,
+        );
 
         let mut listing = Listing::new(&candidates, query, warnings);
         let rows = StoreRows {
@@ -294,6 +310,7 @@ impl Scoring {
         answer.peers = self.peers.scores(&peer_plans, &source, &outcome.rows);
         answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         answer.route_keys = route_keys.into_lists();
+        answer.trace = tracer.map(|tracer| tracer.into_trace(&prepared));
         describe_prompt(answer, target, prepared, query.include_token_ids);
         Ok(outcome)
     }
@@ -314,11 +331,12 @@ impl Scoring {
         queries: &[IndexQuery<'_>],
         plans: &[KeyPlan],
         peer_plans: &[KeyPlan],
+        tracer: Option<&Tracer<'_>>,
         prepared: &mut Prepared,
     ) -> Result<(), ScoreError> {
-        // Any engine may have written the next block into a shared tier.
+        // Any engine may have written the next block into a shared tier, and a trace is about all engines.
         let unfiltered: Vec<_>;
-        let queries = if self.shared_tiers.is_empty() {
+        let queries = if self.shared_tiers.is_empty() && tracer.is_none() {
             queries
         } else {
             unfiltered = queries.iter().map(IndexQuery::among_all).collect();
@@ -344,7 +362,7 @@ impl Scoring {
 
             let source = self.key_source(target, prepared);
             if !prepared.is_complete()
-                && !lookup::holds_last(queries, plans, &source)
+                && !lookup::knows_last(queries, plans, &source, tracer)
                 && !self.peers.may_hold_more(peer_plans, &source)
             {
                 break;

@@ -319,13 +319,14 @@ impl Prompts {
                 TokenPrompt::new(text, Some((model, field)), extras)
             }
             CompletionPrompt::Tokens(mut ids) => {
+                let given = ids.len();
                 // Ready-made tokens need the model's files only to be truncated.
                 if options.truncate.is_some() {
                     let model = self.model(model)?;
                     let options = model.completion_options(options);
                     ids = model.truncate(ids, options).map_err(failed)?;
                 }
-                TokenPrompt::new(PromptText::of_ids(ids), None, extras)
+                TokenPrompt::new(PromptText::of_kept_ids(ids, given), None, extras)
             }
         };
 

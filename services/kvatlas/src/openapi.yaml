@@ -227,10 +227,12 @@ paths:
                       properties: {request_id: *text, picker: *text, decided_at_ms: *count, model: *text, mode: *text, fallback: *textOrNull, reason: *text, prompt_tokens: *count,
                         decision_us: *count, scoring_us: *countOrNull, queue_us: *countOrNull, eligible: *count, prefill: *textOrNull, source: *textOrNull, fetched_tokens: *count,
                         key: *textOrNull, tenant: *textOrNull, conversation: *textOrNull,
-                        tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag}},
+                        tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag, estimated: *flag}},
+                        estimated: {type: boolean, description: The picker's cached tokens are not known from exact events}, several_samples: *flag,
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
-                        causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, unused_ms: *countOrNull, changed_at: *textOrNull}},
+                        causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count,
+                          unexplained: *count, reasons: {type: array, items: *text}, unused_ms: *countOrNull, changed_at: *textOrNull}},
                         result: {type: [object, "null"], properties: {served_by: *text, status: *countOrNull, complete: *flag, predicted_tokens: *countOrNull, fetched_tokens: *countOrNull, cached_tokens: *countOrNull,
                           prompt_tokens: *countOrNull, completion_tokens: *countOrNull, duration_us: *countOrNull, first_token_us: *countOrNull, refusal: *textOrNull}}}
         default: *error
@@ -260,11 +262,17 @@ paths:
                       unreported_tokens: *count
                       unexplained_tokens: *count
                       hit_rate: &hitRate {type: [number, "null"], minimum: 0, maximum: 1}
-                      causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed]}, label: *text, tokens: *count, share: *number,
+                      hits: {type: array, description: "The prompt tokens, by how their cached tokens are known", items: {type: object,
+                        properties: {basis: {enum: [reported, predicted, estimated]}, label: *text, prompt_tokens: *count, cached_tokens: *count}}}
+                      caveats: {type: array, description: Why the figures of requests may mislead, items: *text}
+                      causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed, rewritten, not_cacheable, unexplained]},
+                        label: *text, tokens: *count, share: *number,
+                        reasons: {type: array, description: The largest first, items: {type: object, properties: {reason: *text, tokens: *count, remedy: *text}}},
                         detail: *textOrNull, remedy: *text, example: *textOrNull,
                         keys: &requesters {type: array, description: The five with the most of these tokens, items: {type: object, properties: {name: *text, tokens: *count, share: *number}}},
                         tenants: *requesters, conversations: *requesters}}}
                       more_cache: {type: array, items: {type: object, properties: {times: *count, saved_tokens: *count, hit_rate: *hitRate}}}
+                      more_cache_note: {type: [string, "null"], description: "Set where the figures of `more_cache` say nothing, or rest on too few samples"}
                       events: {type: [object, "null"], properties: {computed_tokens: *count, held_elsewhere_tokens: *count, share: *number, evicted_tokens: *count,
                         evicted_seconds_before: *countOrNull, remedy: *textOrNull}}
                   models: {type: array, items: *savings}
@@ -332,7 +340,7 @@ paths:
                     description: A span of time. `now` is the last 30 s, `total` the range, and a step 5 s or 30 s.
                     properties: {seconds: *number, engines: {type: [object, "null"], properties: {up: *count, all: *count}}, requests: *count, failed: *count, rejected: *count,
                       under_way: {type: [object, "null"], description: The moment with the most requests waiting, properties: {waiting: *count, running: *count}},
-                      prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, saved_seconds: *number,
+                      prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, estimated_tokens: *count, saved_seconds: *number,
                       first_token: &latency {type: [object, "null"], properties: {mean: *number, p50: {type: [number, "null"]}, p95: {type: [number, "null"]}}}, answer: *latency}
                   total: *figures
                   steps: {type: array, items: *figures}

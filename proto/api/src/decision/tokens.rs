@@ -26,13 +26,19 @@ impl Decision {
             let held = serving.map_or(0, |endpoint| self.tokens_held_by(endpoint, prompt));
             result.predicted_tokens.unwrap_or(held)
         });
-        let cached = result.cached_tokens.map(bounded).or(expected_cached);
+
+        // The later samples of a request hit the blocks of its first, and engines report that hit.
+        let is_own_hit = |reported: u32| self.several_samples && Some(reported) > expected_cached;
+        let reported = result.cached_tokens.map(bounded);
+        let reported = reported.filter(|reported| !is_own_hit(*reported));
+        let cached = reported.or(expected_cached);
 
         Some(RequestTokens {
             prompt,
             cached: cached.map(|cached| cached.min(prompt)),
             completion: bounded(result.completion_tokens.unwrap_or(0)),
-            reported: result.cached_tokens.is_some(),
+            reported: reported.is_some(),
+            estimated: reported.is_none() && !self.is_predicted_exactly(),
         })
     }
 
@@ -50,6 +56,15 @@ impl Decision {
     #[must_use]
     pub fn is_by_tokens(&self) -> bool {
         self.mode == "tracking" && self.fallback.is_none()
+    }
+
+    /// Whether the picker's figure for the cached tokens is from the prompt's tokens and exact events.
+    #[must_use]
+    pub fn is_predicted_exactly(&self) -> bool {
+        // A retry may have gone to an engine for which nothing was predicted.
+        let result = self.result.as_ref();
+        let has_prediction = result.is_none_or(|result| result.predicted_tokens.is_some());
+        self.is_by_tokens() && !self.estimated && has_prediction
     }
 
     /// How many of the `prompt` tokens the picker expected `endpoint` to hold. An estimate from the
@@ -123,6 +138,15 @@ mod tests {
         for (mode, prompt, cached, expected) in table {
             let found = counted(&answered(mode, prompt, cached));
             assert_eq!(found, expected, "{mode} {prompt:?} {cached:?}");
+        }
+    }
+
+    #[test]
+    fn a_hit_on_the_requests_own_first_sample_is_no_hit() {
+        for (reported, expected) in [(896, (900, Some(300), false)), (0, (900, Some(0), true))] {
+            let mut decision = answered("tracking", Some(900), Some(reported));
+            decision.several_samples = true;
+            assert_eq!(counted(&decision), Some(expected));
         }
     }
 

@@ -49,6 +49,8 @@ pub struct ScoreQuery {
     pub held_prefix_only: bool,
     /// Return what each endpoint can serve to other engines too.
     pub include_servable: bool,
+    /// Return what has become of the blocks that the candidates lack.
+    pub include_trace: bool,
 }
 
 impl ScoreQuery {
@@ -73,6 +75,7 @@ impl ScoreQuery {
             fallback: None,
             held_prefix_only: false,
             include_servable: false,
+            include_trace: false,
         }
     }
 }

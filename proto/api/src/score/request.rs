@@ -55,6 +55,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             fallback,
             held_prefix_only: request.held_prefix_only,
             include_servable: request.include_servable,
+            include_trace: request.include_trace,
             input,
         })
     }

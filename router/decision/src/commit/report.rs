@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use proto_api::v1;
 use router_cost::Policy;
-use router_openai::{ApiPath, RefusedKind, truncated};
+use router_openai::{ApiPath, Member, RefusedKind, truncated};
 use tokio::time::Instant;
 
 use super::{Decision, Requester};
@@ -105,9 +105,33 @@ pub(super) fn decision(
         token_seconds: speed.unwrap_or_default().token_seconds(policy) as f32,
         prediction: comparable_prediction(decision),
         marks: request.hashes.checkpoints.clone(),
+        trace: prompt.trace.encoded(),
+        estimated: !is_predicted_exactly(decision),
+        several_samples: has_several_samples(request),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
     }
+}
+
+fn is_predicted_exactly(decision: &Decision<'_>) -> bool {
+    let Decision { prompt, choice, .. } = decision;
+    let computing = choice
+        .prefill
+        .as_ref()
+        .unwrap_or(&choice.decode)
+        .placement();
+    let row = prompt.holdings.of(computing);
+    let obstacle = prompt.trace.obstacle();
+
+    prompt.is_exact()
+        && obstacle != v1::prefix_trace::Obstacle::SeveralPrompts
+        && row.is_some_and(|row| row.trust() == v1::Trust::Exact)
+        && !prompt.holdings.is_rank_unknown(computing)
+}
+
+fn has_several_samples(request: &Admitted<'_>) -> bool {
+    let samples = request.parsed.member(Member::Samples);
+    samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 
 fn considered_endpoint(considered: &Considered) -> v1::ConsideredEndpoint {

@@ -214,6 +214,7 @@ impl<'a, 's> Query<'a, 's> {
                 .and_then(|tokens| tokens.cache_salt.clone()),
             include_route_keys: true,
             held_prefix_only: true,
+            include_trace: true,
             include_servable: self.matcher.asks_for_servable,
             ..Default::default()
         };

@@ -36,6 +36,8 @@ pub(crate) struct ScoredPrompt {
     /// The matches at peers, from their samples of keys. A row's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
     pub(crate) text_match: Option<TextMatch>,
+    /// Empty unless a scorer has traced the prompt's tokens.
+    pub(crate) trace: v1::PrefixTrace,
     /// How long scorers took; `None` if none has answered.
     pub(crate) scoring: Option<Duration>,
 }
@@ -52,6 +54,7 @@ impl ScoredPrompt {
             index_age: Duration::ZERO,
             peers: Vec::new(),
             text_match: None,
+            trace: v1::PrefixTrace::default(),
             scoring: None,
         }
     }
@@ -81,6 +84,7 @@ impl ScoredPrompt {
             index_age,
             holdings: Holdings::new(response.endpoints, response.route_keys),
             peers: response.peers,
+            trace: response.trace.unwrap_or_default(),
             ..guessed
         }
     }

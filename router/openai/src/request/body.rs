@@ -29,6 +29,8 @@ pub enum Member {
     Model,
     Stream,
     Priority,
+    /// `n`, the number of answers.
+    Samples,
     Messages,
     Prompt,
     Input,
@@ -57,6 +59,7 @@ impl Member {
             "model" => Self::Model,
             "stream" => Self::Stream,
             "priority" => Self::Priority,
+            "n" => Self::Samples,
             "messages" => Self::Messages,
             "prompt" => Self::Prompt,
             "input" => Self::Input,

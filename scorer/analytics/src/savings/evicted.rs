@@ -20,9 +20,6 @@ const BANDS: [u64; 3] = [1, 2, 4];
 /// About 2 MB. Larger fleets get a thinner sample.
 const KEYS_MAX: u64 = 1 << 14;
 
-/// The densest sample has one key in this many.
-const DENSEST: u64 = 16;
-
 /// The evicted blocks of each model that an engine serves.
 ///
 /// Models beyond [`MODELS_MAX`] share one slot, as if they shared their engines' caches. Their keys
@@ -107,7 +104,7 @@ pub(super) struct EvictedBlocks {
 impl EvictedBlocks {
     /// The blocks that each sampled one stands for.
     pub(super) fn weight(&self) -> u64 {
-        DENSEST << self.halved
+        1 << self.halved
     }
 
     pub(super) fn samples(&self, key: BlockKey) -> bool {

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use hashbrown::HashMap;
 use proto_api::v1::{Causes, Decision};
 
-use super::{CAUSES, causes};
+use super::reasons::CauseKind;
 
 /// The most names of one cause and attribute while requests are added. Beyond that, the smaller half
 /// is dropped.
@@ -27,7 +27,7 @@ type TokensByName = HashMap<Box<str>, u64>;
 
 /// Has a table for each cause and attribute.
 #[derive(Debug, Default)]
-pub(super) struct Requesters([TokensByName; CAUSES.len() * ATTRIBUTES]);
+pub(super) struct Requesters([TokensByName; CauseKind::ALL.len() * ATTRIBUTES]);
 
 /// One entry of [`Requesters`], in the compact form in which the last hour is stored.
 #[derive(Debug)]
@@ -45,7 +45,8 @@ impl Requesters {
             (Attribute::Conversation, &decision.conversation),
         ];
 
-        for (cause, tokens) in causes::tokens(causes).into_iter().enumerate() {
+        for cause in CauseKind::ALL {
+            let tokens = cause.tokens_in(causes);
             for (attribute, name) in names {
                 if tokens > 0
                     && let Some(name) = name
@@ -88,10 +89,10 @@ impl Requesters {
         stored.into()
     }
 
-    /// At most `count` names with their tokens, the largest first. `cause` is an index of [`CAUSES`].
+    /// At most `count` names with their tokens, the largest first.
     pub(super) fn largest(
         &self,
-        cause: usize,
+        cause: CauseKind,
         attribute: Attribute,
         count: usize,
     ) -> Vec<(&str, u64)> {
@@ -99,8 +100,8 @@ impl Requesters {
     }
 }
 
-fn table_index(cause: usize, attribute: Attribute) -> usize {
-    cause * ATTRIBUTES + attribute as usize
+fn table_index(cause: CauseKind, attribute: Attribute) -> usize {
+    cause as usize * ATTRIBUTES + attribute as usize
 }
 
 fn add(table: &mut TokensByName, name: &str, tokens: u64) {
@@ -152,7 +153,7 @@ mod tests {
             }
         }
 
-        let tenants = requesters.largest(0, Attribute::Tenant, usize::MAX);
+        let tenants = requesters.largest(CauseKind::New, Attribute::Tenant, usize::MAX);
         assert!(tenants.len() <= NAMES_MAX);
         assert_eq!(tenants[0], ("large", 100 * NAMES_MAX as u64));
         assert_eq!(requesters.into_stored(4).len(), 4);

@@ -11,12 +11,12 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, Source};
 
-use super::TIMES;
 use super::decode_engines::DecodeEngines;
 use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
+use super::more_cache::TIMES;
 use super::replay::ReplayDetector;
 use super::tally::{Sum, Tally};
-use crate::{IndexView, ObservedIndex};
+use crate::{BlockHistory, IndexView, ObservedIndex};
 
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.
@@ -26,6 +26,7 @@ const STRETCH: usize = 16;
 #[derive(Debug, Default)]
 pub struct StoredBlocks {
     pub(super) tally: Arc<Tally>,
+    pub history: BlockHistory,
     state: Mutex<State>,
 }
 
@@ -84,6 +85,9 @@ enum Origin {
 /// Stored blocks that had been evicted, estimated from the sample.
 #[derive(Default)]
 struct Recomputed {
+    /// The stored blocks that are in the sample, and those of them that had been evicted.
+    sampled: u64,
+    found: u64,
     /// The blocks that each of the [`TIMES`] larger caches would have kept.
     within: [u64; TIMES.len()],
     /// The sum of the blocks' times since their eviction.
@@ -116,14 +120,42 @@ impl StoredBlocks {
             for (position, delta) in deltas.iter().enumerate() {
                 let next = deltas.get(position + 1);
                 state.observe(index, delta, next, &mut batch, &self.tally);
-                index.apply(delta);
+                self.apply(index, delta, now);
             }
+        }
+    }
+
+    /// Queries run meanwhile, so the history learns of a loss before the index does, and of a new
+    /// block after it. A block that is just being stored then never looks lost.
+    fn apply(&self, index: &impl ObservedIndex, delta: &Delta, now: Instant) {
+        let is_confirmed = |holder: &Holder| index.view().is_confirmed(*holder);
+        let has_blocks = |holder: &Holder| index.view().held_by(*holder) != [0; _];
+
+        match delta {
+            Delta::Removed { holder, keys, .. } if is_confirmed(holder) => {
+                self.history.note_removed(keys, now);
+            }
+            Delta::HolderEnded { holder } if is_confirmed(holder) && has_blocks(holder) => {
+                self.history.note_loss(now);
+            }
+            _ => {}
+        }
+
+        index.apply(delta);
+
+        if let Delta::Stored { holder, keys, .. } = delta
+            && is_confirmed(holder)
+        {
+            self.history.note_stored(keys, now);
         }
     }
 
     /// Forgets all holders, because a snapshot has replaced the index.
     pub fn start_over(&self) {
         let mut state = self.state.lock();
+        if !state.streams.is_empty() {
+            self.history.note_loss(Instant::now());
+        }
         state.streams = HashMap::new();
         state.evicted = EvictedByModel::default();
     }
@@ -261,6 +293,9 @@ impl State {
         tally.add(&model.name, batch.now, |sums| {
             sums[Sum::Stored] += tokens((computed + elsewhere) as f64);
             sums[Sum::StoredElsewhere] += tokens(elsewhere as f64);
+            sums[Sum::SampledBlocks] += recomputed.sampled;
+            sums[Sum::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
+            sums[Sum::RecomputedSamples] += recomputed.found;
             sums[Sum::EvictedTokenSeconds] += tokens(recomputed.seconds);
             for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
                 sums[*sum] += tokens(blocks as f64);
@@ -324,9 +359,13 @@ impl NewBlocks<'_> {
     fn take_from(&self, evicted: &mut EvictedBlocks, now: Instant) -> Recomputed {
         let mut recomputed = Recomputed::default();
         for key in self.keys {
-            if evicted.samples(*key)
-                && let Some((band, evicted_at)) = evicted.store(*key)
-            {
+            if !evicted.samples(*key) {
+                continue;
+            }
+
+            recomputed.sampled += 1;
+            if let Some((band, evicted_at)) = evicted.store(*key) {
+                recomputed.found += 1;
                 for blocks in &mut recomputed.within[band..] {
                     *blocks += evicted.weight();
                 }

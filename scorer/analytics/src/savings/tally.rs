@@ -12,14 +12,16 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
+use super::StoredBlocks;
+use super::more_cache::TIMES;
+use super::reasons::{CauseKind, Reason};
 use super::requesters::{Requesters, StoredRequester};
-use super::{CAUSES, StoredBlocks, TIMES};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
 const OTHERS: &str = "(others)";
 
-/// An hour of sums takes 70 kB for each model.
+/// An hour of sums takes 130 kB for each model.
 const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 361;
 
@@ -27,7 +29,7 @@ const STEPS: usize = 361;
 const STEP_TTL: Duration = STEP.saturating_mul(STEPS as u32);
 
 /// The names that a finished step keeps for each cause and attribute. The models share them, which
-/// bounds an hour of names to 560,000 entries.
+/// bounds an hour of names to a million entries.
 const STORED_NAMES: usize = 64;
 const STORED_NAMES_OF_MODEL_MIN: usize = 2;
 
@@ -36,15 +38,13 @@ pub(super) enum Sum {
     Requests,
     Prompt,
     Cached,
-    New,
-    HeldElsewhere,
-    Evicted,
-    Changed,
-    ChangedInTools,
-    ChangedInSystem,
-    ChangedInMessages,
-    /// Prompt tokens of which no engine said how much it reused.
-    Unreported,
+    /// The parts of those two sums, by their [`Basis`](super::Basis).
+    ReportedPrompt,
+    ReportedCached,
+    PredictedPrompt,
+    PredictedCached,
+    EstimatedPrompt,
+    EstimatedCached,
     /// Evicted tokens whose last use is known.
     UnusedTokens,
     /// The sum of those tokens' times since their last use.
@@ -52,6 +52,11 @@ pub(super) enum Sum {
     /// This sum and all that follow come from events.
     Stored,
     StoredElsewhere,
+    /// Stored blocks that are in the sample for larger caches, and those that are not.
+    SampledBlocks,
+    UnsampledBlocks,
+    /// The sampled blocks that eight times the cache would have kept.
+    RecomputedSamples,
     /// Stored tokens that so many times the cache would have kept.
     Within2,
     Within4,
@@ -59,15 +64,27 @@ pub(super) enum Sum {
     EvictedTokenSeconds,
 }
 
-type Values = [u64; Sum::EvictedTokenSeconds as usize + 1];
+const SUMS: usize = Sum::EvictedTokenSeconds as usize + 1;
 
-#[derive(Debug, Default)]
+/// Each [`Sum`], and then the computed tokens of each [`Reason`].
+type Values = [u64; SUMS + Reason::ALL.len()];
+
+#[derive(Debug)]
 pub(super) struct Sums {
     values: Values,
-    /// The id of a recent request, by the [`Sum`] of its largest cause or of the part that changed.
-    /// Empty where there is none.
-    pub(super) examples: [String; Sum::ChangedInMessages as usize + 1],
+    /// The id of a recent request, by its largest [`Reason`]. Empty where there is none.
+    pub(super) examples: [String; Reason::ALL.len()],
     pub(super) requesters: Requesters,
+}
+
+impl Default for Sums {
+    fn default() -> Self {
+        Self {
+            values: [0; _],
+            examples: Default::default(),
+            requesters: Requesters::default(),
+        }
+    }
 }
 
 impl Index<Sum> for Sums {
@@ -84,10 +101,32 @@ impl IndexMut<Sum> for Sums {
     }
 }
 
+impl Index<Reason> for Sums {
+    type Output = u64;
+
+    fn index(&self, reason: Reason) -> &u64 {
+        &self.values[SUMS + reason as usize]
+    }
+}
+
+impl IndexMut<Reason> for Sums {
+    fn index_mut(&mut self, reason: Reason) -> &mut u64 {
+        &mut self.values[SUMS + reason as usize]
+    }
+}
+
 impl Sums {
-    /// The computed tokens that have a cause.
-    pub(super) fn explained(&self) -> u64 {
-        CAUSES.into_iter().map(|(_, _, sum)| self[sum]).sum()
+    pub(super) fn computed(&self) -> u64 {
+        self[Sum::Prompt] - self[Sum::Cached]
+    }
+
+    /// The computed tokens of the requests that were routed by their prefix.
+    pub(super) fn compared(&self) -> u64 {
+        self.computed() - self[Reason::NotCompared]
+    }
+
+    pub(super) fn of_cause(&self, kind: CauseKind) -> u64 {
+        kind.reasons().map(|reason| self[reason]).sum()
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
@@ -285,7 +324,7 @@ impl Collector for SavingsCollector {
             "kvatlas_scorer_computed_tokens",
             "Prompt tokens of routed requests that no cache saved, by cause",
             "cause",
-            &CAUSES.map(|(name, _, sum)| (name.to_owned(), sums[sum])),
+            &CauseKind::ALL.map(|kind| (kind.name().to_owned(), sums.of_cause(kind))),
         )?;
 
         let elsewhere = sums[Sum::StoredElsewhere];

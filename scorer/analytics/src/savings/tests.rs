@@ -1,7 +1,8 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, Prediction};
+use proto_api::v1::prefix_trace::Obstacle;
+use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, Prediction, PrefixTrace};
 use proto_api::{PromptCheckpoint, PromptPart};
 use proto_model::{
     BlockKey, Cursor, Delta, Extras, Holder, Incarnation, KeySpace, Medium, MediumSet, Profile,
@@ -19,7 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// A word is a part of 256 tokens: a tool (`t1`), the system text (`s1`) or a message. The request
 /// takes 0.5 s, and `held` has the parts at the chosen endpoint and at another.
-pub(super) fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
+fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
     let (mut prefix, mut numbers) = (0_u64, [0; 2]);
     let mark = |(word, count): (&str, u32)| {
         let text = u32::from_str_radix(word, 36).unwrap();
@@ -60,14 +61,35 @@ pub(super) fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
         result: Some(DecisionResult {
             served_by: "a".to_owned(),
             status: Some(200),
+            complete: true,
             prompt_tokens: Some(256 * marks.len() as u64),
             cached_tokens: Some(256 * u64::from(held[0])),
             duration_us: Some(500_000),
             ..Default::default()
         }),
+        trace: PrefixTrace {
+            block_size: 16,
+            held_tokens: 256 * held[0].max(held[1]),
+            unseen_tokens: 1024,
+            intact_ms: u32::MAX,
+            turnover_ms: u32::MAX,
+            ..Default::default()
+        }
+        .encoded(),
         marks: PromptCheckpoint::pack(marks.into_iter()),
         ..Default::default()
     }
+}
+
+fn traced(mut decision: Decision, change: impl Fn(&mut PrefixTrace)) -> Decision {
+    let mut trace = decision.prefix_trace();
+    change(&mut trace);
+    decision.trace = trace.encoded();
+    decision
+}
+
+fn result_of(decision: &mut Decision) -> &mut DecisionResult {
+    decision.result.as_mut().unwrap()
 }
 
 /// The causes of the last of some reports.
@@ -89,8 +111,6 @@ fn every_computed_token_has_its_cause() {
     let table = [
         ("s1 u1", "s1 u1 a1 u2", [2, 0], "512 new"),
         ("s1 u1", "s1 u1 a1", [0, 2], "512 held by another engine; 256 new"),
-        ("s1 u1 a1 u2", "s1 u1 a1 u2 a2", [1, 1], "768 evicted, last used 9 s before; 256 new"),
-        ("s1 u1 a1 u2", "s1 u1 a1 u2 a2", [0, 1], "768 evicted, last used 9 s before; 256 new; 256 held by another engine"),
         ("s1 u1 a1", "s2 u1 a1 u2", [0, 0], "768 changed by the client, at the system text; 256 new"),
         ("s1 u1 a1 u2", "s1 u9 a1 u2 a2", [1, 0], "768 changed by the client, at message 2; 256 new"),
         ("t1 t2 t3 s1", "t1 t3 t2 s1 u1", [1, 0], "768 changed by the client, at tool 2; 256 new"),
@@ -115,7 +135,10 @@ fn a_prefix_at_a_rank_that_the_engine_did_not_choose_is_held_elsewhere() {
     prediction.several_ranks = true;
 
     let reports = vec![decision("s1 u1", 0, [0, 0]), second];
-    assert_eq!(explained(reports), "512 held by another engine; 256 new");
+    assert_eq!(
+        explained(reports),
+        "512 held by another engine, on another data-parallel rank; 256 new"
+    );
 }
 
 #[test]
@@ -129,21 +152,186 @@ fn failures_and_races_are_no_evictions() {
     unfetched.fetched_tokens = 512;
     assert_eq!(
         explained(vec![request(0), unfetched]),
-        "512 held by another engine"
+        "512 held by another engine, after a fetch that did not bring them"
     );
     // Pickers report in any order, and may send one prompt to two engines at once.
     assert_eq!(explained(vec![request(100), request(0)]), "512 new");
-    let both = explained(vec![request(0), request(100)]);
-    assert_eq!(both, "496 held by another engine; 16 new");
+    let mut elsewhere = request(0);
+    result_of(&mut elsewhere).served_by = "b".to_owned();
+    let both = explained(vec![elsewhere, request(100)]);
+    assert!(
+        both.starts_with("496 held by another engine, estimated"),
+        "{both}"
+    );
+    let together = explained(vec![request(0), request(100)]);
+    assert!(together.starts_with("496 unexplained"), "{together}");
 }
 
 #[test]
-fn an_evicted_reply_counts_only_if_the_client_sends_it_back() {
-    for (reply_tokens, evicted) in [(256, "1024 evicted"), (4_000, "768 evicted")] {
+fn text_that_was_sent_before_gets_the_cause_that_the_index_shows() {
+    type Change = fn(&mut PrefixTrace);
+    #[rustfmt::skip]
+    let table: [(Change, &str); 12] = [
+        (|trace| trace.past_tokens = 1024, "768 evicted, last used 9 s before; 256 new"),
+        (|trace| (trace.past_tokens, trace.engine_ended) = (1024, true), "768 evicted, with an engine that ended"),
+        (|trace| trace.held_tokens = 1024, "768 held by another engine, on an engine that could not take"),
+        (|_| (), "768 rewritten by the chat template; 256 new"),
+        (|trace| trace.past_tokens = 400, "624 rewritten by the chat template; 256 new; 144 evicted"),
+        (|trace| trace.set_obstacle(Obstacle::PromptLogprobs), "768 not cacheable, for the prompt's log"),
+        (|trace| trace.set_obstacle(Obstacle::Truncated), "768 not cacheable, because the prompt's beginning"),
+        (|trace| trace.set_obstacle(Obstacle::SeveralPrompts), "768 unexplained, in the later prompts"),
+        (|trace| *trace = PrefixTrace::default(), "768 unexplained, sent before, but not checked"),
+        // The scorer may have missed the removal, or forgotten it, or forgotten only its end.
+        (|trace| trace.intact_ms = 5_000, "768 unexplained, sent before, but not known"),
+        (|trace| trace.turnover_ms = 1_000, "768 unexplained, sent before, but not known"),
+        (|trace| (trace.past_tokens, trace.turnover_ms) = (896, 9_000), "768 evicted"),
+    ];
+
+    for (change, expected) in table {
+        let next_turn = traced(decision("s1 u1 a1 u2 a2", 10_000, [1, 1]), change);
+        let said = explained(vec![decision("s1 u1 a1 u2", 0, [0, 0]), next_turn]);
+        assert!(said.starts_with(expected), "{said}");
+    }
+}
+
+#[test]
+fn dropped_reasoning_is_neither_rewritten_nor_new() {
+    let mut next_turn = decision("s1 u1 a1 u2 a2", 10_000, [1, 1]);
+    result_of(&mut next_turn).prompt_tokens = Some(1280 - 400);
+    let said = explained(vec![decision("s1 u1 a1 u2", 0, [0, 0]), next_turn]);
+    assert_eq!(said, "368 rewritten by the chat template; 256 new");
+}
+
+#[test]
+fn a_predicted_hit_that_fails_is_an_eviction_only_after_a_removal() {
+    for (is_removed, expected) in [(true, "512 evicted"), (false, "512 unexplained, although")] {
+        let mut waiting = decision("s1 u1 a1", 10_000, [2, 0]);
+        waiting.held_prefix_removed = is_removed;
+        result_of(&mut waiting).cached_tokens = Some(0);
+
+        let said = explained(vec![decision("s1 u1", 0, [0, 0]), waiting]);
+        assert!(said.starts_with(expected), "{said}");
+    }
+}
+
+#[test]
+fn a_copy_on_another_prefill_engine_is_held_elsewhere() {
+    let mut request = traced(decision("s1 u1 a1", 0, [0, 0]), |trace| {
+        trace.held_tokens = 512
+    });
+    request.prefill = Some("p".to_owned());
+    let said = explained(vec![request]);
+    assert!(
+        said.starts_with("512 held by another engine, on another prefill"),
+        "{said}"
+    );
+}
+
+fn savings_of(reports: Vec<Decision>) -> ModelSavings {
+    let decisions = Decisions::default();
+    decisions.keep(reports, &BTreeMap::new());
+    Savings::of(&decisions, std::iter::empty(), HOUR, |_| None).fleet
+}
+
+#[test]
+fn the_example_has_its_change_where_most_are() {
+    let savings = savings_of(vec![
+        decision("s1 u1 a1 u2", 0, [0, 0]),
+        decision("s2 u1 a1 u2", 10_000, [0, 0]),
+        decision("s1 u9 a1 u2", 20_000, [1, 0]),
+    ]);
+    let changed = &savings.causes[0];
+    assert_eq!(changed.detail.as_deref(), Some("most in the system text"));
+    assert_eq!(changed.example.as_deref(), Some("10000"));
+}
+
+#[test]
+fn hits_are_reported_predicted_or_estimated() {
+    let unreported = |at_ms, estimated| {
+        let mut request = decision("s1 u1", at_ms, [1, 0]);
+        request.estimated = estimated;
+        result_of(&mut request).predicted_tokens = Some(256);
+        result_of(&mut request).cached_tokens = None;
+        request
+    };
+
+    let exact = savings_of(
+        (0..REQUESTS_MIN)
+            .map(|at_ms| unreported(at_ms, false))
+            .collect(),
+    );
+    assert!(exact.caveats.is_empty());
+
+    let mixed = savings_of(vec![
+        decision("s1", 0, [0, 0]),
+        unreported(1, false),
+        unreported(2, true),
+    ]);
+    let parts = Vec::from_iter(
+        mixed
+            .hits
+            .iter()
+            .map(|part| (part.basis, part.cached_tokens)),
+    );
+    assert_eq!(
+        parts,
+        [
+            (Basis::Reported, 0),
+            (Basis::Predicted, 256),
+            (Basis::Estimated, 256)
+        ]
+    );
+    assert_eq!(mixed.caveats, [HITS_ARE_ESTIMATED, TOO_FEW_REQUESTS]);
+}
+
+#[test]
+fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
+    // Blocks: in the sample, outside of it, computed again within it, and called evicted.
+    let table = [
+        ([50, 0, 0, 0], Outlook::NoGain, None),
+        ([50, 750, 0, 0], Outlook::TooFewSamples, None),
+        (
+            [50, 750, 0, 7],
+            Outlook::TooFewSamples,
+            Some(FOR_FEW_EVICTIONS),
+        ),
+        (
+            [9_000, 0, 0, 900],
+            Outlook::OutOfReach,
+            Some(FOR_OUT_OF_REACH),
+        ),
+        (
+            [9_000, 0, 900, 900],
+            Outlook::Gain,
+            Some(Reason::Removed.text().remedy),
+        ),
+    ];
+    for ([sampled, unsampled, recomputed, evicted], outlook, remedy) in table {
+        let mut sums = Sums::default();
+        sums[Sum::Stored] = 16 * (sampled + unsampled);
+        sums[Sum::Prompt] = sums[Sum::Stored];
+        sums[Sum::SampledBlocks] = sampled;
+        sums[Sum::UnsampledBlocks] = unsampled;
+        sums[Sum::RecomputedSamples] = recomputed;
+        sums[Sum::Within8] = 16 * recomputed;
+        sums[Reason::Removed] = 16 * evicted;
+
+        let savings = ModelSavings::new(None, &sums, HOUR);
+        assert_eq!(savings.more_cache_note.as_deref(), outlook.note());
+        assert_eq!(savings.causes.first().map(|cause| &*cause.remedy), remedy);
+    }
+}
+
+#[test]
+fn a_reply_was_sent_before_only_if_the_client_sends_it_back() {
+    for (reply_tokens, expected) in [(256, "1024 unexplained"), (4_000, "768 unexplained")] {
         let mut first = decision("s1 u1 u2", 0, [0, 0]);
-        first.result.as_mut().unwrap().completion_tokens = Some(reply_tokens);
-        let said = explained(vec![first, decision("s1 u1 u2 a1 u3", 900, [0, 0])]);
-        assert!(said.starts_with(evicted), "{said}");
+        result_of(&mut first).completion_tokens = Some(reply_tokens);
+        let mut next_turn = decision("s1 u1 u2 a1 u3", 900, [0, 0]);
+        next_turn.trace.clear();
+
+        let said = explained(vec![first, next_turn]);
+        assert!(said.starts_with(expected), "{said}");
     }
 }
 
@@ -166,6 +354,11 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
         ) = (any(), any(), any());
         report.prompt_tokens = any().unwrap_or(9) as u32;
         (report.model, report.fallback) = ((number % 99).to_string(), any().map(|_| String::new()));
+        let [past, obstacle] = [(); 2].map(|()| random.random_range(0..4));
+        let report = traced(report, |trace| {
+            trace.past_tokens = [0, 0, 600, u32::MAX][past];
+            trace.obstacle = obstacle as i32;
+        });
         let begun = Decision {
             result: None,
             ..report.clone()
@@ -177,7 +370,10 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
     models.iter().for_each(|(_, model)| sums.merge(model));
     let fleet = ModelSavings::new(None, &sums, HOUR);
     let tokens = Vec::from_iter(fleet.causes.iter().map(|cause| cause.tokens));
-    assert_eq!((fleet.requests, tokens.len()), (2_000, 4));
+    assert_eq!(
+        (fleet.requests, tokens.len()),
+        (2_000, CauseKind::ALL.len())
+    );
     assert_eq!(
         tokens.iter().sum::<u64>(),
         fleet.prompt_tokens - fleet.cached_tokens
@@ -227,7 +423,7 @@ fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period()
 }
 
 #[test]
-fn a_request_without_checkpoints_counts_once_and_has_no_cause() {
+fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
     let decisions = Decisions::default();
     let by_load = Decision {
         mode: "load".to_owned(),
@@ -238,7 +434,7 @@ fn a_request_without_checkpoints_counts_once_and_has_no_cause() {
 
     let fleet = Savings::of(&decisions, std::iter::empty(), HOUR, |_| None).fleet;
     assert_eq!((fleet.prompt_tokens, fleet.cached_tokens), (768, 256));
-    assert_eq!((fleet.unexplained_tokens, fleet.causes.len()), (512, 0));
+    assert_eq!((fleet.unexplained_tokens, fleet.causes.len()), (512, 1));
 }
 
 #[test]
@@ -509,11 +705,11 @@ fn only_blocks_that_an_engine_computes_count() {
     // Only blocks whose last copy was evicted need more cache.
     assert_eq!(
         live(2, &[removed(2, Gpu, 0..100), stored(2, Gpu, 0..100)]),
-        [237, 74, 64]
+        [237, 74, 63]
     );
     // More cache does not outlast a restart.
     live(2, &[Delta::HolderEnded { holder: Holder(2) }]);
-    assert_eq!(live(1, &[stored(1, Gpu, 37..100)]), [300, 74, 64]);
+    assert_eq!(live(1, &[stored(1, Gpu, 37..100)]), [300, 74, 63]);
 }
 
 #[test]

@@ -34,6 +34,7 @@ pub struct PromptText {
     /// The special tokens after the text's ids.
     after: Vec<u32>,
     truncation: Option<Truncation>,
+    is_truncated: bool,
     /// Whether a media item follows the text.
     until_media: bool,
     complete: bool,
@@ -58,6 +59,14 @@ impl fmt::Debug for PromptText {
 }
 
 impl PromptText {
+    /// What truncation has left of a prompt that came as `given` token ids.
+    pub fn of_kept_ids(ids: Vec<u32>, given: usize) -> Self {
+        Self {
+            is_truncated: ids.len() < given,
+            ..Self::of_ids(ids)
+        }
+    }
+
     /// A prompt that came as token ids.
     pub fn of_ids(ids: Vec<u32>) -> Self {
         Self {
@@ -69,6 +78,7 @@ impl PromptText {
             before: 0,
             after: Vec::new(),
             truncation: None,
+            is_truncated: false,
             until_media: false,
             complete: true,
         }
@@ -105,6 +115,11 @@ impl PromptText {
         self.until_media && self.segment.end == self.text.len()
     }
 
+    /// Whether `truncate_prompt_tokens` has cut tokens off.
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
+    }
+
     pub fn is_complete(&self) -> bool {
         self.complete
     }
@@ -127,6 +142,7 @@ impl PromptText {
     fn finish(&mut self) {
         if let Some(truncation) = self.truncation {
             let mut text_ids = self.ids.split_off(self.before);
+            self.is_truncated = text_ids.len() > truncation.limit;
             truncation.truncate(&mut text_ids);
             self.ids.append(&mut text_ids);
         }
@@ -170,6 +186,7 @@ impl Model {
             ids: before,
             after,
             truncation,
+            is_truncated: false,
             until_media: false,
             complete: false,
         })

@@ -10,9 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_api::ReplicaState;
 use proto_api::v1::{Decision, Prediction};
-use proto_model::{BlockKey, Source};
+use proto_model::BlockKey;
 
 use super::agreement::{APIS, HitDifference};
 use crate::scoring::{Scoring, Target, View};
@@ -68,7 +67,7 @@ pub(crate) fn check_hits(scoring: &Arc<Scoring>, decisions: &[Decision]) {
 async fn judge_after_events(scoring: Arc<Scoring>, mut waiting: Vec<Hit>) {
     for _ in 0..WAITS_MAX {
         tokio::time::sleep(EVENTS_WAIT).await;
-        if View::of(scoring.replicas()).into_freshness().state != ReplicaState::Live {
+        if !View::of(scoring.replicas()).is_live() {
             return;
         }
 
@@ -163,13 +162,8 @@ impl Hit {
 
         // A longer hit agrees if any engine has confirmed the block after the predicted ones.
         let view = View::of(scoring.replicas());
-        view.contents().iter().any(|content| {
-            let holders = content.index().holders(key);
-            let directory = content.directory();
-            holders
-                .iter()
-                .filter_map(|(holder, _)| directory.holder(*holder))
-                .any(|(_, source)| source == Source::Confirmed)
-        })
+        view.contents()
+            .iter()
+            .any(|content| content.has_confirmed(key))
     }
 }

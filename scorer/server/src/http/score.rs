@@ -132,6 +132,7 @@ impl ScoreJson<'_> {
             estimation: self.estimation,
             held_prefix_only: self.held_prefix_only,
             include_servable: self.include_servable,
+            include_trace: false,
             fallback: None,
         })
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use proto_model::{Delta, DrainRecord, Revision};
+use proto_model::{BlockKey, Delta, DrainRecord, Revision, Source};
 use scorer_index::{IndexLimits, PrefixIndex};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -83,6 +83,16 @@ impl Content {
     /// Hold the lock briefly: the follower waits for it.
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
+    }
+
+    /// Whether any engine's events say that it holds the block.
+    pub(crate) fn has_confirmed(&self, key: BlockKey) -> bool {
+        let holders = self.index().holders(key);
+        let directory = self.directory();
+        holders
+            .iter()
+            .filter_map(|(holder, _)| directory.holder(*holder))
+            .any(|(_, source)| source == Source::Confirmed)
     }
 
     /// A revision, and the store's drains at exactly that revision.

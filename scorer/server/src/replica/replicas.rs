@@ -8,7 +8,7 @@ use futures::future::select_all;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
-use scorer_analytics::StoredBlocks;
+use scorer_analytics::{BlockHistory, StoredBlocks};
 use scorer_index::IndexLimits;
 
 use super::memory::MemoryShare;
@@ -97,6 +97,10 @@ impl Replicas {
 
     pub(crate) fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
         self.iter().map(|replica| &replica.stored_blocks)
+    }
+
+    pub(crate) fn block_histories(&self) -> impl Iterator<Item = &BlockHistory> {
+        self.stored_blocks().map(|blocks| &blocks.history)
     }
 
     /// Notes that an engine has got a request's blocks by KV transfer.

@@ -4,11 +4,13 @@ mod best_holders;
 pub(super) mod hybrid;
 mod peers;
 mod tiers;
+mod trace;
 
 pub(super) use best_holders::BestHolders;
 pub use peers::{PeerSample, PeerSamples};
 pub use tiers::SharedTierSettings;
 pub(super) use tiers::{SharedTier, TierLookup};
+pub(super) use trace::Tracer;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
 use super::keys::{KeyPlan, KeySource, RouteKeyLists};
 use super::{CandidateSet, View, Warnings};
 use crate::replica::{Content, KnownPublisher};
+use trace::Traced;
 
 /// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;
@@ -103,12 +106,14 @@ impl<'a> IndexQuery<'a> {
 }
 
 /// The matches of the prompt under every plan, as one list per query. A holder occurs once for each
-/// plan under which it matches. Each plan's keys are computed once, and also added to `route_keys`.
+/// plan under which it matches. Each plan's keys are computed once, and also given to `route_keys`
+/// and `tracer`.
 pub(crate) fn lookup(
     queries: &[IndexQuery<'_>],
     plans: &[KeyPlan],
     source: &KeySource<'_>,
     mut route_keys: Option<&mut RouteKeyLists>,
+    mut tracer: Option<&mut Tracer<'_>>,
     warnings: &mut Warnings,
 ) -> Vec<Vec<HolderMatch>> {
     WORKSPACE.with_borrow_mut(|workspace| {
@@ -120,9 +125,21 @@ pub(crate) fn lookup(
                 lists.add(space.profile.into(), space.block_size, &workspace.keys);
             }
 
-            for (query, found) in queries.iter().zip(&mut found) {
+            for (store, (query, found)) in queries.iter().zip(&mut found).enumerate() {
                 let reuse = ReuseLimits::of(source, plan, &workspace.keys);
+                let first = found.len();
                 add_matches(query, plan, &reuse, workspace, found);
+
+                if let Some(tracer) = &mut tracer {
+                    let traced = Traced {
+                        store,
+                        query,
+                        plan,
+                        reuse: &reuse,
+                        matches: &found[first..],
+                    };
+                    tracer.add(&traced, workspace);
+                }
             }
         }
 
@@ -131,21 +148,24 @@ pub(crate) fn lookup(
     })
 }
 
-/// Whether any holder has the last whole block that has been tokenised.
-pub(crate) fn holds_last(
+/// Whether any holder has the last whole block that has been tokenised, or `tracer` knows that
+/// one may have had it.
+pub(crate) fn knows_last(
     queries: &[IndexQuery<'_>],
     plans: &[KeyPlan],
     source: &KeySource<'_>,
+    tracer: Option<&Tracer<'_>>,
 ) -> bool {
     WORKSPACE.with_borrow_mut(|Workspace { keys, scratch }| {
         plans.iter().any(|plan| {
             source.fill(plan, &mut Warnings::default(), keys);
             // A key stands for all blocks up to its own.
             let last = &keys[keys.len().saturating_sub(1)..];
-            queries.iter().any(|IndexQuery { content, filter }| {
+            let is_held = queries.iter().any(|IndexQuery { content, filter }| {
                 let found = content.index().lookup(last, scratch, filter.as_ref());
                 !found.is_empty()
-            })
+            });
+            is_held || tracer.is_some_and(|tracer| tracer.may_know_more(keys))
         })
     })
 }

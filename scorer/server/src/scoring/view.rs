@@ -79,6 +79,10 @@ impl View {
         }
     }
 
+    pub(crate) fn is_live(&self) -> bool {
+        self.freshness.state == ReplicaState::Live
+    }
+
     pub(crate) fn into_freshness(self) -> StoreFreshness {
         self.freshness
     }

@@ -26,3 +26,4 @@ mod scoring;
 mod stores;
 mod stores_listed;
 mod tiers;
+mod trace;

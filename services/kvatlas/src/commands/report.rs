@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_analytics::{Cause, ModelSavings, RequesterShare, Savings, span};
+use scorer_analytics::{Cause, Hits, ModelSavings, RequesterShare, Savings, span};
 
 use crate::commands::table::{Table, escaped, or_dash};
 use crate::config::cli::ReportArgs;
+
+/// A further reason of a cause gets a line if it has at least one in so many of its tokens.
+const REASON_PARTS: u64 = 10;
 
 #[expect(clippy::print_stdout, reason = "the report is this command's output")]
 pub(crate) async fn run(args: ReportArgs) -> Result<()> {
@@ -72,28 +75,39 @@ fn of_requests(sums: &ModelSavings) -> String {
     };
 
     let mut text = format!(
-        "\n{} requests, {} prompt tokens, {} from caches.\n",
+        "\n{} requests, {} prompt tokens, {} from caches{}\n",
         sums.requests,
         sums.prompt_tokens,
-        percent(hit_rate)
+        percent(hit_rate),
+        basis_of(&sums.hits)
     );
-    if sums.unreported_tokens > 0 {
-        text += &format!(
-            "For {} prompt tokens that share is predicted, because engines reported none.\n",
-            sums.unreported_tokens
-        );
+    for caveat in &sums.caveats {
+        text += &format!("{}\n", escaped(caveat));
     }
 
+    text += "\n";
     for line in sums.causes.iter().flat_map(lines_of_cause) {
         text += &format!("{}\n", escaped(&line));
     }
-    if sums.unexplained_tokens > 0 {
-        text += &format!(
-            "{} tokens computed have no known cause, because their prompts were not compared.\n",
-            sums.unexplained_tokens
-        );
-    }
     text
+}
+
+/// The end of the sentence about the hit rate, which says how it is known.
+fn basis_of(hits: &[Hits]) -> String {
+    match hits {
+        // An older scorer does not say.
+        [] => ".".to_owned(),
+        [only] => format!(", {}.", escaped(&only.label)),
+        parts => {
+            let mut text = ":".to_owned();
+            for part in parts {
+                let rate = percent(part.cached_tokens as f64 / part.prompt_tokens as f64);
+                let label = escaped(&part.label);
+                text += &format!("\n{rate:>6}  of {} tokens, {label}", part.prompt_tokens);
+            }
+            text
+        }
+    }
 }
 
 fn lines_of_cause(cause: &Cause) -> Vec<String> {
@@ -107,6 +121,15 @@ fn lines_of_cause(cause: &Cause) -> Vec<String> {
     }
 
     let mut lines = vec![headline, format!("        {}", cause.remedy)];
+    for further in cause.reasons.iter().skip(1) {
+        if further.tokens >= cause.tokens / REASON_PARTS {
+            lines.push(format!(
+                "        For {} of them: {}",
+                further.tokens, further.remedy
+            ));
+        }
+    }
+
     for (attribute, requesters) in [
         ("key", &cause.keys),
         ("tenant", &cause.tenants),
@@ -141,12 +164,13 @@ fn is_shell_word(id: &str) -> bool {
 }
 
 fn of_events(sums: &ModelSavings) -> String {
+    let note = sums.more_cache_note.as_deref().map(escaped);
     let Some(events) = &sums.events else {
-        return "\nWhat more cache would give is unknown without the engines' events.\n".to_owned();
+        return note.map_or_else(String::new, |note| format!("\n{note}\n"));
     };
 
     let mut text = format!(
-        "\nEngines computed {} tokens, replies included.\n{:>6}  {} tokens while another engine held them\n",
+        "\nEngines computed {} tokens by their events, which count whole blocks, replies and all clients.\n{:>6}  {} tokens while another engine held them\n",
         events.computed_tokens,
         percent(events.share),
         events.held_elsewhere_tokens,
@@ -155,11 +179,15 @@ fn of_events(sums: &ModelSavings) -> String {
         text += &format!("        {}\n", escaped(remedy));
     }
 
+    if let Some(note) = note {
+        return format!("{text}{note}\n");
+    }
     let Some(seconds) = events.evicted_seconds_before else {
-        return text + "Eight times the cache would have saved nothing in this time.\n";
+        return text;
     };
     text += &format!(
-        "{:>6}  {} tokens again, on average {} after their eviction\n\n",
+        "{:>6}  {} tokens again, on average {} after their eviction\n\n\
+         With more cache, estimated from a sample of the evicted blocks:\n",
         percent((events.evicted_tokens as f64 / events.computed_tokens as f64).min(1.0)),
         events.evicted_tokens,
         span(Duration::from_secs(seconds)),
@@ -186,8 +214,13 @@ mod tests {
     fn a_report_has_every_figure_and_no_name_reaches_the_terminal_as_it_is() {
         let sums = json!({
             "model": "a\nb", "requests": 2, "prompt_tokens": 1000, "cached_tokens": 400, "hit_rate": 0.4,
+            "hits": [{"basis": "reported", "label": "reported", "prompt_tokens": 800, "cached_tokens": 200},
+                {"basis": "estimated", "label": "estimated", "prompt_tokens": 200, "cached_tokens": 200}],
+            "caveats": ["Too few."],
             "causes": [{"cause": "evicted", "label": "evicted", "tokens": 600, "share": 1.0,
                 "detail": "long ago", "remedy": "Add cache.", "example": "r-1",
+                "reasons": [{"reason": "removed", "tokens": 500, "remedy": "Add cache."},
+                    {"reason": "engine_ended", "tokens": 100, "remedy": "Restart less."}],
                 "keys": [{"name": "ann", "tokens": 450, "share": 0.75},
                     {"name": "bob", "tokens": 150, "share": 0.25}],
                 "tenants": [{"name": "x\ny", "tokens": 600, "share": 1.0}]},
@@ -200,19 +233,25 @@ mod tests {
         let savings = json!({"seconds": 3600, "fleet": sums, "models": [sums]});
         let expected = r"a\nb, in the last 60 min
 
-2 requests, 1000 prompt tokens, 40.0% from caches.
+2 requests, 1000 prompt tokens, 40.0% from caches:
+ 25.0%  of 800 tokens, reported
+100.0%  of 200 tokens, estimated
+Too few.
+
 100.0%  600 tokens computed: evicted, long ago
         Add cache.
+        For 100 of them: Restart less.
         By key: ann 75.0%, bob 25.0%
         By tenant: x\ny 100.0%
         For example: kvatlas why r-1
   0.0%  0 tokens computed: new
         \u{1b}[2J
 
-Engines computed 800 tokens, replies included.
+Engines computed 800 tokens by their events, which count whole blocks, replies and all clients.
  10.0%  80 tokens while another engine held them
  25.0%  200 tokens again, on average 3 min after their eviction
 
+With more cache, estimated from a sample of the evicted blocks:
 cache    tokens saved  hit rate
 2 times           100     50.0%
 ";

@@ -60,8 +60,9 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
         && found.decisions.is_empty()
     {
         eprintln!(
-            "kvatlas: no decision for request {}: its picker does not ask this scorer, \
-             it is more than ten minutes old, or a filter leaves it out",
+            "kvatlas: no decision for request {}: that is not its whole id, its picker does not \
+             ask this scorer, it is more than ten minutes old, or a filter leaves it out; \
+             `kvatlas why` without an id lists the latest",
             escaped(id)
         );
         return Ok(ExitCode::FAILURE);
@@ -131,8 +132,20 @@ fn predicted(decision: &Decision) -> Option<u32> {
     {
         return result.predicted_tokens;
     }
-    let chosen = choice(decision)?;
-    Some(chosen.cached_tokens.saturating_add(decision.fetched_tokens))
+
+    let endpoint = decision.serving_endpoint().or_else(|| choice(decision))?;
+    let held = decision.tokens_held_by(endpoint, prompt_tokens(decision));
+    Some(held.saturating_add(decision.fetched_tokens))
+}
+
+/// As in the table of decisions, where `~` marks an estimate.
+fn marked_prediction(decision: &Decision) -> Option<String> {
+    let mark = if decision.is_predicted_exactly() {
+        ""
+    } else {
+        "~"
+    };
+    Some(format!("{mark}{}", predicted(decision)?))
 }
 
 fn as_table(decisions: &[Decision]) -> String {
@@ -162,7 +175,7 @@ fn as_table(decisions: &[Decision]) -> String {
             or_dash(choice(decision).map(name)),
             decision.reason.clone(),
             prompt_tokens(decision).to_string(),
-            or_dash(predicted(decision)),
+            or_dash(marked_prediction(decision)),
             or_dash(result.and_then(|result| result.cached_tokens)),
             or_dash(result.and_then(|result| result.status)),
             or_dash(decision.key.as_ref()),
@@ -317,14 +330,26 @@ fn explain_answer(decision: &Decision) -> String {
         return format!("{} was tried last\n", escaped(&result.served_by));
     }
 
-    format!(
-        "answered by {} with status {}{}; cached tokens: {} predicted, {} reported\n",
+    let basis = if decision.is_predicted_exactly() {
+        "predicted"
+    } else {
+        "estimated"
+    };
+    let mut text = format!(
+        "answered by {} with status {}{}; cached tokens: {} {basis}, {} reported\n",
         escaped(&result.served_by),
         or_dash(result.status),
         if result.complete { "" } else { ", broken off" },
         or_dash(predicted(decision)),
         or_dash(result.cached_tokens),
-    )
+    );
+
+    let is_counted = decision.tokens.is_none_or(|tokens| tokens.reported);
+    if result.cached_tokens.is_some() && !is_counted {
+        text +=
+            "the reported hit does not count, because it includes the request's own first sample\n";
+    }
+    text
 }
 
 fn explain_refusal(result: &DecisionResult) -> Option<String> {
@@ -393,6 +418,26 @@ mod tests {
             text.ends_with("model \nrefused with status 503: no_endpoint\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn an_estimate_is_not_called_a_prediction() {
+        for (estimated, in_words, in_table) in [
+            (false, "64 predicted", " 64"),
+            (true, "64 estimated", "~64"),
+        ] {
+            let decision = Decision {
+                mode: "tracking".to_owned(),
+                estimated,
+                result: Some(DecisionResult {
+                    predicted_tokens: Some(64),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            assert!(explained(&decision).contains(in_words));
+            assert!(as_table(&[decision]).contains(in_table));
+        }
     }
 
     #[test]

@@ -10,7 +10,8 @@ import { enginesOf, FAILING, LONG_WAIT_S } from './trouble.js';
  * The answer of `GET /v1/overview`; `openapi.yaml` describes it.
  * @typedef {{mean: number, p50: number | null, p95: number | null} | null} Latency
  * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number,
- *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, saved_seconds: number, first_token: Latency, answer: Latency}} Figures
+ *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number,
+ *   saved_seconds: number, first_token: Latency, answer: Latency}} Figures
  * @typedef {{name: string, state: string, models: string[], disagreement?: string}} Member
  * @typedef {{level: string, subject: string, seen: string, expected: string, advice: string}} Finding
  * @typedef {{name: string, role: string, version: string, state: string, started_at_ms: number, gone_seconds: number | null,
@@ -77,6 +78,13 @@ function underWayPanels({ under_way: underWay, saturated }, model) {
   }];
 }
 
+/** Says how the cached tokens are known, unless engines have reported nearly all. @param {Figures} figures */
+function basisOf({ prompt_tokens: all, unreported_tokens: unreported, estimated_tokens: estimated = 0 }) {
+  if (estimated > all / 100) return estimated === all ? ', estimated' : `, estimated for ${percent(estimated / all)} of them`;
+  if (unreported > all / 100) return unreported === all ? ', as predicted' : `, predicted for ${percent(unreported / all)} of them`;
+  return '';
+}
+
 /** @param {Overview} overview @param {string} model @returns {Panel[]} */
 function panels(overview, model) {
   const { now, total, source } = overview;
@@ -85,7 +93,6 @@ function panels(overview, model) {
   const isCounted = source === 'decisions' || overview.has_pool;
   const kind = total.first_token || !total.answer ? 'first_token' : 'answer';
   const p95 = now[kind]?.p95 ?? total[kind]?.p95;
-  const unreported = total.unreported_tokens > total.prompt_tokens / 2 ? ', as predicted' : '';
   return [{
     name: overview.has_pool ? 'Engines up' : 'Engines in the index', lines: [(it) => it.engines?.up, (it) => it.engines?.all], unit: short, least: 2,
     figure(it, isStep) {
@@ -103,11 +110,11 @@ function panels(overview, model) {
     tone: `errors ${(errors(now) ?? 0) >= FAILING ? 'bad' : total.failed ? 'past' : 'idle'}`,
   }, {
     name: 'Tokens from caches', lines: [hits], unit: percent, least: 1, tone: 'saving',
-    note: total.prompt_tokens ? `${written(hits(total), percent)} of ${short(total.prompt_tokens)} prompt tokens ${within}${unreported}` : '',
+    note: total.prompt_tokens ? `${written(hits(total), percent)} of ${short(total.prompt_tokens)} prompt tokens ${within}${basisOf(total)}` : '',
   }, {
     name: 'Prefill time saved', lines: [busy], unit: short, least: 0.01, tone: 'saving',
     figure: (it, isStep) => (isStep ? written(busy(it), (value) => `${short(value)} engines`) : written(total.prompt_tokens ? total.saved_seconds : undefined, duration)),
-    note: total.saved_seconds ? `${within}, the work of ${short(busy(total) ?? 0)} engines` : '',
+    note: total.saved_seconds ? `estimated ${within}, the work of ${short(busy(total) ?? 0)} engines` : '',
     hint: total.saved_seconds ? `Estimated: the cached tokens at ${short(total.cached_tokens / total.saved_seconds)} tokens/s. The chart has the engines that this would keep busy.` : '',
   }, {
     name: kind === 'answer' ? 'Time to the answer' : 'Time to the first token', unit: duration, least: 0.01,

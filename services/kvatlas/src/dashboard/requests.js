@@ -10,10 +10,12 @@ import { count, find, plain, Table } from './table.js';
  *   requests: number, waiting: number | null, running: number | null, peer?: {name: string}}} Candidate
  * @typedef {{served_by: string, status: number | null, complete: boolean, predicted_tokens: number | null, cached_tokens: number | null,
  *   prompt_tokens: number | null, duration_us: number | null, first_token_us: number | null, refusal: string | null}} Result
- * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, unused_ms: number | null, changed_at: string | null}} Causes
+ * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, rewritten?: number, not_cacheable?: number,
+ *   unexplained?: number, reasons?: string[], unused_ms: number | null, changed_at: string | null}} Causes
  * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, reason: string, fallback: string | null, prompt_tokens: number,
  *   decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
- *   endpoints: Candidate[], result: Result | null, causes: Causes | null, tokens: {prompt: number, cached: number | null} | null,
+ *   endpoints: Candidate[], result: Result | null, causes: Causes | null, estimated?: boolean,
+ *   tokens: {prompt: number, cached: number | null, estimated?: boolean} | null,
  *   key: string | null, tenant: string | null, conversation: string | null}} Decision
  */
 
@@ -82,8 +84,9 @@ const columns = [
   { name: 'time', of: (row) => row.decided_at_ms, text: (row) => clock(row.decided_at_ms), look: 'number' },
   { name: 'prompt', of: (row) => promptOf(row) || undefined, hint: 'tokens', look: 'number' },
   {
-    name: 'from caches', of: shareOf, look: 'span saving', hint: 'as the engine reports it, or else as predicted',
-    text: (row) => (shareOf(row) === undefined ? '' : percent(shareOf(row) ?? 0)), paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
+    name: 'from caches', of: shareOf, look: 'span saving', hint: 'as the engine reports it, or else as predicted; ~ marks an estimate',
+    text: (row) => (shareOf(row) === undefined ? '' : `${(row.tokens ?? row).estimated ? '~' : ''}${percent(shareOf(row) ?? 0)}`),
+    paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
   },
   { name: 'engine', of: engineOf },
   { name: 'reason', of: (row) => row.reason },
@@ -174,11 +177,14 @@ function facts(row) {
     ['Last tried', choice && engineOf(row) !== choice.address && plain(engineOf(row))],
     ['Prefill', plain(row.prefill)],
     ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(row.source)}`],
-    ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} predicted to be cached`,
+    ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} ${row.estimated ? 'estimated' : 'predicted'} to be cached`,
       typeof result?.cached_tokens === 'number' && `${count(result.cached_tokens)} reported`, row.fallback && `tokens not compared: ${plain(row.fallback)}`)],
     ['Computed', causes && joined(causes.new && `${count(causes.new)} new`, causes.held_elsewhere && `${count(causes.held_elsewhere)} held elsewhere`,
       causes.evicted && `${count(causes.evicted)} evicted${causes.unused_ms ? ` (last used ${duration(causes.unused_ms / 1e3)} before)` : ''}`,
-      causes.changed && `${count(causes.changed)} changed by the client${causes.changed_at ? ` at ${plain(causes.changed_at)}` : ''}`)],
+      causes.changed && `${count(causes.changed)} changed by the client${causes.changed_at ? ` at ${plain(causes.changed_at)}` : ''}`,
+      causes.rewritten && `${count(causes.rewritten)} rewritten by the chat template`, causes.not_cacheable && `${count(causes.not_cacheable)} not cacheable`,
+      causes.unexplained && `${count(causes.unexplained)} unexplained`)],
+    ['Reasons', plain(causes?.reasons?.join(', '))],
     ['Picker', plain(row.picker)],
   ];
 }

@@ -12,6 +12,7 @@ import { find, plain } from './table.js';
  * @typedef {{computed_tokens: number, held_elsewhere_tokens: number, share: number, evicted_tokens: number,
  *   evicted_seconds_before: number | null, remedy: string | null}} Events
  * @typedef {{model: string | null, hit_rate: number | null, causes: Cause[], events: Events | null,
+ *   caveats?: string[], more_cache_note?: string | null,
  *   more_cache: {times: number, saved_tokens: number, hit_rate: number | null}[]}} Sums
  * @typedef {{fleet: Sums, models: Sums[]}} Savings
  */
@@ -61,16 +62,16 @@ export function showSavings(savings) {
   redraw(find('#causes ol'), ...causes);
 
   const today = sums?.hit_rate ?? null;
-  const larger = (sums?.more_cache ?? []).map(({ times, hit_rate: rate, saved_tokens: saved }) => {
+  const note = sums?.more_cache_note;
+  const larger = (note ? [] : sums?.more_cache ?? []).map(({ times, hit_rate: rate, saved_tokens: saved }) => {
     const share = rate ?? saved / Math.max(1, events?.computed_tokens ?? 0);
     return row(`${times} × the cache`, share, percent(share));
   });
-  const hasRates = typeof sums?.more_cache[0]?.hit_rate === 'number';
-  find('#capacity').hidden = causes.length === 0 || larger.length === 0;
-  redraw(find('#capacity h2 + p'), hasRates ? 'share of prompt tokens from caches' : 'share of the computed tokens that it would save');
+  const hasRates = !note && typeof sums?.more_cache[0]?.hit_rate === 'number';
+  find('#capacity').hidden = causes.length === 0 || !sums?.more_cache.length;
+  redraw(find('#capacity h2 + p'), !note && (hasRates ? 'estimated share of prompt tokens from caches' : 'estimated share of the computed tokens that it would save'));
   redraw(find('#capacity ol'), hasRates && today !== null && row('today', today, percent(today)), ...larger);
   const held = sums?.causes.length && events ? `By the engines’ events, ${percent(events.share)} of ${short(events.computed_tokens)} computed tokens were held by another engine.` : '';
-  redraw(find('#causes > p'), held);
-  const gain = Math.max(0, ...(sums?.more_cache ?? []).map((it) => it.saved_tokens)) / Math.max(1, events?.computed_tokens ?? 0);
-  redraw(find('#capacity ol + p'), gain < 0.01 && 'In this time, more cache would have saved almost nothing.');
+  redraw(find('#causes > p'), plain([...sums?.caveats ?? [], held].join(' ').trim(), 900));
+  redraw(find('#capacity ol + p'), note && plain(note, 300));
 }

@@ -1,0 +1,82 @@
+//! The hit rate's parts, by how their cached tokens are known.
+
+use proto_api::v1::RequestTokens;
+use serde::{Deserialize, Serialize};
+
+use super::tally::{Sum, Sums};
+
+/// How the cached tokens of a request are known, from the most reliable to the least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Basis {
+    Reported,
+    Predicted,
+    Estimated,
+}
+
+/// The requests whose cached tokens are known in one way.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Hits {
+    pub basis: Basis,
+    pub label: String,
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
+}
+
+impl Basis {
+    const ALL: [Self; 3] = [Self::Reported, Self::Predicted, Self::Estimated];
+
+    pub(super) fn of(tokens: RequestTokens) -> Self {
+        if tokens.reported {
+            Self::Reported
+        } else if tokens.estimated {
+            Self::Estimated
+        } else {
+            Self::Predicted
+        }
+    }
+
+    pub(super) fn count(self, sums: &mut Sums, prompt: u32, cached: u32) {
+        for (prompt_sum, cached_sum) in [self.sums(), (Sum::Prompt, Sum::Cached)] {
+            sums[prompt_sum] += u64::from(prompt);
+            sums[cached_sum] += u64::from(cached);
+        }
+    }
+
+    fn sums(self) -> (Sum, Sum) {
+        match self {
+            Self::Reported => (Sum::ReportedPrompt, Sum::ReportedCached),
+            Self::Predicted => (Sum::PredictedPrompt, Sum::PredictedCached),
+            Self::Estimated => (Sum::EstimatedPrompt, Sum::EstimatedCached),
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Reported => "as engines reported",
+            Self::Predicted => "predicted from exact KV events",
+            Self::Estimated => "estimated from where prompts were sent",
+        }
+    }
+}
+
+impl Hits {
+    /// The parts that have tokens.
+    pub(super) fn all(sums: &Sums) -> Vec<Self> {
+        let of_basis = |basis: Basis| {
+            let (prompt, cached) = basis.sums();
+            (sums[prompt] > 0).then(|| Self {
+                basis,
+                label: basis.label().to_owned(),
+                prompt_tokens: sums[prompt],
+                cached_tokens: sums[cached],
+            })
+        };
+        Basis::ALL.into_iter().filter_map(of_basis).collect()
+    }
+}
+
+/// Whether estimates can make the hit rate wrong by more than one percentage point.
+pub(super) fn rest_on_estimates(sums: &Sums) -> bool {
+    sums[Sum::EstimatedCached] > sums[Sum::Prompt] / 100
+}

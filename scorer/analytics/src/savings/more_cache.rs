@@ -1,0 +1,90 @@
+//! What larger caches would give, and whether the sample of evicted blocks can tell.
+
+use serde::{Deserialize, Serialize};
+
+use super::reasons::Reason;
+use super::tally::{Sum, Sums};
+use super::{hits, is_routed_here, share};
+
+/// The multiples of today's caches that are estimated.
+pub(super) const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
+
+/// With fewer sampled blocks that were computed again, an estimate errs by more than a fifth.
+const RECOMPUTED_MIN: u64 = 30;
+
+/// Among this many sampled blocks, fewer recomputed ones show that the gain is below 1 %.
+const SAMPLED_ENOUGH: u64 = 100 * RECOMPUTED_MIN;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MoreCache {
+    pub times: u32,
+    pub saved_tokens: u64,
+    /// `None` if another router sends the requests, or today's hit rate is an estimate.
+    pub hit_rate: Option<f64>,
+}
+
+/// The one judgement on which all of a report's sentences about more cache rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outlook {
+    NoEvents,
+    TooFewSamples,
+    NoGain,
+    /// Evicted prefixes came back, but mostly too late for eight times the cache.
+    OutOfReach,
+    Gain,
+}
+
+impl Outlook {
+    pub(super) fn of(sums: &Sums) -> Self {
+        let saved = sums[Sum::Within8];
+        let evicted = sums[Reason::Removed];
+        let is_sample_large = sums[Sum::SampledBlocks] >= SAMPLED_ENOUGH;
+        let is_sample_whole = sums[Sum::UnsampledBlocks] == 0;
+
+        if sums[Sum::Stored] == 0 {
+            Self::NoEvents
+        } else if sums[Sum::RecomputedSamples] >= RECOMPUTED_MIN {
+            Self::Gain
+        } else if saved == 0 && evicted == 0 && (is_sample_large || is_sample_whole) {
+            Self::NoGain
+        } else if is_sample_large && evicted > sums[Sum::Stored] / 20 {
+            Self::OutOfReach
+        } else {
+            Self::TooFewSamples
+        }
+    }
+
+    /// The sentence that takes the place of the figures.
+    pub(super) fn note(self) -> Option<&'static str> {
+        Some(match self {
+            Self::NoEvents => "What more cache would give is unknown without the engines' events.",
+            Self::TooFewSamples => {
+                "There are too few evictions to tell what more cache would give."
+            }
+            Self::NoGain => "Eight times the cache would have saved nothing in this time.",
+            Self::OutOfReach => "The evicted prefixes need more than eight times the cache.",
+            Self::Gain => return None,
+        })
+    }
+}
+
+impl MoreCache {
+    /// Empty without events.
+    pub(super) fn all(sums: &Sums) -> Vec<Self> {
+        if sums[Sum::Stored] == 0 {
+            return Vec::new();
+        }
+
+        let prompt = sums[Sum::Prompt];
+        let has_hit_rate = is_routed_here(sums) && !hits::rest_on_estimates(sums);
+        let estimate = |(times, sum): (u32, Sum)| {
+            let cached = (sums[Sum::Cached] + sums[sum]).min(prompt);
+            Self {
+                times,
+                saved_tokens: sums[sum],
+                hit_rate: share(cached, prompt).filter(|_| has_hit_rate),
+            }
+        };
+        TIMES.map(estimate).into()
+    }
+}

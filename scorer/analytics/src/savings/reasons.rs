@@ -1,0 +1,317 @@
+//! The causes of computed tokens, the finer reasons within each cause, and their remedies.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use proto_api::v1::Causes;
+
+use super::span;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CauseKind {
+    New,
+    HeldElsewhere,
+    Evicted,
+    Changed,
+    Rewritten,
+    NotCacheable,
+    Unexplained,
+}
+
+/// A part of a cause that has a remedy of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    New,
+    BusyHolder,
+    IneligibleHolder,
+    OtherRank,
+    OtherPrefill,
+    NotFetched,
+    SentElsewhere,
+    Removed,
+    EngineEnded,
+    Tools,
+    SystemText,
+    Messages,
+    Template,
+    PromptLogprobs,
+    Truncated,
+    NotCompared,
+    NoEvents,
+    SeveralPrompts,
+    MissedHit,
+    NoEvidence,
+}
+
+pub(super) struct ReasonText {
+    pub(super) cause: CauseKind,
+    /// In JSON.
+    pub(super) name: &'static str,
+    /// Follows the cause's label. `None` if the label says all.
+    pub(super) detail: Option<&'static str>,
+    pub(super) remedy: &'static str,
+}
+
+impl CauseKind {
+    pub(super) const ALL: [Self; 7] = [
+        Self::New,
+        Self::HeldElsewhere,
+        Self::Evicted,
+        Self::Changed,
+        Self::Rewritten,
+        Self::NotCacheable,
+        Self::Unexplained,
+    ];
+
+    /// In JSON and in metrics.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::HeldElsewhere => "held_elsewhere",
+            Self::Evicted => "evicted",
+            Self::Changed => "changed",
+            Self::Rewritten => "rewritten",
+            Self::NotCacheable => "not_cacheable",
+            Self::Unexplained => "unexplained",
+        }
+    }
+
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::HeldElsewhere => "held by another engine",
+            Self::Changed => "changed by the client",
+            Self::Rewritten => "rewritten by the chat template",
+            Self::NotCacheable => "not cacheable",
+            Self::New | Self::Evicted | Self::Unexplained => self.name(),
+        }
+    }
+
+    pub(super) fn tokens_in(self, causes: &Causes) -> u32 {
+        match self {
+            Self::New => causes.new,
+            Self::HeldElsewhere => causes.held_elsewhere,
+            Self::Evicted => causes.evicted,
+            Self::Changed => causes.changed,
+            Self::Rewritten => causes.rewritten,
+            Self::NotCacheable => causes.not_cacheable,
+            Self::Unexplained => causes.unexplained,
+        }
+    }
+
+    pub(super) fn reasons(self) -> impl Iterator<Item = Reason> {
+        let all = Reason::ALL.into_iter();
+        all.filter(move |reason| reason.text().cause == self)
+    }
+}
+
+impl Reason {
+    pub(super) const ALL: [Self; 20] = [
+        Self::New,
+        Self::BusyHolder,
+        Self::IneligibleHolder,
+        Self::OtherRank,
+        Self::OtherPrefill,
+        Self::NotFetched,
+        Self::SentElsewhere,
+        Self::Removed,
+        Self::EngineEnded,
+        Self::Tools,
+        Self::SystemText,
+        Self::Messages,
+        Self::Template,
+        Self::PromptLogprobs,
+        Self::Truncated,
+        Self::NotCompared,
+        Self::NoEvents,
+        Self::SeveralPrompts,
+        Self::MissedHit,
+        Self::NoEvidence,
+    ];
+
+    pub(super) fn text(self) -> &'static ReasonText {
+        match self {
+            Self::New => &ReasonText {
+                cause: CauseKind::New,
+                name: "new",
+                detail: None,
+                remedy: "No cache can have these. To have fewer, begin prompts with what they share.",
+            },
+
+            Self::BusyHolder => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "busy_holder",
+                detail: None,
+                remedy: "The engine with the prefix was too busy. Let engines fetch prefixes from \
+                    each other (--fetch), or add engines.",
+            },
+            Self::IneligibleHolder => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "ineligible_holder",
+                detail: Some("on an engine that could not take the request"),
+                remedy: "The engine with the prefix was drained, failing, or no candidate for the \
+                    request; `kvatlas pool` has its state. With --fetch, a drained engine still \
+                    hands its prefixes over.",
+            },
+            Self::OtherRank => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "other_rank",
+                detail: Some("on another data-parallel rank"),
+                remedy: "The engine chose the rank itself. Upgrade it if `kvatlas doctor` says so, \
+                    or give each rank an address of its own.",
+            },
+            Self::OtherPrefill => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "other_prefill",
+                detail: Some("on another prefill or decode engine"),
+                remedy: "A prefill engine computes all that its own cache lacks. Add prefill \
+                    engines if they are busy, or raise epp.prefill_threshold, so that decode \
+                    engines continue their own conversations.",
+            },
+            Self::NotFetched => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "not_fetched",
+                detail: Some("after a fetch that did not bring them"),
+                remedy: "`kvatlas doctor` names the sources whose KV transfers fail.",
+            },
+            Self::SentElsewhere => &ReasonText {
+                cause: CauseKind::HeldElsewhere,
+                name: "sent_elsewhere",
+                detail: Some("estimated from where the prefix was sent"),
+                remedy: "No event confirms that copy. If the engines are busy, add engines.",
+            },
+
+            Self::Removed => &ReasonText {
+                cause: CauseKind::Evicted,
+                name: "removed",
+                detail: None,
+                remedy: "Give the engines more cache, such as a tier in CPU memory, or add engines.",
+            },
+            Self::EngineEnded => &ReasonText {
+                cause: CauseKind::Evicted,
+                name: "engine_ended",
+                detail: Some("with an engine that ended or cleared its cache"),
+                remedy: "A larger cache would not have kept these. Restart engines less often, or \
+                    offload their KV cache to storage that they share.",
+            },
+
+            Self::Tools => &ReasonText {
+                cause: CauseKind::Changed,
+                name: "tools",
+                detail: Some("in the tools"),
+                remedy: "Send the same tools, in the same order, with every request.",
+            },
+            Self::SystemText => &ReasonText {
+                cause: CauseKind::Changed,
+                name: "system_text",
+                detail: Some("in the system text"),
+                remedy: "Move what varies, such as a date or an id, from the system text to the \
+                    last message.",
+            },
+            Self::Messages => &ReasonText {
+                cause: CauseKind::Changed,
+                name: "messages",
+                detail: Some("in messages or plain prompts"),
+                remedy: "Only append to a conversation, and put what varies after what stays. All \
+                    text after an edit is computed again.",
+            },
+
+            Self::Template => &ReasonText {
+                cause: CauseKind::Rewritten,
+                name: "template",
+                detail: None,
+                remedy: "The same messages became other tokens, most often because the template \
+                    drops earlier reasoning. No cache can have these. Use a template or an option \
+                    that keeps the reasoning, and send the same chat_template_kwargs in every turn.",
+            },
+
+            Self::PromptLogprobs => &ReasonText {
+                cause: CauseKind::NotCacheable,
+                name: "prompt_logprobs",
+                detail: Some("for the prompt's log probabilities"),
+                remedy: "An engine skips its cache for prompt_logprobs, and for echo with log \
+                    probabilities. Ask for them only where they are read.",
+            },
+            Self::Truncated => &ReasonText {
+                cause: CauseKind::NotCacheable,
+                name: "truncated",
+                detail: Some("because the prompt's beginning was cut off"),
+                remedy: "With truncate_prompt_tokens, a growing prompt begins differently each \
+                    time. Let the client shorten it rarely, and by much.",
+            },
+
+            Self::NotCompared => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "not_compared",
+                detail: Some("in prompts that were not compared"),
+                remedy: "These requests were routed by load alone, or by an older picker.",
+            },
+            Self::NoEvents => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "no_events",
+                detail: Some("sent before, but not checked against KV events"),
+                remedy: "Only exact KV events and the model's tokenizer tell an eviction from other \
+                    misses, and only up to a prompt's first picture. `kvatlas doctor` says what is \
+                    missing.",
+            },
+            Self::SeveralPrompts => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "several_prompts",
+                detail: Some("in the later prompts of a completion"),
+                remedy: "vLLM reports only the first prompt's hit, so these may have been cached. \
+                    Send one prompt in each request.",
+            },
+            Self::MissedHit => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "missed_hit",
+                detail: Some("although the engine's events listed them"),
+                remedy: "`kvatlas doctor` says whether the engines render prompts differently, or \
+                    events are lost.",
+            },
+            Self::NoEvidence => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "no_evidence",
+                detail: Some("sent before, but not known to be evicted"),
+                remedy: "This is usual for requests that arrive together, and for a while after a \
+                    scorer or an engine has restarted.",
+            },
+        }
+    }
+}
+
+/// The causes of one request as lines of text, the largest first.
+pub fn causes_in_words(causes: &Causes) -> Vec<String> {
+    let mut kinds = CauseKind::ALL.to_vec();
+    kinds.retain(|kind| kind.tokens_in(causes) > 0);
+    kinds.sort_by_key(|kind| Reverse(kind.tokens_in(causes)));
+
+    let line = |kind: CauseKind| {
+        let mut line = format!(
+            "{} tokens computed: {}",
+            kind.tokens_in(causes),
+            kind.label()
+        );
+        for detail in details_of(kind, causes) {
+            line += &format!(", {detail}");
+        }
+        line
+    };
+    kinds.into_iter().map(line).collect()
+}
+
+fn details_of(kind: CauseKind, causes: &Causes) -> Vec<String> {
+    if let (CauseKind::Changed, Some(part)) = (kind, &causes.changed_at) {
+        return vec![format!("at {part}")];
+    }
+
+    let mut details: Vec<_> = kind
+        .reasons()
+        .map(Reason::text)
+        .filter(|text| causes.reasons.iter().any(|name| name == text.name))
+        .filter_map(|text| text.detail.map(str::to_owned))
+        .collect();
+    if let (CauseKind::Evicted, Some(unused_ms)) = (kind, causes.unused_ms) {
+        let unused = span(Duration::from_millis(unused_ms.into()));
+        details.push(format!("last used {unused} before"));
+    }
+    details
+}

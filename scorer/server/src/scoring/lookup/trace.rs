@@ -1,0 +1,203 @@
+//! Follows a prompt beyond its candidates' matches: to other engines that hold more of it, and to
+//! blocks that engines had before. A picker puts the trace into its decision, and the causes of
+//! computed tokens rest on it.
+
+use std::time::{Duration, Instant};
+
+use proto_api::v1::prefix_trace::Obstacle;
+use proto_api::v1::{PrefixTrace, PromptExtent};
+use proto_model::{BlockKey, Source};
+use scorer_analytics::BlockHistory;
+
+use super::{HolderMatch, IndexQuery, ReuseLimits, Workspace, add_matches};
+use crate::replica::{Content, Replicas};
+use crate::scoring::keys::KeyPlan;
+use crate::tokenize::Prepared;
+
+/// So many of the last tokenised blocks decide whether tokenising goes on.
+const TAIL_BLOCKS: usize = 256;
+
+/// Gathers the trace of one prompt from all stores and key plans.
+pub(crate) struct Tracer<'a> {
+    /// In the order of the stores.
+    histories: Vec<&'a BlockHistory>,
+    /// The longest prefix that an engine holds, and the key of its last block.
+    held_tokens: u32,
+    last_held_key: Option<BlockKey>,
+    /// Of the store and the plan that know the most of the prompt.
+    furthest: Option<Reach>,
+}
+
+/// How far one store knows the prompt under one plan. The numbers are blocks.
+#[derive(Clone, Copy)]
+struct Reach {
+    store: usize,
+    block_size: u32,
+    held: usize,
+    /// After the held ones: the blocks that have left the index, and then those that it never had.
+    past: usize,
+    unseen: usize,
+    has_engine_ended: bool,
+}
+
+/// The prompt's keys under one plan, and what one store's candidates hold of them.
+pub(super) struct Traced<'a> {
+    pub(super) store: usize,
+    pub(super) query: &'a IndexQuery<'a>,
+    pub(super) plan: &'a KeyPlan,
+    pub(super) reuse: &'a ReuseLimits,
+    pub(super) matches: &'a [HolderMatch],
+}
+
+impl<'a> Tracer<'a> {
+    pub(crate) fn new(replicas: &'a Replicas) -> Self {
+        Self {
+            histories: replicas.block_histories().collect(),
+            held_tokens: 0,
+            last_held_key: None,
+            furthest: None,
+        }
+    }
+
+    /// Whether engines have had the prompt about as far as it is tokenised. To go on then costs what
+    /// a hit would have cost.
+    pub(super) fn may_know_more(&self, keys: &[BlockKey]) -> bool {
+        let tail = &keys[keys.len().saturating_sub(TAIL_BLOCKS)..];
+        self.histories
+            .iter()
+            .any(|history| history.may_continue(tail))
+    }
+
+    pub(super) fn add(&mut self, traced: &Traced<'_>, workspace: &mut Workspace) {
+        let content = traced.query.content;
+        let block_size = traced.plan.space.block_size;
+
+        let (mut held, mut reusable) = longest_confirmed(content, traced.matches);
+        if is_held(content, workspace.keys.get(held)) {
+            let among_all = traced.query.among_all();
+            let mut matches = Vec::new();
+            add_matches(
+                &among_all,
+                traced.plan,
+                traced.reuse,
+                workspace,
+                &mut matches,
+            );
+            (held, reusable) = longest_confirmed(content, &matches);
+        }
+
+        let keys = &workspace.keys;
+        if tokens(reusable, block_size) > self.held_tokens {
+            self.held_tokens = tokens(reusable, block_size);
+            self.last_held_key = Some(keys[reusable - 1]);
+        }
+
+        let end = traced.reuse.max_blocks.clamp(held, keys.len());
+        let reach = self.reach(traced, held, &keys[held..end]);
+        if self
+            .furthest
+            .is_none_or(|known| reach.tokens() > known.tokens())
+        {
+            self.furthest = Some(reach);
+        }
+    }
+
+    /// `missing` are the keys after the `held` blocks.
+    fn reach(&self, traced: &Traced<'_>, held: usize, missing: &[BlockKey]) -> Reach {
+        let history = self.histories[traced.store];
+        let found = history.find(missing);
+
+        // An engine may have the next block all the same: it has just stored it, or its hybrid
+        // model lacks the state to continue there.
+        let has_next = is_held(traced.query.content, missing.first());
+        let has_engine_ended = found.removed == 0 && history.has_losses();
+        let past = if has_next || (found.removed == 0 && !has_engine_ended) {
+            found.removed
+        } else {
+            found.stored
+        };
+
+        let is_accounted_for = !has_next && past == found.stored;
+        Reach {
+            store: traced.store,
+            block_size: traced.plan.space.block_size,
+            held,
+            past,
+            unseen: if is_accounted_for {
+                missing.len() - past
+            } else {
+                0
+            },
+            has_engine_ended,
+        }
+    }
+
+    pub(crate) fn into_trace(self, prepared: &Prepared) -> PrefixTrace {
+        let obstacle = obstacle_of(prepared).into();
+        let Some(reach) = self.furthest else {
+            return PrefixTrace {
+                obstacle,
+                ..PrefixTrace::default()
+            };
+        };
+
+        let history = self.histories[reach.store];
+        let now = Instant::now();
+        PrefixTrace {
+            block_size: reach.block_size,
+            held_tokens: self.held_tokens,
+            last_held_key: self.last_held_key.map(|key| key.0),
+            past_tokens: if reach.past > 0 { reach.tokens() } else { 0 },
+            engine_ended: reach.past > 0 && reach.has_engine_ended,
+            unseen_tokens: tokens(reach.unseen, reach.block_size),
+            intact_ms: millis(history.intact_for(now)),
+            turnover_ms: millis(history.turnover(now)),
+            obstacle,
+        }
+    }
+}
+
+impl Reach {
+    fn tokens(&self) -> u32 {
+        tokens(self.held + self.past, self.block_size)
+    }
+}
+
+fn obstacle_of(prepared: &Prepared) -> Obstacle {
+    if prepared.bypasses_cache() {
+        Obstacle::PromptLogprobs
+    } else if matches!(prepared, Prepared::Tokens(prompt) if prompt.text.is_truncated()) {
+        Obstacle::Truncated
+    } else if prepared.extent() == PromptExtent::FirstPrompt {
+        Obstacle::SeveralPrompts
+    } else {
+        Obstacle::Unspecified
+    }
+}
+
+/// The most matched and the most reusable blocks that engines have confirmed.
+fn longest_confirmed(content: &Content, matches: &[HolderMatch]) -> (usize, usize) {
+    let directory = content.directory();
+    let mut matched = 0;
+    let mut reusable = 0;
+    for found in matches {
+        let is_longer = found.full.blocks > matched || found.reusable_blocks() > reusable;
+        if is_longer && matches!(directory.holder(found.holder), Some((_, Source::Confirmed))) {
+            matched = matched.max(found.full.blocks);
+            reusable = reusable.max(found.reusable_blocks());
+        }
+    }
+    (matched as usize, reusable as usize)
+}
+
+fn is_held(content: &Content, key: Option<&BlockKey>) -> bool {
+    key.is_some_and(|key| content.has_confirmed(*key))
+}
+
+fn tokens(blocks: usize, block_size: u32) -> u32 {
+    (blocks as u32).saturating_mul(block_size)
+}
+
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}
