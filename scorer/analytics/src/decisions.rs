@@ -81,6 +81,7 @@ impl Decisions {
             let checkpoints = std::mem::take(&mut decision.marks);
             let model = bases.get(&decision.model).unwrap_or(&decision.model);
 
+            decision.exact = decision.is_predicted_exactly();
             decision.tokens = decision.count_tokens();
 
             // An end that is reported twice must be counted once.

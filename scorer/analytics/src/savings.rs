@@ -46,10 +46,11 @@ const REQUESTS_MIN: u64 = 30;
 const TOO_FEW_REQUESTS: &str = "These are too few requests to plan by.";
 const HITS_ARE_ESTIMATED: &str = "The estimate assumes that an engine keeps every prompt, so the \
     true hit rate may be far lower. vLLM reports hits with --enable-prompt-tokens-details, and \
-    SGLang with --enable-cache-report. Ollama reports none, and keeps only OLLAMA_NUM_PARALLEL \
-    prompts.";
+    SGLang with --enable-cache-report, for requests with one answer. Ollama reports none, and \
+    keeps only OLLAMA_NUM_PARALLEL prompts.";
 
 const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer before you add any.";
+const FOR_LITTLE_GAIN: &str = "These are too few to be worth more cache.";
 const FOR_OUT_OF_REACH: &str = "Only a far larger cache would keep these, such as a tier on disk.";
 const FOR_THRASHING: &str = "Prefixes are evicted between the turns of their conversations. Give \
     the engines more cache or add engines, or let new conversations wait for room \
@@ -305,13 +306,16 @@ fn caveats(sums: &Sums) -> Vec<String> {
 
 /// What else is known of the cause whose largest reason this is.
 fn detail(reason: Reason, sums: &Sums, remembered: Duration) -> Option<String> {
+    let text = reason.text();
     Some(match reason {
         Reason::New => format!("compared with the last {}", span(remembered)),
         Reason::Removed => {
             let mean = span(Duration::from_secs(mean_unused_seconds(sums)?));
             format!("last used {mean} before, on average")
         }
-        _ => format!("most {}", reason.text().detail?),
+        Reason::Tools | Reason::SystemText | Reason::Messages => format!("most {}", text.detail?),
+        _ if sums[reason] == sums.of_cause(text.cause) => text.detail?.to_owned(),
+        _ => format!("{} of them {}", sums[reason], text.detail?),
     })
 }
 
@@ -323,6 +327,7 @@ fn remedy(reason: Reason, sums: &Sums) -> &'static str {
 
     match (Outlook::of(sums), mean_unused_seconds(sums)) {
         (Outlook::TooFewSamples, _) => FOR_FEW_EVICTIONS,
+        (Outlook::LittleGain, _) => FOR_LITTLE_GAIN,
         (Outlook::OutOfReach, _) => FOR_OUT_OF_REACH,
         (_, Some(1..=PAUSE_SECONDS_MAX)) => FOR_THRASHING,
         _ => reason.text().remedy,

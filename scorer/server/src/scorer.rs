@@ -28,6 +28,9 @@ use crate::scoring::{Outcome, ScoreError, Scoring, Target, View};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
 
+/// A picker reports a request's end within this time.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
 const INLINE_LENGTH: usize = 16 * 1024;
@@ -171,11 +174,21 @@ impl Scorer {
 
     /// An engine may evict a prefix while the request for it waits in its queue.
     fn was_held_prefix_removed(&self, decision: &Decision) -> bool {
-        let Some(key) = decision.prefix_trace().last_held_key else {
+        let Some(result) = &decision.result else {
             return false;
         };
+        let Some(key) = decision
+            .prefix_trace()
+            .last_held_key
+            .map(proto_model::BlockKey)
+        else {
+            return false;
+        };
+
+        let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
+        let now = std::time::Instant::now();
         let mut histories = self.scoring.replicas().block_histories();
-        histories.any(|history| history.was_removed(proto_model::BlockKey(key)))
+        histories.any(|history| history.was_removed_within(key, period, now))
     }
 
     /// The base model of each name that is known. Adapters are too many to have sums of their own.

@@ -319,14 +319,16 @@ impl Prompts {
                 TokenPrompt::new(text, Some((model, field)), extras)
             }
             CompletionPrompt::Tokens(mut ids) => {
-                let given = ids.len();
+                let mut is_truncated = false;
                 // Ready-made tokens need the model's files only to be truncated.
                 if options.truncate.is_some() {
                     let model = self.model(model)?;
                     let options = model.completion_options(options);
+                    let given = ids.len();
                     ids = model.truncate(ids, options).map_err(failed)?;
+                    is_truncated = ids.len() < given && !options.truncate_right;
                 }
-                TokenPrompt::new(PromptText::of_kept_ids(ids, given), None, extras)
+                TokenPrompt::new(PromptText::of_kept_ids(ids, is_truncated), None, extras)
             }
         };
 

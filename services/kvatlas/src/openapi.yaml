@@ -228,7 +228,7 @@ paths:
                         decision_us: *count, scoring_us: *countOrNull, queue_us: *countOrNull, eligible: *count, prefill: *textOrNull, source: *textOrNull, fetched_tokens: *count,
                         key: *textOrNull, tenant: *textOrNull, conversation: *textOrNull,
                         tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag, estimated: *flag}},
-                        estimated: {type: boolean, description: The picker's cached tokens are not known from exact events}, several_samples: *flag,
+                        exact: {type: boolean, description: The predicted tokens rest on exact events alone}, several_samples: *flag,
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
                         causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count,

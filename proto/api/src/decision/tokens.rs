@@ -1,7 +1,7 @@
 //! The one rule for a request's prompt tokens and cached tokens. The dashboard, the report and the
 //! metrics all count by it.
 
-use crate::v1::{ConsideredEndpoint, Decision, RequestTokens};
+use crate::v1::{ConsideredEndpoint, Decision, DecisionResult, RequestTokens};
 
 /// Far beyond any context. An engine may report any number, and sums must not overflow.
 const TOKENS_MAX: u64 = 1 << 26;
@@ -28,7 +28,8 @@ impl Decision {
         });
 
         // The later samples of a request hit the blocks of its first, and engines report that hit.
-        let is_own_hit = |reported: u32| self.several_samples && Some(reported) > expected_cached;
+        let is_own_hit =
+            |reported: u32| self.several_samples && reported > expected_cached.unwrap_or(0);
         let reported = result.cached_tokens.map(bounded);
         let reported = reported.filter(|reported| !is_own_hit(*reported));
         let cached = reported.or(expected_cached);
@@ -61,10 +62,12 @@ impl Decision {
     /// Whether the picker's figure for the cached tokens is from the prompt's tokens and exact events.
     #[must_use]
     pub fn is_predicted_exactly(&self) -> bool {
-        // A retry may have gone to an engine for which nothing was predicted.
-        let result = self.result.as_ref();
-        let has_prediction = result.is_none_or(|result| result.predicted_tokens.is_some());
-        self.is_by_tokens() && !self.estimated && has_prediction
+        let is_as_planned = |result: &DecisionResult| {
+            let chosen = self.endpoints.first();
+            result.predicted_tokens.is_some()
+                && chosen.is_some_and(|chosen| chosen.address == result.served_by)
+        };
+        self.exact && self.result.as_ref().is_none_or(is_as_planned)
     }
 
     /// How many of the `prompt` tokens the picker expected `endpoint` to hold. An estimate from the
@@ -88,7 +91,6 @@ fn bounded(tokens: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::DecisionResult;
 
     /// The picker expected 900 tokens, of which 300 at the first choice and 90 at the second.
     fn answered(mode: &str, prompt_tokens: Option<u64>, cached_tokens: Option<u64>) -> Decision {

@@ -80,6 +80,7 @@ pub(super) fn decision(
     let speed = considered
         .first()
         .map(|chosen| chosen.candidate.in_flight.speed);
+    let exact_row = exact_row(decision);
 
     v1::Decision {
         request_id: truncated(&request.route.request_id).to_owned(),
@@ -106,27 +107,31 @@ pub(super) fn decision(
         prediction: comparable_prediction(decision),
         marks: request.hashes.checkpoints.clone(),
         trace: prompt.trace.encoded(),
-        estimated: !is_predicted_exactly(decision),
+        has_exact_events: exact_row.is_some(),
+        exact: exact_row.is_some_and(|row| row.speculative_tokens == 0)
+            && choice.source().is_none(),
         several_samples: has_several_samples(request),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
     }
 }
 
-fn is_predicted_exactly(decision: &Decision<'_>) -> bool {
+/// What the endpoint that computes the prompt holds of it, if exact events tell for all its tokens.
+fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
     let Decision { prompt, choice, .. } = decision;
     let computing = choice
         .prefill
         .as_ref()
         .unwrap_or(&choice.decode)
         .placement();
-    let row = prompt.holdings.of(computing);
+    let row = prompt.holdings.of(computing)?;
     let obstacle = prompt.trace.obstacle();
 
-    prompt.is_exact()
+    let is_exact = prompt.is_exact()
         && obstacle != v1::prefix_trace::Obstacle::SeveralPrompts
-        && row.is_some_and(|row| row.trust() == v1::Trust::Exact)
-        && !prompt.holdings.is_rank_unknown(computing)
+        && row.trust() == v1::Trust::Exact
+        && !prompt.holdings.is_rank_unknown(computing);
+    is_exact.then_some(row)
 }
 
 fn has_several_samples(request: &Admitted<'_>) -> bool {

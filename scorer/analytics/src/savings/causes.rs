@@ -24,9 +24,8 @@ use super::tally::{Sum, Sums, Tally};
 /// The block size that is assumed where the engines' is unknown.
 const BLOCK_TOKENS: u32 = 64;
 
-/// For each turnover of its block history, a scorer may have forgotten so many blocks in a row. That
-/// is three times the mean.
-const FORGOTTEN_PER_TURNOVER: u64 = 12;
+/// A scorer may have forgotten this many times the mean gap between the blocks that it remembers.
+const FORGOTTEN_GAPS: u32 = 3;
 
 /// A request that an engine has answered. The numbers are tokens from the start of the prompt.
 struct Answered<'a> {
@@ -158,17 +157,18 @@ impl<'a> Answered<'a> {
             explanation.up_to(prediction.confirmed_tokens, Reason::OtherRank);
         }
 
-        let at_best_candidate = self.held_by_best_candidate();
-        let has_better_candidate = at_best_candidate > expected;
+        let at_other_candidate = self.held_by_other_candidate();
         let is_retry = decision.endpoints[0].address != self.result.served_by;
-        if has_better_candidate && !is_retry {
-            explanation.up_to(at_best_candidate.min(held_anywhere), Reason::BusyHolder);
-        }
-        if is_retry || held_anywhere > self.serving.cached_tokens {
+        let confirmed = prediction.map_or(self.serving.cached_tokens, |it| it.confirmed_tokens);
+        if is_retry {
+            explanation.up_to(held_anywhere, Reason::IneligibleHolder);
+        } else if held_anywhere > confirmed {
+            explanation.up_to(at_other_candidate.min(held_anywhere), Reason::BusyHolder);
             explanation.up_to(held_anywhere, Reason::IneligibleHolder);
         }
-        if has_better_candidate {
-            explanation.up_to(at_best_candidate, Reason::SentElsewhere);
+
+        if at_other_candidate > expected {
+            explanation.up_to(at_other_candidate, Reason::SentElsewhere);
         }
     }
 
@@ -202,7 +202,7 @@ impl<'a> Answered<'a> {
         }
 
         // Tools are hashed first, but many templates put them after the system text.
-        if comparison.shares_only_tools() {
+        if comparison.differs_after_tools() {
             return Reason::SystemText;
         }
         if comparison.is_running_elsewhere() {
@@ -221,7 +221,7 @@ impl<'a> Answered<'a> {
         }
 
         // An engine has announced the blocks of this text, and the index never had this prompt's.
-        let has_other_tokens = comparison.unused_ms().is_some()
+        let has_other_tokens = comparison.had_time_for_events()
             && age_ms <= trace.intact_ms
             && trace.unseen_tokens.min(sent - start) > forgotten;
         if has_other_tokens && comparison.is_chat() {
@@ -241,18 +241,26 @@ impl<'a> Answered<'a> {
 
     /// The longest run of tokens that the scorer may have forgotten after `age_ms`.
     fn forgotten_tokens(&self, age_ms: u32) -> u32 {
-        let turnover_ms = u64::from(self.trace.turnover_ms.max(1));
-        let blocks = FORGOTTEN_PER_TURNOVER * u64::from(age_ms) / turnover_ms;
-        let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
-        blocks.saturating_mul(self.block_size())
+        let windows = self
+            .trace
+            .window_ages_ms
+            .partition_point(|age| *age <= age_ms);
+        let mean_gap = 2_u32.saturating_pow(windows as u32) / 2;
+        mean_gap
+            .saturating_mul(FORGOTTEN_GAPS)
+            .saturating_mul(self.block_size())
     }
 
     fn held_by(&self, endpoint: &ConsideredEndpoint) -> u32 {
         self.decision.tokens_held_by(endpoint, self.tokens.prompt)
     }
 
-    fn held_by_best_candidate(&self) -> u32 {
-        let endpoints = self.decision.endpoints.iter();
+    fn held_by_other_candidate(&self) -> u32 {
+        let endpoints = self
+            .decision
+            .endpoints
+            .iter()
+            .filter(|endpoint| *endpoint != self.serving);
         let held = endpoints.map(|endpoint| self.held_by(endpoint));
         held.max().unwrap_or(0)
     }

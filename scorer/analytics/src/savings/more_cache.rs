@@ -9,11 +9,11 @@ use super::{hits, is_routed_here, share};
 /// The multiples of today's caches that are estimated.
 pub(super) const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
 
-/// With fewer sampled blocks that were computed again, an estimate errs by more than a fifth.
-const RECOMPUTED_MIN: u64 = 30;
+/// The blocks of one prompt share their fate, so an estimate needs many prompts.
+const RECOMPUTATIONS_MIN: u64 = 10;
 
-/// Among this many sampled blocks, fewer recomputed ones show that the gain is below 1 %.
-const SAMPLED_ENOUGH: u64 = 100 * RECOMPUTED_MIN;
+/// This many sampled blocks show whether a gain is below 1 %.
+const SAMPLED_ENOUGH: u64 = 3_000;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MoreCache {
@@ -29,6 +29,7 @@ pub(super) enum Outlook {
     NoEvents,
     TooFewSamples,
     NoGain,
+    LittleGain,
     /// Evicted prefixes came back, but mostly too late for eight times the cache.
     OutOfReach,
     Gain,
@@ -36,19 +37,24 @@ pub(super) enum Outlook {
 
 impl Outlook {
     pub(super) fn of(sums: &Sums) -> Self {
+        let stored = sums[Sum::Stored];
         let saved = sums[Sum::Within8];
         let evicted = sums[Reason::Removed];
         let is_sample_large = sums[Sum::SampledBlocks] >= SAMPLED_ENOUGH;
         let is_sample_whole = sums[Sum::UnsampledBlocks] == 0;
 
-        if sums[Sum::Stored] == 0 {
+        if stored == 0 {
             Self::NoEvents
-        } else if sums[Sum::RecomputedSamples] >= RECOMPUTED_MIN {
-            Self::Gain
-        } else if saved == 0 && evicted == 0 && (is_sample_large || is_sample_whole) {
+        } else if saved == 0 && evicted == 0 && is_sample_whole {
             Self::NoGain
-        } else if is_sample_large && evicted > sums[Sum::Stored] / 20 {
-            Self::OutOfReach
+        } else if is_sample_large && saved < stored / 100 {
+            if evicted > stored / 50 {
+                Self::OutOfReach
+            } else {
+                Self::LittleGain
+            }
+        } else if sums[Sum::Recomputations] >= RECOMPUTATIONS_MIN {
+            Self::Gain
         } else {
             Self::TooFewSamples
         }
@@ -62,6 +68,9 @@ impl Outlook {
                 "There are too few evictions to tell what more cache would give."
             }
             Self::NoGain => "Eight times the cache would have saved nothing in this time.",
+            Self::LittleGain => {
+                "Eight times the cache would have saved less than 1% of the computed tokens."
+            }
             Self::OutOfReach => "The evicted prefixes need more than eight times the cache.",
             Self::Gain => return None,
         })

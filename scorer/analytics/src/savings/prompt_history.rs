@@ -15,6 +15,9 @@ use super::reasons::Reason;
 /// The checkpoints of one generation. Both generations together take at most 44 MB.
 const CHECKPOINTS_MAX: usize = 450_000;
 
+/// An engine's events are in the index after this time.
+const EVENTS_DELAY_MS: u32 = 2_000;
+
 /// The checkpoints of the prompts that engines have computed. The older half is dropped at once.
 #[derive(Debug, Default)]
 pub(crate) struct PromptHistory {
@@ -236,7 +239,7 @@ impl Use {
             is_open: true,
             reply_tokens: u16::try_from(tokens.completion).unwrap_or(u16::MAX),
             engine: BuildHasherDefault::<DefaultHasher>::new().hash_one(engine) as u16,
-            has_exact_events: decision.is_by_tokens() && !decision.estimated,
+            has_exact_events: decision.has_exact_events,
             is_computed: has_answered && obstacle != Obstacle::Truncated,
         }
     }
@@ -273,13 +276,22 @@ impl Comparison<'_> {
         })
     }
 
+    /// Whether the known prefix's blocks would be in the index by now, or else a hit at this engine.
+    pub(super) fn had_time_for_events(&self) -> bool {
+        let is_same_engine = self
+            .earlier()
+            .is_some_and(|earlier| earlier.engine == self.own.engine);
+        self.unused_ms()
+            .is_some_and(|unused_ms| is_same_engine || unused_ms >= EVENTS_DELAY_MS)
+    }
+
     pub(super) fn is_chat(&self) -> bool {
         self.known
             .is_some_and(|(checkpoint, _)| checkpoint.part != PromptPart::Text)
     }
 
-    /// Whether the tools are known, and the system text differs.
-    pub(super) fn shares_only_tools(&self) -> bool {
+    /// Whether the tools are known, and the system text differs in any place.
+    pub(super) fn differs_after_tools(&self) -> bool {
         self.begins_with_tools && self.changed_part() == Reason::SystemText
     }
 

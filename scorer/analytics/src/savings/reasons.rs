@@ -164,8 +164,9 @@ impl Reason {
                 name: "other_prefill",
                 detail: Some("on another prefill or decode engine"),
                 remedy: "A prefill engine computes all that its own cache lacks. Add prefill \
-                    engines if they are busy, or raise epp.prefill_threshold, so that decode \
-                    engines continue their own conversations.",
+                    engines if they are busy, or give them more cache, which the figures for more \
+                    cache leave out. With a higher epp.prefill_threshold, decode engines continue \
+                    their own conversations.",
             },
             Self::NotFetched => &ReasonText {
                 cause: CauseKind::HeldElsewhere,
@@ -177,7 +178,7 @@ impl Reason {
                 cause: CauseKind::HeldElsewhere,
                 name: "sent_elsewhere",
                 detail: Some("estimated from where the prefix was sent"),
-                remedy: "No event confirms that copy. If the engines are busy, add engines.",
+                remedy: "That copy was not checked against KV events. If the engines are busy, add engines.",
             },
 
             Self::Removed => &ReasonText {

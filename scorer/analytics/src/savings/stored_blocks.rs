@@ -4,6 +4,7 @@
 //! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, blocks that
 //! come from another tier or a P2P source, and all blocks of decode engines in disaggregated prefill.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -85,9 +86,8 @@ enum Origin {
 /// Stored blocks that had been evicted, estimated from the sample.
 #[derive(Default)]
 struct Recomputed {
-    /// The stored blocks that are in the sample, and those of them that had been evicted.
+    /// The stored blocks that are in the sample.
     sampled: u64,
-    found: u64,
     /// The blocks that each of the [`TIMES`] larger caches would have kept.
     within: [u64; TIMES.len()],
     /// The sum of the blocks' times since their eviction.
@@ -132,8 +132,13 @@ impl StoredBlocks {
         let has_blocks = |holder: &Holder| index.view().held_by(*holder) != [0; _];
 
         match delta {
-            Delta::Removed { holder, keys, .. } if is_confirmed(holder) => {
-                self.history.note_removed(keys, now);
+            Delta::Removed {
+                holder,
+                medium,
+                keys,
+            } if is_confirmed(holder) => {
+                let evicted = last_copies(&index.view(), *holder, *medium, keys);
+                self.history.note_removed(&evicted, now);
             }
             Delta::HolderEnded { holder } if is_confirmed(holder) && has_blocks(holder) => {
                 self.history.note_loss(now);
@@ -295,13 +300,42 @@ impl State {
             sums[Sum::StoredElsewhere] += tokens(elsewhere as f64);
             sums[Sum::SampledBlocks] += recomputed.sampled;
             sums[Sum::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
-            sums[Sum::RecomputedSamples] += recomputed.found;
+            sums[Sum::Recomputations] += u64::from(recomputed.within != [0; _]);
             sums[Sum::EvictedTokenSeconds] += tokens(recomputed.seconds);
             for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
                 sums[*sum] += tokens(blocks as f64);
             }
         });
     }
+}
+
+/// The blocks that a holder has on no other medium than the one that they are about to leave.
+fn last_copies<'a>(
+    view: &impl IndexView,
+    holder: Holder,
+    medium: Medium,
+    keys: &'a [BlockKey],
+) -> Cow<'a, [BlockKey]> {
+    let held = view.held_by(holder);
+    if held.iter().sum::<u64>() == held[medium as usize] {
+        return keys.into();
+    }
+
+    let is_last = |key: &BlockKey| {
+        Copies::of(view, holder, *key)
+            .own
+            .without(medium)
+            .is_empty()
+    };
+    let mut last = Vec::new();
+    for stretch in keys.chunks(STRETCH) {
+        match (is_last(&stretch[0]), is_last(&stretch[stretch.len() - 1])) {
+            (true, true) => last.extend_from_slice(stretch),
+            (false, false) => {}
+            _ => last.extend(stretch.iter().copied().filter(is_last)),
+        }
+    }
+    last.into()
 }
 
 /// The stream of a holder, with its model. `None` for routes, and before the first key space.
@@ -365,7 +399,6 @@ impl NewBlocks<'_> {
 
             recomputed.sampled += 1;
             if let Some((band, evicted_at)) = evicted.store(*key) {
-                recomputed.found += 1;
                 for blocks in &mut recomputed.within[band..] {
                     *blocks += evicted.weight();
                 }

@@ -55,8 +55,8 @@ pub(super) enum Sum {
     /// Stored blocks that are in the sample for larger caches, and those that are not.
     SampledBlocks,
     UnsampledBlocks,
-    /// The sampled blocks that eight times the cache would have kept.
-    RecomputedSamples,
+    /// The runs of stored blocks with a sampled one that eight times the cache would have kept.
+    Recomputations,
     /// Stored tokens that so many times the cache would have kept.
     Within2,
     Within4,

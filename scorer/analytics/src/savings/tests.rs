@@ -53,8 +53,10 @@ fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
         decided_at_ms: at_ms,
         mode: "tracking".to_owned(),
         eligible: 2,
+        has_exact_events: true,
         endpoints: held.into_iter().zip(["a", "b"]).map(endpoint).collect(),
         prediction: Some(Prediction {
+            confirmed_tokens: 256 * held[0],
             block_size: 16,
             ..Default::default()
         }),
@@ -72,7 +74,6 @@ fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
             held_tokens: 256 * held[0].max(held[1]),
             unseen_tokens: 1024,
             intact_ms: u32::MAX,
-            turnover_ms: u32::MAX,
             ..Default::default()
         }
         .encoded(),
@@ -183,8 +184,8 @@ fn text_that_was_sent_before_gets_the_cause_that_the_index_shows() {
         (|trace| *trace = PrefixTrace::default(), "768 unexplained, sent before, but not checked"),
         // The scorer may have missed the removal, or forgotten it, or forgotten only its end.
         (|trace| trace.intact_ms = 5_000, "768 unexplained, sent before, but not known"),
-        (|trace| trace.turnover_ms = 1_000, "768 unexplained, sent before, but not known"),
-        (|trace| (trace.past_tokens, trace.turnover_ms) = (896, 9_000), "768 evicted"),
+        (|trace| trace.window_ages_ms = vec![1_000; 6], "768 unexplained, sent before, but not known"),
+        (|trace| (trace.past_tokens, trace.window_ages_ms) = (896, vec![1_000; 3]), "768 evicted"),
     ];
 
     for (change, expected) in table {
@@ -247,9 +248,9 @@ fn the_example_has_its_change_where_most_are() {
 
 #[test]
 fn hits_are_reported_predicted_or_estimated() {
-    let unreported = |at_ms, estimated| {
+    let unreported = |at_ms, estimated: bool| {
         let mut request = decision("s1 u1", at_ms, [1, 0]);
-        request.estimated = estimated;
+        request.exact = !estimated;
         result_of(&mut request).predicted_tokens = Some(256);
         result_of(&mut request).cached_tokens = None;
         request
@@ -289,6 +290,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
     // Blocks: in the sample, outside of it, computed again within it, and called evicted.
     let table = [
         ([50, 0, 0, 0], Outlook::NoGain, None),
+        ([9_000, 0, 3, 3], Outlook::LittleGain, Some(FOR_LITTLE_GAIN)),
         ([50, 750, 0, 0], Outlook::TooFewSamples, None),
         (
             [50, 750, 0, 7],
@@ -296,7 +298,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
             Some(FOR_FEW_EVICTIONS),
         ),
         (
-            [9_000, 0, 0, 900],
+            [9_000, 0, 30, 900],
             Outlook::OutOfReach,
             Some(FOR_OUT_OF_REACH),
         ),
@@ -312,7 +314,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
         sums[Sum::Prompt] = sums[Sum::Stored];
         sums[Sum::SampledBlocks] = sampled;
         sums[Sum::UnsampledBlocks] = unsampled;
-        sums[Sum::RecomputedSamples] = recomputed;
+        sums[Sum::Recomputations] = recomputed;
         sums[Sum::Within8] = 16 * recomputed;
         sums[Reason::Removed] = 16 * evicted;
 

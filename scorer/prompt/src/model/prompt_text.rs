@@ -59,10 +59,10 @@ impl fmt::Debug for PromptText {
 }
 
 impl PromptText {
-    /// What truncation has left of a prompt that came as `given` token ids.
-    pub fn of_kept_ids(ids: Vec<u32>, given: usize) -> Self {
+    /// A prompt that came as token ids, and may have lost its beginning.
+    pub fn of_kept_ids(ids: Vec<u32>, is_truncated: bool) -> Self {
         Self {
-            is_truncated: ids.len() < given,
+            is_truncated,
             ..Self::of_ids(ids)
         }
     }
@@ -115,7 +115,7 @@ impl PromptText {
         self.until_media && self.segment.end == self.text.len()
     }
 
-    /// Whether `truncate_prompt_tokens` has cut tokens off.
+    /// Whether `truncate_prompt_tokens` has cut the prompt's beginning off.
     pub fn is_truncated(&self) -> bool {
         self.is_truncated
     }
@@ -142,7 +142,7 @@ impl PromptText {
     fn finish(&mut self) {
         if let Some(truncation) = self.truncation {
             let mut text_ids = self.ids.split_off(self.before);
-            self.is_truncated = text_ids.len() > truncation.limit;
+            self.is_truncated = text_ids.len() > truncation.limit && !truncation.keeps_first;
             truncation.truncate(&mut text_ids);
             self.ids.append(&mut text_ids);
         }

@@ -86,6 +86,11 @@ async fn a_cleared_cache_is_told_from_an_eviction() {
     let world = World::new().await;
     let prompt = tokens(1, 41);
     publish(&world, CANDIDATE, computed(&prompt[..32])).await;
+
+    // Blocks that only move to the CPU tier are not evicted.
+    let offloaded = stored(&space("m", None, BLOCK), &prompt[..32], Medium::Cpu);
+    publish(&world, CANDIDATE, offloaded).await;
+    publish(&world, CANDIDATE, evicted(&prompt[..32], 0)).await;
     publish(&world, CANDIDATE, Change::Cleared { medium: None }).await;
 
     let trace = trace_of(&world, Input::Tokens(prompt)).await;

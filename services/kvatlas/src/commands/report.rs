@@ -96,7 +96,7 @@ fn of_requests(sums: &ModelSavings) -> String {
 fn basis_of(hits: &[Hits]) -> String {
     match hits {
         // An older scorer does not say.
-        [] => ".".to_owned(),
+        [] => ", estimated where engines reported none.".to_owned(),
         [only] => format!(", {}.", escaped(&only.label)),
         parts => {
             let mut text = ":".to_owned();

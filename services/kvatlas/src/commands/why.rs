@@ -140,11 +140,7 @@ fn predicted(decision: &Decision) -> Option<u32> {
 
 /// As in the table of decisions, where `~` marks an estimate.
 fn marked_prediction(decision: &Decision) -> Option<String> {
-    let mark = if decision.is_predicted_exactly() {
-        ""
-    } else {
-        "~"
-    };
+    let mark = if decision.exact { "" } else { "~" };
     Some(format!("{mark}{}", predicted(decision)?))
 }
 
@@ -330,7 +326,7 @@ fn explain_answer(decision: &Decision) -> String {
         return format!("{} was tried last\n", escaped(&result.served_by));
     }
 
-    let basis = if decision.is_predicted_exactly() {
+    let basis = if decision.exact {
         "predicted"
     } else {
         "estimated"
@@ -422,13 +418,12 @@ mod tests {
 
     #[test]
     fn an_estimate_is_not_called_a_prediction() {
-        for (estimated, in_words, in_table) in [
-            (false, "64 predicted", " 64"),
-            (true, "64 estimated", "~64"),
+        for (exact, in_words, in_table) in [
+            (true, "64 predicted", " 64"),
+            (false, "64 estimated", "~64"),
         ] {
             let decision = Decision {
-                mode: "tracking".to_owned(),
-                estimated,
+                exact,
                 result: Some(DecisionResult {
                     predicted_tokens: Some(64),
                     ..Default::default()

@@ -14,7 +14,7 @@ import { count, find, plain, Table } from './table.js';
  *   unexplained?: number, reasons?: string[], unused_ms: number | null, changed_at: string | null}} Causes
  * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, reason: string, fallback: string | null, prompt_tokens: number,
  *   decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
- *   endpoints: Candidate[], result: Result | null, causes: Causes | null, estimated?: boolean,
+ *   endpoints: Candidate[], result: Result | null, causes: Causes | null, exact?: boolean,
  *   tokens: {prompt: number, cached: number | null, estimated?: boolean} | null,
  *   key: string | null, tenant: string | null, conversation: string | null}} Decision
  */
@@ -56,7 +56,7 @@ const time = (micros) => (typeof micros === 'number' ? duration(micros / 1e6) : 
 /** @param {Decision} row */
 const engineOf = (row) => row.result?.served_by || row.endpoints[0]?.address;
 /** @param {Decision} row */
-const predictedOf = (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
+const predictedOf = (row) => row.result?.predicted_tokens ?? (row.tokens?.estimated ? row.tokens.cached : null) ?? row.endpoints[0]?.cached_tokens;
 /** @param {Decision} row */
 const promptOf = (row) => row.tokens?.prompt ?? row.prompt_tokens;
 
@@ -85,7 +85,7 @@ const columns = [
   { name: 'prompt', of: (row) => promptOf(row) || undefined, hint: 'tokens', look: 'number' },
   {
     name: 'from caches', of: shareOf, look: 'span saving', hint: 'as the engine reports it, or else as predicted; ~ marks an estimate',
-    text: (row) => (shareOf(row) === undefined ? '' : `${(row.tokens ?? row).estimated ? '~' : ''}${percent(shareOf(row) ?? 0)}`),
+    text: (row) => (shareOf(row) === undefined ? '' : `${(row.tokens?.estimated ?? !row.exact) ? '~' : ''}${percent(shareOf(row) ?? 0)}`),
     paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
   },
   { name: 'engine', of: engineOf },
@@ -177,7 +177,7 @@ function facts(row) {
     ['Last tried', choice && engineOf(row) !== choice.address && plain(engineOf(row))],
     ['Prefill', plain(row.prefill)],
     ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(row.source)}`],
-    ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} ${row.estimated ? 'estimated' : 'predicted'} to be cached`,
+    ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} ${row.exact ? 'predicted' : 'estimated'} to be cached`,
       typeof result?.cached_tokens === 'number' && `${count(result.cached_tokens)} reported`, row.fallback && `tokens not compared: ${plain(row.fallback)}`)],
     ['Computed', causes && joined(causes.new && `${count(causes.new)} new`, causes.held_elsewhere && `${count(causes.held_elsewhere)} held elsewhere`,
       causes.evicted && `${count(causes.evicted)} evicted${causes.unused_ms ? ` (last used ${duration(causes.unused_ms / 1e3)} before)` : ''}`,

@@ -41,11 +41,11 @@ function causeRow({ label, share, tokens, detail, remedy, example, keys, tenants
   return row(plain(label), share, percent(share), facts, `${plain(remedy, 600)} `, example ? link(address('requests', { id: example }), 'Example') : '', ...requesters);
 }
 
-/** What events alone show, beside another router. @param {Events} events */
-function eventRows({ computed_tokens: all, held_elsewhere_tokens: held, evicted_tokens: evicted, evicted_seconds_before: before, remedy }) {
+/** What events alone show, beside another router. @param {Events} events @param {string | null} [note] */
+function eventRows({ computed_tokens: all, held_elsewhere_tokens: held, evicted_tokens: evicted, evicted_seconds_before: before, remedy }, note) {
   const causes = [
     { label: 'held by another engine', tokens: held, detail: null, remedy: remedy ?? '' },
-    { label: 'evicted', tokens: evicted, detail: before === null ? null : `about ${duration(before)} before`, remedy: 'More cache would keep them.' },
+    { label: 'evicted', tokens: evicted, detail: before === null ? null : `about ${duration(before)} before`, remedy: note ?? 'More cache would keep them.' },
     { label: 'new or changed', tokens: all - held - evicted, detail: null, remedy: 'Events do not tell these apart; requests through KVAtlas do.' },
   ].filter((it) => it.tokens > 0);
   return causes.sort((a, b) => b.tokens - a.tokens).map((it) => causeRow({ ...it, example: null, share: it.tokens / all }));
@@ -56,7 +56,7 @@ export function showSavings(savings) {
   const model = place().wanted.get('model');
   const sums = model ? savings?.models.find((it) => it.model === model) : savings?.fleet;
   const events = sums?.events?.computed_tokens ? sums.events : undefined;
-  const causes = sums?.causes.length ? sums.causes.map(causeRow) : events ? eventRows(events) : [];
+  const causes = sums?.causes.length ? sums.causes.map(causeRow) : events ? eventRows(events, sums?.more_cache_note) : [];
   find('#causes').hidden = causes.length === 0;
   redraw(find('#causes h2'), 'Why tokens were computed', model && box('span', 'faint', ' with the model’s adapters and aliases'));
   redraw(find('#causes ol'), ...causes);

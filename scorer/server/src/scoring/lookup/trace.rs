@@ -73,7 +73,7 @@ impl<'a> Tracer<'a> {
         let block_size = traced.plan.space.block_size;
 
         let (mut held, mut reusable) = longest_confirmed(content, traced.matches);
-        if is_held(content, workspace.keys.get(held)) {
+        if traced.query.filter.is_some() && is_held(content, workspace.keys.get(held)) {
             let among_all = traced.query.among_all();
             let mut matches = Vec::new();
             add_matches(
@@ -107,28 +107,24 @@ impl<'a> Tracer<'a> {
         let history = self.histories[traced.store];
         let found = history.find(missing);
 
-        // An engine may have the next block all the same: it has just stored it, or its hybrid
-        // model lacks the state to continue there.
-        let has_next = is_held(traced.query.content, missing.first());
-        let has_engine_ended = found.removed == 0 && history.has_losses();
-        let past = if has_next || (found.removed == 0 && !has_engine_ended) {
-            found.removed
+        let unseen = missing.len() - found.stored;
+        let (past, unseen) = if is_held(traced.query.content, missing.first()) {
+            // An engine has just stored the next block, or its hybrid model cannot continue there.
+            (found.removed, 0)
+        } else if found.stored == 0 || found.removed > 0 || history.has_losses() {
+            (found.stored, unseen)
         } else {
-            found.stored
+            // The blocks were stored and never left, so the index had no room for them.
+            (0, 0)
         };
 
-        let is_accounted_for = !has_next && past == found.stored;
         Reach {
             store: traced.store,
             block_size: traced.plan.space.block_size,
             held,
             past,
-            unseen: if is_accounted_for {
-                missing.len() - past
-            } else {
-                0
-            },
-            has_engine_ended,
+            unseen,
+            has_engine_ended: past > 0 && found.removed == 0,
         }
     }
 
@@ -148,10 +144,10 @@ impl<'a> Tracer<'a> {
             held_tokens: self.held_tokens,
             last_held_key: self.last_held_key.map(|key| key.0),
             past_tokens: if reach.past > 0 { reach.tokens() } else { 0 },
-            engine_ended: reach.past > 0 && reach.has_engine_ended,
+            engine_ended: reach.has_engine_ended,
             unseen_tokens: tokens(reach.unseen, reach.block_size),
             intact_ms: millis(history.intact_for(now)),
-            turnover_ms: millis(history.turnover(now)),
+            window_ages_ms: history.window_ages(now).into_iter().map(millis).collect(),
             obstacle,
         }
     }
