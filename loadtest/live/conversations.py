@@ -45,6 +45,7 @@ class Conversation:
     system: str
     messages: list[Any] = field(default_factory=list)
     turns: int = 0
+    has_text_parts: bool = False
 
     def send_next_turn(self, request_id: str) -> Usage:
         """With tools every second turn brings a tool's result. Half of all answers are streamed."""
@@ -52,11 +53,17 @@ class Conversation:
             self.messages += self._tool_call(f"call_{self.turns}", text(25))
         else:
             self.messages += [{"role": "assistant", "content": text(8)}] if self.turns else []
-            self.messages.append({"role": "user", "content": text(25)})
+            self.messages.append({"role": "user", "content": self._question()})
         self.turns += 1
         send = {"chat": self._chat, "messages": self._messages, "responses": self._responses}
         common = {"model": self.model, "extra_headers": {"x-request-id": request_id}}
         return send.get(self.api, self._completions)(common, random.random() < 0.5)
+
+    def _question(self) -> object:
+        if not self.has_text_parts:
+            return text(25)
+        kind = "input_text" if self.api == "responses" else "text"
+        return [{"type": kind, "text": text(5)} for _ in range(5)]
 
     def _tool_call(self, call_id: str, result: str) -> list[Any]:
         function = {"name": TOOL["name"], "arguments": json.dumps(ARGUMENTS)}

@@ -35,6 +35,8 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         vllm(installation, "vllm-ranks", 8002, FREE_PORTS, ranks),
         sglang(installation, "sglang-a", 8003, fixed_ports(5577)),
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
+        vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
+        sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
         *apart(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from install import REPOSITORY, Installation
-from model import MODEL, hub_home, template_with_tools
+from model import hub_home, template_with_tools
 from processes import Failure, Server, ask, wait_for
 
 CLIENTS = "127.0.0.1:8080"
@@ -39,9 +39,6 @@ class FrontEnd:
         for server in self._servers:
             server.start()
             server.wait_until_ready()
-
-        # A process is ready before its tokenizer is loaded. Until then it routes by text, and predicts nothing.
-        wait_for("the tokenizer is loaded", self._has_tokenizer, pause=0.1)
 
     def stop(self) -> None:
         for server in self._servers:
@@ -75,9 +72,6 @@ class FrontEnd:
             raise Failure(f"kvatlas doctor ended with {doctor.returncode}: {doctor.stderr}")
         found = json.loads(doctor.stdout) if doctor.returncode else []
         return [f"{finding['subject']}: {finding['seen']}. Advice: {finding['advice']}" for finding in found]
-
-    def _has_tokenizer(self) -> bool:
-        return any(model["name"] == MODEL and model["tokenizer"] for model in ask(OPERATORS, "/v1/stats")["models"])
 
     def _envoy(self) -> Server:
         templates = REPOSITORY / "testdata/envoy"

@@ -11,6 +11,7 @@ import rolling_update
 import scenarios
 import sglang_apart
 import transfers
+import two_kinds
 from conversations import SDK_ERRORS
 from engines import all_engines
 from front_end import FrontEnd
@@ -24,6 +25,7 @@ SCENARIOS = {
     **scenarios.VLLM_SCENARIOS,
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,
+    **two_kinds.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,
     **sglang_apart.SCENARIOS,

@@ -61,6 +61,7 @@ class Traffic:
     def __init__(self, front_end: FrontEnd) -> None:
         self.turns: list[Turn] = []
         self.system_words = 40
+        self.has_text_parts = False
         self._front_end = front_end
         self._open: list[tuple[Conversation, Turn | None]] = []
         self._numbers = itertools.count()
@@ -80,7 +81,9 @@ class Traffic:
         number = next(self._numbers)
         api = APIS[number % len(APIS)]
         has_tools = api != "completions" and number % 3 != 2
-        return Conversation(api, models[number % len(models)], has_tools, text(self.system_words))
+        has_text_parts = api != "completions" and self.has_text_parts
+        model = models[number % len(models)]
+        return Conversation(api, model, has_tools, text(self.system_words), has_text_parts=has_text_parts)
 
     def _take_due_conversation(self) -> tuple[Conversation, Turn | None]:
         """A random one. In a fixed order either all turns or none would find their prefix evicted."""

@@ -25,7 +25,7 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 19] = [
+const ANSWERS: [&str; 21] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
@@ -45,6 +45,8 @@ const ANSWERS: [&str; 19] = [
     "StatsResponse",
     "StoreStats",
     "ModelInfo",
+    "ModelRendering",
+    "PromptRendering",
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
@@ -83,6 +85,11 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
             "PickError.field",
             "ModelInfo.tokenizer_unneeded",
             "ScoreResponse.peers",
+            "ScoreResponse.renderings",
+            "PromptRendering.prompt_tokens_estimated",
+            "PromptRendering.token_ids",
+            "PromptRendering.route_keys",
+            "ModelInfo.renderings",
             "ScoreResponse.unlisted_blocks",
             "EndpointScore.servable_tokens",
             "EndpointScore.unheard_ms",

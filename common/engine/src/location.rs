@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
-use hyper::http::uri::{Authority, Scheme};
+use hyper::http::uri::{Authority, Scheme, Uri};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -95,6 +95,16 @@ impl BaseUrl {
             authority: authority.unwrap_or_else(|_| Authority::from_static("engine")),
             path_prefix: String::new(),
         }
+    }
+
+    /// `None` without a host. The default scheme is `http`.
+    #[must_use]
+    pub fn of_uri(uri: &Uri) -> Option<Self> {
+        Some(Self {
+            scheme: uri.scheme().cloned().unwrap_or(Scheme::HTTP),
+            authority: uri.authority()?.clone(),
+            path_prefix: uri.path().trim_end_matches('/').to_owned(),
+        })
     }
 
     /// The name or IP address that the engine's certificate must be for.

@@ -134,11 +134,12 @@ impl Member {
     }
 
     /// Sends the sections that have changed to every scorer, in one message. Scorers that are joined later
-    /// get all of them. A process cannot withdraw a section.
+    /// get all of them. A section that `status` lacks stays as it is.
     pub fn set_status(&self, status: StatusSections) {
         self.shared.status.send_if_modified(|known| {
-            let is_new = *known != status;
-            *known = status;
+            let mut sections = status.iter();
+            let is_new = sections.any(|(name, content)| known.get(name) != Some(content));
+            known.extend(status);
             is_new
         });
     }

@@ -108,6 +108,7 @@ class Scores:
     route_keys: list[dict[str, Any]] = field(default_factory=list)
     stores: list[dict[str, Any]] = field(default_factory=list)
     peers: list[EndpointScore] = field(default_factory=list)  # Other clusters, estimated.
+    renderings: list[dict[str, Any]] = field(default_factory=list)  # With several kinds of engines.
 
 
 @dataclass(frozen=True)

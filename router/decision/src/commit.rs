@@ -81,11 +81,11 @@ impl Committer {
         &self,
         mut request: Admitted<'_>,
         requester: Requester,
-        mut matched: Matched,
+        matched: Matched,
         mut choice: Choice,
     ) -> Routed {
         let report = self.explain(&request, requester, &matched, &choice);
-        self.routes.record(&mut matched.prompt, &mut choice);
+        self.routes.record(&matched.prompt, &mut choice);
 
         let Matched { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);
@@ -100,8 +100,9 @@ impl Committer {
             .as_ref()
             .map(|source| expected_fetch(source, choice.computing().engine()));
 
+        let computed_tokens = choice.computing().prompt_tokens;
         let prefill_prompt = || PrefillPrompt {
-            tokens: prompt.prompt_tokens,
+            tokens: computed_tokens,
             has_media: request.parsed.has_media(),
             in_flight: Arc::clone(&self.in_flight),
             scorers: Arc::clone(&self.scorers),
@@ -133,7 +134,7 @@ impl Committer {
             model: request.model().to_owned(),
             arrived: request.route.arrived,
             is_streamed: request.parsed.is_streamed(),
-            prompt_tokens: prompt.prompt_tokens,
+            prompt_tokens: decode.prompt_tokens,
             work: request.work(decode.missing_tokens),
             mode: prompt.mode,
             is_exact: prompt.is_exact(),

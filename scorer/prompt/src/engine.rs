@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// An engine and its version, such as `vllm 0.23.0`. Without a version (`sglang`), the newest known
 /// is assumed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Engine {
     Vllm(Option<EngineVersion>),
@@ -26,6 +26,20 @@ impl Engine {
     pub fn since(self, major: u16, minor: u16, patch: u16) -> bool {
         let (Self::Vllm(version) | Self::Sglang(version)) = self;
         version.is_none_or(|version| version >= EngineVersion::new(major, minor, patch))
+    }
+
+    pub fn is_same_kind(self, other: Self) -> bool {
+        std::mem::discriminant(&self) == std::mem::discriminant(&other)
+    }
+
+    /// The rules for an engine that describes itself as `self`, if its model's settings name
+    /// `configured`.
+    pub fn unless_configured(self, configured: Self) -> Self {
+        match (configured, self) {
+            // vLLM without a version is the default, so it yields to any described engine.
+            (Self::Vllm(None), _) | (Self::Sglang(None), Self::Sglang(_)) => self,
+            _ => configured,
+        }
     }
 
     /// Whether the engine loads tokenizers with `transformers` 5.

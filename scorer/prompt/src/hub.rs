@@ -35,10 +35,19 @@ impl HubSettings {
     /// The directory with the model's files at the revision's current commit. Downloads what the
     /// cache lacks. If the hub is unreachable, the last cached commit is used. Blocks.
     pub fn fetch(&self, model: &HubModel) -> Result<PathBuf, HubError> {
+        self.fetch_with_progress(model, &|| {})
+    }
+
+    /// Calls `note_progress` before each request to the hub, and for each piece of a file.
+    pub(crate) fn fetch_with_progress(
+        &self,
+        model: &HubModel,
+        note_progress: &dyn Fn(),
+    ) -> Result<PathBuf, HubError> {
         if self.offline {
             return self.cached(model);
         }
-        download::fetch(self, model)
+        download::fetch(self, model, note_progress)
     }
 
     /// Like [`fetch`](Self::fetch), but never uses the network.

@@ -25,7 +25,8 @@ pub use engine::{Engine, EngineError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
 pub use json::JsonError;
 pub use library::{
-    LibraryError, LibrarySettings, LoadedModel, ModelLibrary, ModelLocation, ModelSource, Unlisted,
+    LOAD_MAX, LibraryError, LibrarySettings, LoadStall, LoadedModel, ModelLibrary, ModelLocation,
+    ModelSource, Unlisted,
 };
 pub use limits::{RenderLimits, RequestLimits};
 pub use model::{LoadError, Model, ModelFiles, PromptText, ServingSettings};

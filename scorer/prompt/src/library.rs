@@ -1,6 +1,7 @@
 //! An LRU cache of models by name. Each is loaded once, on first use.
 
 mod location;
+mod progress;
 mod slot;
 
 use std::collections::{BTreeMap, HashMap};
@@ -18,6 +19,7 @@ use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{LoadError, Model, ServingSettings};
 use crate::with_causes;
 use location::Described;
+pub use progress::{LOAD_MAX, LoadStall};
 use slot::ModelSlot;
 
 #[derive(Clone)]
@@ -30,7 +32,7 @@ pub struct LibrarySettings {
     pub capacity: usize,
     /// How long a failure to load is remembered before the next attempt.
     pub failure_ttl: Duration,
-    /// The clock that `failure_ttl` is measured with.
+    /// The clock that `failure_ttl` and stalled loads are measured with.
     pub now: fn() -> Instant,
 }
 
@@ -146,7 +148,7 @@ impl ModelLibrary {
         let slot = self.slot(name)?;
 
         let loaded = slot.get_or_load(self.config.failure_ttl, self.config.now, |previous| {
-            let loaded = self.load(name, location, options);
+            let loaded = self.load(name, &slot, location, options);
             if let Err(error) = &loaded {
                 // A retry that fails in the same way is not logged again.
                 let reason = with_causes(error);
@@ -216,26 +218,14 @@ impl ModelLibrary {
         Ok(())
     }
 
-    /// Reloads a loaded model for this engine, unless its configuration names an engine version.
-    /// Blocks, because the model's files are read again.
-    pub fn set_engine(&self, name: &str, engine: Engine) -> Result<(), LibraryError> {
-        self.describe(name, None, Some(engine));
-        let (_, options) = self.location(name)?;
-        let engine = options.engine;
-
-        let Some(slot) = self.slots.lock().touch(name) else {
-            return Ok(());
-        };
-        let Some(Ok(mut loaded)) = slot.known() else {
-            return Ok(());
-        };
-
-        if loaded.model.engine() != engine {
-            loaded.model = load_directory(name, &loaded.directory, options)?;
-            slot.replace(loaded);
-            tracing::info!(model = name, %engine, "prompts are made as the model's engine makes them");
-        }
-        Ok(())
+    /// As [`try_get`](Self::try_get), with the rendering rules of `engine`.
+    pub fn try_get_for(
+        self: &Arc<Self>,
+        name: &str,
+        engine: Engine,
+    ) -> Result<Arc<Model>, LibraryError> {
+        let rendering = self.try_get(name)?.rendered_by(engine);
+        rendering.map_err(|error| LibraryError::Load(Arc::new(error)))
     }
 
     /// The loaded model or its last load error; `None` if there is neither. Never blocks, and
@@ -255,14 +245,27 @@ impl ModelLibrary {
         entry.is_some_and(|entry| entry.slot.is_loading())
     }
 
-    pub fn is_loading_any(&self) -> bool {
+    /// Whether any load is under way that has not [stalled](Self::stall).
+    pub fn is_making_progress(&self) -> bool {
+        let now = (self.config.now)();
         let slots = self.slots.lock();
-        slots.by_name.values().any(|entry| entry.slot.is_loading())
+        let mut slots = slots.by_name.values().map(|entry| &entry.slot);
+        slots.any(|slot| slot.is_loading() && slot.stall(now).is_none())
+    }
+
+    pub fn stall(&self, name: &str) -> Option<LoadStall> {
+        self.slots
+            .lock()
+            .by_name
+            .get(name)?
+            .slot
+            .stall((self.config.now)())
     }
 
     fn load(
         &self,
         name: &str,
+        slot: &ModelSlot,
         location: ModelLocation,
         options: ServingSettings,
     ) -> Result<LoadedModel, LibraryError> {
@@ -270,7 +273,7 @@ impl ModelLibrary {
         let directory = match location {
             ModelLocation::Directory(directory) => directory,
             ModelLocation::Hub(model) => {
-                let snapshot = self.find_snapshot(name, &model)?;
+                let snapshot = self.find_snapshot(name, slot, &model)?;
                 // Snapshots are named after their commits.
                 commit = snapshot
                     .file_name()
@@ -293,10 +296,18 @@ impl ModelLibrary {
     }
 
     /// The directory of a hub model, which is downloaded only if the operator allows that.
-    fn find_snapshot(&self, name: &str, model: &HubModel) -> Result<PathBuf, LibraryError> {
+    fn find_snapshot(
+        &self,
+        name: &str,
+        slot: &ModelSlot,
+        model: &HubModel,
+    ) -> Result<PathBuf, LibraryError> {
         let may_download = self.is_listed(name) || self.config.unlisted == Unlisted::Download;
         let found = if may_download {
-            self.config.hub.fetch(model)
+            let note_progress = || slot.set_hub_heard_at(Some((self.config.now)()));
+            let fetched = self.config.hub.fetch_with_progress(model, &note_progress);
+            slot.set_hub_heard_at(None);
+            fetched
         } else {
             self.config.hub.cached(model)
         };

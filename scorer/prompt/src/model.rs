@@ -13,9 +13,10 @@ use prompt_text::SegmentCache;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use minijinja::Value;
+use parking_lot::RwLock;
 use proto_model::CacheSalt;
 use serde_json::{Map, Value as Json, json};
 
@@ -31,6 +32,9 @@ use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
+
+/// How many renderings for other engines a model keeps. The oldest is dropped first.
+const OTHER_RENDERINGS_MAX: usize = 16;
 
 /// How the engines serve the model, where that differs from what its files say.
 #[derive(Debug, Clone, Default)]
@@ -58,14 +62,14 @@ pub struct ServingSettings {
     pub clock: Clock,
 }
 
-/// A loaded model. Shared between threads; nothing in it changes.
+/// A loaded model, as one kind and version of engine renders it. Shared between threads.
 #[derive(Debug)]
 pub struct Model {
     name: String,
-    tokenizer: ModelTokenizer,
-    segments: SegmentCache,
+    tokenizer: Arc<ModelTokenizer>,
+    segments: Arc<SegmentCache>,
+    sources: Arc<TemplateSources>,
     templates: Templates,
-    special_tokens: Vec<(String, Value)>,
     /// The model's kind, if the engine renders its chats in code instead of a template.
     own_renderer: Option<String>,
     /// OpenAI's format for gpt-oss, if the engine writes the model's chats in it.
@@ -73,6 +77,17 @@ pub struct Model {
     /// See [`effort_without_thinking`](Self::effort_without_thinking).
     least_effort: OnceLock<&'static str>,
     options: ServingSettings,
+    /// See [`rendered_by`](Self::rendered_by).
+    other_renderings: RwLock<Vec<Arc<Self>>>,
+}
+
+/// What the templates of every rendering are made from.
+#[derive(Debug)]
+struct TemplateSources {
+    /// Without `tokenizer.json`.
+    files: ModelFiles,
+    config: TokenizerConfig,
+    special_tokens: Vec<(String, Value)>,
 }
 
 impl Model {
@@ -86,21 +101,67 @@ impl Model {
 
     pub fn from_files(
         name: &str,
-        files: ModelFiles,
+        mut files: ModelFiles,
         options: ServingSettings,
     ) -> Result<Self, LoadError> {
-        let mut config = files.tokenizer_config()?;
-        if options.engine.has_transformers_5() {
-            // Only `tokenizer.json` decides whether these tokens are added.
-            config.add_bos_token = None;
-            config.add_eos_token = None;
+        let config = files.tokenizer_config()?;
+        let special_tokens = SpecialTokens::of(&config, &files)?;
+        let tokenizer = Arc::new(ModelTokenizer::load(&files, &config, &special_tokens)?);
+        files.tokenizer = Vec::new();
+
+        let sources = Arc::new(TemplateSources {
+            files,
+            config,
+            special_tokens: special_tokens.into_variables(),
+        });
+        let segments = Arc::new(SegmentCache::new());
+        Self::with_templates(name, tokenizer, segments, sources, options)
+    }
+
+    /// The model as `engine` renders it. All renderings share the tokenizer and its cache. The first
+    /// call for an engine compiles the templates, and reads no file.
+    pub fn rendered_by(self: Arc<Self>, engine: Engine) -> Result<Arc<Self>, LoadError> {
+        if engine == self.engine() {
+            return Ok(self);
+        }
+        let find = |all: &[Arc<Self>]| all.iter().find(|model| model.engine() == engine).cloned();
+        if let Some(known) = find(&self.other_renderings.read()) {
+            return Ok(known);
         }
 
-        let special_tokens = SpecialTokens::of(&config, &files)?;
-        let tokenizer = ModelTokenizer::load(&files, &config, &special_tokens)?;
-        let templates = Templates::load(&files, &config, &options)?;
+        let mut renderings = self.other_renderings.write();
+        if let Some(known) = find(&renderings) {
+            return Ok(known);
+        }
+        let rendering = Arc::new(Self::with_templates(
+            &self.name,
+            Arc::clone(&self.tokenizer),
+            Arc::clone(&self.segments),
+            Arc::clone(&self.sources),
+            ServingSettings {
+                engine,
+                ..self.options.clone()
+            },
+        )?);
+        tracing::info!(model = self.name, %engine, "prompts are made as the model's engine makes them");
 
-        let mut own_renderer = templates::own_renderer(&files, options.engine)?;
+        if renderings.len() >= OTHER_RENDERINGS_MAX {
+            renderings.remove(0);
+        }
+        renderings.push(Arc::clone(&rendering));
+        Ok(rendering)
+    }
+
+    fn with_templates(
+        name: &str,
+        tokenizer: Arc<ModelTokenizer>,
+        segments: Arc<SegmentCache>,
+        sources: Arc<TemplateSources>,
+        options: ServingSettings,
+    ) -> Result<Self, LoadError> {
+        let templates = Templates::load(&sources.files, &sources.config, &options)?;
+
+        let mut own_renderer = templates::own_renderer(&sources.files, options.engine)?;
         // A tokenizer without the format's tokens belongs to another model.
         let is_gpt_oss = own_renderer
             .as_ref()
@@ -119,12 +180,13 @@ impl Model {
             name: name.to_owned(),
             harmony,
             tokenizer,
-            segments: SegmentCache::new(),
+            segments,
+            sources,
             templates,
-            special_tokens: special_tokens.into_variables(),
             least_effort: OnceLock::new(),
             own_renderer,
             options,
+            other_renderings: RwLock::default(),
         })
     }
 
@@ -278,12 +340,12 @@ impl Model {
         {
             let template = self.compile(&source.map_err(PromptError::Body)?)?;
             return template
-                .render_untrusted(parts, &self.special_tokens, &self.options)
+                .render_untrusted(parts, &self.sources.special_tokens, &self.options)
                 .map_err(PromptError::Render);
         }
 
         self.template(parts.tools.is_some())?
-            .render(parts, &self.special_tokens, &self.options)
+            .render(parts, &self.sources.special_tokens, &self.options)
             .map_err(PromptError::Render)
     }
 

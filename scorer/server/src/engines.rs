@@ -1,5 +1,6 @@
-//! What the scorer learns from engines: their models and rules (`follow`), the tokens of requests
-//! that it cannot tokenise itself, and whether its own tokens are right (`agreement`, `comparisons`).
+//! What the scorer learns from engines: their models (`follow`) and rules (`renderings`), the tokens
+//! of requests that it cannot tokenise itself, and whether its own tokens are right (`agreement`,
+//! `comparisons`).
 
 mod agreement;
 mod call;
@@ -8,7 +9,9 @@ mod comparisons;
 mod follow;
 mod hits;
 mod probes;
+mod probing;
 mod render;
+mod renderings;
 mod served;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +21,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use common_engine::EngineKey;
+use common_engine::{EngineDescription, EngineKey};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use scorer_prompt::Engine;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -33,10 +37,13 @@ use agreement::Agreement;
 pub use call::TokenizeError;
 use clients::{EngineClients, IdentifiedEngine};
 use comparisons::{Comparisons, Difference, template_of};
+use follow::DescribedEngines;
 pub(crate) use follow::follow;
 pub(crate) use hits::check_hits;
 pub use probes::Probe;
 use render::{EngineTokens, RenderRequest};
+pub(crate) use renderings::Rendering;
+use renderings::Renderings;
 use served::ServedModels;
 
 use crate::scoring::{CandidateSet, Outcome, ScoreError, Scoring, Target, View};
@@ -60,6 +67,7 @@ const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct Engines {
     settings: EngineSettings,
     key: EngineKey,
+    described: Mutex<DescribedEngines>,
     served: RwLock<Arc<ServedModels>>,
     pub(crate) agreement: Agreement,
     clients: EngineClients,
@@ -88,6 +96,7 @@ impl Engines {
         Self {
             clients: EngineClients::new(key.clone()),
             key,
+            described: Mutex::default(),
             served: RwLock::default(),
             agreement: Agreement::default(),
             in_flight: Semaphore::new(IN_FLIGHT),
@@ -111,9 +120,37 @@ impl Engines {
         self.agreement.finding(model).or_else(sampled)
     }
 
-    /// Empty in a process without a pool.
+    /// Empty while no pool is described.
     pub(crate) fn served(&self) -> Arc<ServedModels> {
         Arc::clone(&self.served.read())
+    }
+
+    /// Whether any model has several renderings.
+    pub(crate) fn are_mixed(&self) -> bool {
+        self.served.read().is_mixed
+    }
+
+    /// Empty for a model that no engine lists.
+    pub(crate) fn renderings(&self, model: &str) -> Arc<Renderings> {
+        let served = self.served.read();
+        served
+            .find(model)
+            .map_or_else(Arc::default, |(_, base, _)| Arc::clone(&base.renderings))
+    }
+
+    /// An address that another process has named gets the key only if the operator lets this scorer
+    /// send prompts to such addresses.
+    fn key_for(&self, engine: &EngineDescription) -> EngineKey {
+        let described = self.described.lock();
+        let is_own = described
+            .own
+            .iter()
+            .any(|own| own.location == engine.location);
+        if is_own || self.settings.is_enabled() {
+            self.key.clone()
+        } else {
+            EngineKey::None
+        }
     }
 
     /// Whether engines are asked about prompts that the scorer cannot tokenise.
@@ -149,6 +186,7 @@ impl Engines {
     pub(crate) async fn tokenize(
         scoring: &Arc<Scoring>,
         query: &Arc<ScoreQuery>,
+        rendering: Option<Rendering>,
         input: Input,
         max_wait: Duration,
     ) -> Option<(ScoreQuery, Input)> {
@@ -156,7 +194,7 @@ impl Engines {
         let original = Arc::clone(query);
         // A separate task, so that the answer is cached even if the caller times out.
         let answer = tokio::spawn(async move {
-            let engine_query = EngineQuery::read(&scoring, original, input).await?;
+            let engine_query = EngineQuery::read(&scoring, original, rendering, input).await?;
             Self::learn_version(&scoring, &engine_query.served.base);
             let tokens = scoring.engines().cached_or_ask(&engine_query).await?;
             Some((tokens, engine_query))
@@ -179,6 +217,7 @@ impl Engines {
     pub(crate) fn compare(
         scoring: &Arc<Scoring>,
         query: &Arc<ScoreQuery>,
+        rendering: Option<Rendering>,
         input: Input,
         outcome: &Outcome,
         ours: Vec<TokenId>,
@@ -186,7 +225,7 @@ impl Engines {
         let Some(Ok(loaded)) = scoring.library().known(&outcome.answer.model) else {
             return;
         };
-        let rendered_as = loaded.model.engine();
+        let rendered_as = scoring.rules_for(&outcome.answer.model, rendering.as_ref());
         let extent = outcome.answer.prompt_extent();
         let scoring = Arc::clone(scoring);
         let query = Arc::clone(query);
@@ -196,7 +235,8 @@ impl Engines {
             let Some(_permit) = comparisons.try_begin() else {
                 return;
             };
-            let Some(mut engine_query) = EngineQuery::read(&scoring, query, input).await else {
+            let Some(mut engine_query) = EngineQuery::read(&scoring, query, rendering, input).await
+            else {
                 return;
             };
 
@@ -284,15 +324,17 @@ impl Engines {
 /// Gives the library the version of the first of the model's engines that tells it.
 async fn check_version(scoring: Arc<Scoring>, model: String) {
     let all_endpoints = ScoreQuery::new(&*model, Input::Tokens(Vec::new()));
-    let Some(served) = ModelEngines::find(&scoring, &model, &all_endpoints) else {
+    let Some(served) = ModelEngines::find(&scoring, &model, &all_endpoints, None) else {
         return;
     };
 
     for address in served.engines.into_iter().take(ATTEMPTS) {
         if let Some(engine) = scoring.engines().clients.identify(address).await {
-            let library = Arc::clone(scoring.library());
-            // After a failure the model keeps its rules until the next check.
-            let _ = spawn_blocking(move || library.set_engine(&model, engine.version)).await;
+            let library = scoring.library();
+            let rules = engine
+                .version
+                .unless_configured(library.configured_engine(&model));
+            library.describe(&model, None, Some(rules));
             return;
         }
     }
@@ -310,20 +352,30 @@ struct EngineQuery {
 impl EngineQuery {
     /// `None` if no engine can be asked. Runs on a blocking thread, because it parses the whole
     /// prompt.
-    async fn read(scoring: &Arc<Scoring>, query: Arc<ScoreQuery>, input: Input) -> Option<Self> {
+    async fn read(
+        scoring: &Arc<Scoring>,
+        query: Arc<ScoreQuery>,
+        rendering: Option<Rendering>,
+        input: Input,
+    ) -> Option<Self> {
         let scoring = Arc::clone(scoring);
-        let read = move || Self::read_blocking(&scoring, &query, input);
+        let read = move || Self::read_blocking(&scoring, &query, rendering.as_ref(), input);
         spawn_blocking(read).await.ok()?
     }
 
-    fn read_blocking(scoring: &Scoring, query: &ScoreQuery, input: Input) -> Option<Self> {
+    fn read_blocking(
+        scoring: &Scoring,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        input: Input,
+    ) -> Option<Self> {
         let prompts = scoring.prompts();
         let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
         let named = match query.model.as_str() {
             "" => parsed.model().unwrap_or_default(),
             model => model,
         };
-        let served = ModelEngines::find(scoring, named, query)?;
+        let served = ModelEngines::find(scoring, named, query, rendering)?;
         let model = match named {
             "" => served.base.clone(),
             named => named.to_owned(),
@@ -355,13 +407,20 @@ impl EngineQuery {
 struct ModelEngines {
     base: String,
     adapter: Option<String>,
+    /// Set if the model has several renderings.
+    rules: Option<Engine>,
     /// Sorted by address.
     engines: Vec<SocketAddr>,
 }
 
 impl ModelEngines {
-    /// The query's candidates whose events name this model.
-    fn find(scoring: &Scoring, model: &str, query: &ScoreQuery) -> Option<Self> {
+    /// The query's candidates whose events name this model, within `rendering`.
+    fn find(
+        scoring: &Scoring,
+        model: &str,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+    ) -> Option<Self> {
         let view = View::of(scoring.replicas());
         let directories = view.directories();
         let lora = query.extras.lora_name();
@@ -379,6 +438,9 @@ impl ModelEngines {
                 continue;
             }
             let address = known.name.endpoint.address();
+            if rendering.is_some_and(|rendering| !rendering.covers(address)) {
+                continue;
+            }
             match socket_address(address, scoring.engines().settings.port) {
                 Some(socket) => _ = engines.insert(socket),
                 None => scoring
@@ -391,6 +453,7 @@ impl ModelEngines {
         Some(Self {
             base: target.model,
             adapter: target.lora.map(|lora| lora.name),
+            rules: rendering.map(|rendering| rendering.rules),
             engines: engines.into_iter().collect(),
         })
     }

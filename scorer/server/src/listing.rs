@@ -4,17 +4,20 @@
 //! name, the store, and the cluster in the publisher's own name.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use proto_api::v1::{
-    self, EndpointInfo, ListEndpointsResponse, MediumBlocks, ModelInfo, StatsResponse, StoreStats,
+    self, EndpointInfo, ListEndpointsResponse, MediumBlocks, ModelInfo, ModelRendering,
+    StatsResponse, StoreStats,
 };
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::{Publisher, Trust};
-use scorer_prompt::with_causes;
+use scorer_prompt::{LibraryError, LoadError, Model, with_causes};
 use serde::Deserialize;
 
+use crate::engines::Rendering;
 use crate::replica::{Content, Directory, KnownPublisher};
-use crate::scoring::{Directories, Scoring, View, serves};
+use crate::scoring::{CandidateSet, Directories, Scoring, View, block_sizes, serves};
 
 /// Separates the parts of a page token. No name contains it.
 const SEPARATOR: char = '|';
@@ -255,9 +258,11 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
 
     let served = scoring.engines().served();
     let mut names = directories.models();
-    // Probes can differ before a model's first event.
-    let listed = served.bases().map(|(name, _)| name);
-    names.extend(listed.filter(|name| scoring.engines().difference(name).is_some()));
+    // Before a model's first event, probes can differ and its files can be unusable.
+    let has_finding = |name: &&str| {
+        scoring.engines().difference(name).is_some() || has_unusable_files(scoring, name)
+    };
+    names.extend(served.bases().map(|(name, _)| name).filter(has_finding));
     names.extend(scoring.catalog().models().map(|model| model.name.as_str()));
 
     let info = |name| {
@@ -278,11 +283,13 @@ fn model_info(
     let configured = scoring.catalog().find(name);
     let has_source = configured.is_some_and(|(model, _)| model.source.is_some());
 
-    let mut tokenizer = loaded.as_ref().map_or(has_source, Result::is_ok);
+    let stall = scoring.library().stall(name);
+    let is_expected = has_source && stall.is_none();
+    let mut tokenizer = loaded.as_ref().map_or(is_expected, Result::is_ok);
     let mut problem = match &loaded {
-        Some(Ok(loaded)) => loaded.model.chat_error().map(|error| with_causes(&error)),
+        Some(Ok(loaded)) => chat_problem(scoring, name, &loaded.model),
         Some(Err(error)) => Some(with_causes(error)),
-        None => None,
+        None => stall.map(|stall| stall.to_string()),
     };
     // Where engines tokenise instead, only their failure is a problem.
     if problem.is_some() && engines.asks_about_prompts() {
@@ -294,15 +301,49 @@ fn model_info(
         Some(Ok(loaded)) => loaded.commit.as_ref(),
         _ => None,
     };
+    let is_broken = has_unusable_files(scoring, name);
     let spaces = directories.spaces(name).into_iter();
     ModelInfo {
         name: name.to_owned(),
         publishers,
         spaces: spaces.map(|space| (&**space).into()).collect(),
         tokenizer,
-        tokenizer_unneeded: !(tokenizer || has_source || scoring.needs_tokenizers()),
+        tokenizer_unneeded: !(tokenizer || has_source || is_broken || scoring.needs_tokenizers()),
         tokenizer_error: problem.unwrap_or_default(),
         token_difference: engines.difference(name).unwrap_or_default(),
         commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
+        renderings: renderings(scoring, directories, name),
     }
+}
+
+/// Whether the model's tokenizer fails to load or has stalled, as opposed to having none.
+fn has_unusable_files(scoring: &Scoring, name: &str) -> bool {
+    match scoring.library().known(name) {
+        Some(Err(LibraryError::Load(error))) => !matches!(*error, LoadError::Missing { .. }),
+        Some(_) => false,
+        None => scoring.library().stall(name).is_some(),
+    }
+}
+
+/// Why chats have no tokens for some of the model's engines.
+fn chat_problem(scoring: &Scoring, name: &str, model: &Arc<Model>) -> Option<String> {
+    let problem = |rules| match Arc::clone(model).rendered_by(rules) {
+        Ok(rendering) => rendering.chat_error().map(|error| with_causes(&error)),
+        Err(error) => Some(with_causes(&error)),
+    };
+    scoring.rules_in_use(name).into_iter().find_map(problem)
+}
+
+fn renderings(scoring: &Scoring, directories: &Directories<'_>, name: &str) -> Vec<ModelRendering> {
+    let all = CandidateSet::new(&[]);
+    let describe = |rendering: Rendering| {
+        let sizes = block_sizes(directories, &all, name, |address| rendering.covers(address));
+        ModelRendering {
+            engine: rendering.rules.to_string(),
+            block_sizes: sizes.into_iter().collect(),
+        }
+    };
+
+    let several = scoring.engines().renderings(name).several();
+    several.into_iter().map(describe).collect()
 }

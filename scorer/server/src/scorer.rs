@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use common_engine::Descriptions;
 use common_live::Hub;
 use common_server::telemetry::SPANS;
+use futures::future::join_all;
 use prometheus_client::registry::Registry;
 use proto_api::v1::{Decision, KeySample};
 use proto_api::{
@@ -21,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
 use crate::compat::ReadingRelay;
-use crate::engines::{self, Engines};
+use crate::engines::{self, Engines, Rendering};
 use crate::key_sample::KeySampler;
 use crate::metrics::{LiveViewCollector, Rpc, ScorerMetrics};
-use crate::scoring::{Outcome, ScoreError, Scoring, Target, View};
+use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, merge_renderings};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
 
@@ -175,15 +176,17 @@ impl Scorer {
 
         let view = View::of(self.scoring.replicas());
         let with_base = |name: &String| {
-            let target = Target::of_body(&self.scoring, &view.directories(), name, None, false);
+            let target =
+                Target::of_body(&self.scoring, &view.directories(), name, None, false, None);
             Some((name.clone(), target.ok()?.model))
         };
         names.into_iter().filter_map(with_base).collect()
     }
 
-    /// Follows a pool's engines, and probes each new version. Returns when the pool is dropped.
-    pub async fn follow_engines(&self, descriptions: Descriptions) {
-        engines::follow(&self.scoring, descriptions).await;
+    /// Follows the engines of this process's pool, if it has one, and probes each new version among
+    /// all described engines. Returns when that pool is dropped.
+    pub async fn follow_engines(&self, own_pool: impl Into<Option<Descriptions>>) {
+        engines::follow(&self.scoring, own_pool.into()).await;
     }
 
     pub fn settings(&self) -> &ScorerSettings {
@@ -275,15 +278,33 @@ impl Scorer {
         let wants_token_ids = query.include_token_ids;
         query.include_token_ids |= is_compared;
         let query = Arc::new(query);
-        let by_tokens = self
-            .score_text(&query, input, timeout, is_compared, wants_token_ids)
-            .await;
+
+        let renderings = self.scoring.renderings_for(&query, &input);
+        let score = |rendering, input| {
+            self.score_text(
+                &query,
+                rendering,
+                input,
+                timeout,
+                is_compared,
+                wants_token_ids,
+            )
+        };
+        let by_tokens = if renderings.is_empty() {
+            score(None, input).await
+        } else {
+            let each = renderings
+                .iter()
+                .map(|rendering| score(Some(rendering), input.clone()));
+            let results = join_all(each).await;
+            merge_renderings(&query, renderings.iter().zip(results))
+        };
 
         match fallback {
             Some((estimation, input)) if lacks_tokens(&by_tokens) => {
                 let mut query = Arc::unwrap_or_clone(query);
                 query.estimation = Some(estimation);
-                let by_text = self.compute(&Arc::new(query), input).await;
+                let by_text = self.compute(&Arc::new(query), None, input).await;
                 with_fallback(by_tokens, by_text)
             }
             _ => by_tokens,
@@ -308,6 +329,7 @@ impl Scorer {
     async fn score_text(
         &self,
         query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
         input: Input,
         timeout: Duration,
         is_compared: bool,
@@ -315,13 +337,13 @@ impl Scorer {
     ) -> Result<Outcome, ScoreError> {
         // A text whose tokenizer is loaded needs no second try, and so no copy.
         if matches!(input, Input::Text(_)) && self.scoring.is_loaded(&query.model) {
-            return self.compute(query, input).await;
+            return self.compute(query, rendering, input).await;
         }
 
         let began = Instant::now();
-        let mut result = self.compute(query, input.clone()).await;
+        let mut result = self.compute(query, rendering, input.clone()).await;
         if timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result).await {
-            result = self.compute(query, input.clone()).await;
+            result = self.compute(query, rendering, input.clone()).await;
         }
 
         if let Ok(outcome) = &mut result {
@@ -332,7 +354,14 @@ impl Scorer {
                 } else {
                     std::mem::take(&mut outcome.answer.token_ids)
                 };
-                Engines::compare(&self.scoring, query, input.clone(), outcome, ids);
+                Engines::compare(
+                    &self.scoring,
+                    query,
+                    rendering.cloned(),
+                    input.clone(),
+                    outcome,
+                    ids,
+                );
             }
         }
         if !self.scoring.engines().may_know(&result) {
@@ -341,10 +370,20 @@ impl Scorer {
 
         // Pickers send a hedged request to another scorer after half of their timeout.
         let engine_timeout = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        match Engines::tokenize(&self.scoring, query, input, engine_timeout).await {
+        match Engines::tokenize(
+            &self.scoring,
+            query,
+            rendering.cloned(),
+            input,
+            engine_timeout,
+        )
+        .await
+        {
             Some((mut query, tokens)) => {
                 query.include_token_ids = wants_token_ids;
-                self.compute(&Arc::new(query), tokens).await.or(result)
+                self.compute(&Arc::new(query), rendering, tokens)
+                    .await
+                    .or(result)
             }
             None => result,
         }
@@ -367,12 +406,17 @@ impl Scorer {
 
     /// Scores on this thread if the input is small and a permit is free, and otherwise on a blocking
     /// thread.
-    async fn compute(&self, query: &Arc<ScoreQuery>, input: Input) -> Result<Outcome, ScoreError> {
+    async fn compute(
+        &self,
+        query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
+        input: Input,
+    ) -> Result<Outcome, ScoreError> {
         let is_small = input
             .text_bytes()
             .is_some_and(|bytes| bytes <= INLINE_BYTES);
         if is_small && let Ok(_permit) = self.tokenizing.try_acquire() {
-            let score = || self.scoring.score(query, input);
+            let score = || self.scoring.score_within(query, rendering, input);
             return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
                 self.metrics.panicked();
                 Err(ScoreError::WorkerLost)
@@ -385,12 +429,13 @@ impl Scorer {
             .map_err(|_| ScoreError::WorkerLost)?;
         let scoring = Arc::clone(&self.scoring);
         let query = Arc::clone(query);
+        let rendering = rendering.cloned();
         let span = tracing::Span::current();
         let work = move || {
             // The permit is held until the work ends, even if the caller has left. Otherwise
             // cancelled queries would exceed the limit.
             let _permit = permit;
-            span.in_scope(|| scoring.score(&query, input))
+            span.in_scope(|| scoring.score_within(&query, rendering.as_ref(), input))
         };
 
         tokio::task::spawn_blocking(work).await.map_err(|error| {

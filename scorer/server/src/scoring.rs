@@ -4,13 +4,15 @@
 //!  query ─ read ─ resolve ─ tokenize ─┬─ key space 1: keys ─ lookup ─┐
 //!                                     └─ key space 2: keys ─ lookup ─┴─ answer
 //! ```
-//! Each lookup runs in the index of every followed store.
+//! Each lookup runs in the index of every followed store. Where the engines of a model render
+//! prompts differently, all this runs once for each rendering (`mixed_pool`).
 
 mod answer;
 mod error;
 mod estimate;
 mod keys;
 mod lookup;
+mod mixed_pool;
 mod resolve;
 mod view;
 
@@ -20,6 +22,7 @@ pub use keys::{KeyCache, KeyCacheStats};
 pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
 pub(crate) use answer::{SharedAddresses, serves};
+pub(crate) use mixed_pool::{block_sizes, merge_renderings};
 pub(crate) use resolve::{CandidateSet, Target};
 pub(crate) use view::{Directories, View, Warnings};
 
@@ -29,10 +32,10 @@ use prometheus_client::registry::Registry;
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Holder, PromptExtras, Trust};
-use scorer_prompt::ModelLibrary;
+use scorer_prompt::{Engine, ModelLibrary};
 
 use crate::EngineSettings;
-use crate::engines::Engines;
+use crate::engines::{Engines, Rendering};
 use crate::metrics::CacheCollector;
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
@@ -142,7 +145,18 @@ impl Scoring {
     }
 
     /// Scores `input`, which replaces the query's own input. Does no I/O, but may compute for long.
+    /// All endpoints get the rendering of most of the model's engines.
     pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<Outcome, ScoreError> {
+        self.score_within(query, None, input)
+    }
+
+    /// With a `rendering`, scores only its engines, by its rules.
+    pub(crate) fn score_within(
+        &self,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        input: Input,
+    ) -> Result<Outcome, ScoreError> {
         if !self.replicas.any_complete() {
             return Err(ScoreError::NotReady);
         }
@@ -151,10 +165,10 @@ impl Scoring {
         }
 
         let api = input.kind();
-        let (target, prepared) = self.prepare(input, query)?;
-        let mut outcome = self.look_up(query, &target, prepared)?;
+        let (target, rules, prepared) = self.prepare(input, query, rendering)?;
+        let mut outcome = self.look_up(query, rendering, &target, prepared)?;
 
-        if self.engines.agreement.is_doubted(&target.model, api) {
+        if self.engines.agreement.is_doubted(&target.model, rules, api) {
             for row in &mut outcome.rows {
                 row.cap_trust(Trust::Suspect);
             }
@@ -164,19 +178,25 @@ impl Scoring {
         Ok(outcome)
     }
 
-    /// Reads the input, resolves its model, and sets the prompt up for tokenising.
+    /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising.
     fn prepare(
         &self,
         input: Input,
         query: &ScoreQuery,
-    ) -> Result<(Target<'_>, Prepared), ScoreError> {
+        rendering: Option<&Rendering>,
+    ) -> Result<(Target<'_>, Engine, Prepared), ScoreError> {
         if query.fallback.is_some() && input.is_body() {
-            self.fail_early_without_tokenizer(&input, &query.model)?;
+            self.fail_early_without_tokenizer(&input, &query.model, rendering)?;
         }
 
         let selects_adapter = !matches!(input, Input::Responses(_));
         let parsed = self.prompts.parse(input, &query.document)?;
-        let target = self.resolve(query, &parsed, selects_adapter)?;
+        let target = self.resolve(query, rendering, &parsed, selects_adapter)?;
+        let rules = match parsed {
+            // No rules apply to these, so they need not wait for the library's lock.
+            Parsed::Tokens(_) | Parsed::Keys(_) => Engine::default(),
+            _ => self.rules_for(&target.model, rendering),
+        };
 
         let PromptExtras {
             lora: _,
@@ -188,26 +208,33 @@ impl Scoring {
             items: items.clone(),
             salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
         };
-        let mut prepared = self.prompts.prepare(&target.model, parsed, extras)?;
+        let mut prepared = self.prompts.prepare(&target.model, rules, parsed, extras)?;
 
         let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
         if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {
             prompt.tokenize(usize::MAX)?;
         }
-        Ok((target, prepared))
+        Ok((target, rules, prepared))
     }
 
     /// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
-    fn fail_early_without_tokenizer(&self, input: &Input, model: &str) -> Result<(), ScoreError> {
+    fn fail_early_without_tokenizer(
+        &self,
+        input: &Input,
+        model: &str,
+        rendering: Option<&Rendering>,
+    ) -> Result<(), ScoreError> {
         if model.is_empty() || self.is_loaded(model) {
             return Ok(());
         }
 
         let view = View::of(&self.replicas);
-        let target = Target::of_body(self, &view.directories(), model, None, false)?;
+        let rules = rendering.map(|rendering| rendering.rules);
+        let target = Target::of_body(self, &view.directories(), model, None, false, rules)?;
         // A completion may bring its token ids.
         if !matches!(input, Input::Completion(_)) {
-            self.prompts.model(&target.model)?;
+            let rules = self.rules_for(&target.model, rendering);
+            self.prompts.model(&target.model, rules)?;
         }
         Ok(())
     }
@@ -216,6 +243,7 @@ impl Scoring {
     fn resolve(
         &self,
         query: &ScoreQuery,
+        rendering: Option<&Rendering>,
         parsed: &Parsed,
         selects_adapter: bool,
     ) -> Result<Target<'_>, ScoreError> {
@@ -230,7 +258,8 @@ impl Scoring {
         let directories = view.directories();
         if is_body && lora.is_none() {
             let lora_path = parsed.lora_path();
-            Target::of_body(self, &directories, model, lora_path, selects_adapter)
+            let rules = rendering.map(|rendering| rendering.rules);
+            Target::of_body(self, &directories, model, lora_path, selects_adapter, rules)
         } else {
             Target::resolve(self, &directories, model, lora)
         }
@@ -239,6 +268,7 @@ impl Scoring {
     fn look_up(
         &self,
         query: &ScoreQuery,
+        rendering: Option<&Rendering>,
         target: &Target<'_>,
         mut prepared: Prepared,
     ) -> Result<Outcome, ScoreError> {
@@ -247,7 +277,7 @@ impl Scoring {
         view.warn(&mut warnings);
 
         // The best holders are found among all endpoints.
-        let best = BestHolders::new(query, &self.weights);
+        let best = BestHolders::new(query, rendering, &self.weights);
         let named = if best.is_some() {
             &[][..]
         } else {
@@ -257,9 +287,18 @@ impl Scoring {
         let candidates = CandidateSet::new(named);
         let queries = IndexQuery::of_all(&view, &candidates, holders);
 
-        let plans = key_plans(&view, target, &prepared, &mut warnings)?;
+        let mut plans = key_plans(&view, target, &prepared, &mut warnings)?;
+        // The best holders are not known yet, and may have any block size.
+        if best.is_none()
+            && let Some(rendering) = rendering
+        {
+            mixed_pool::keep_own_block_sizes(&mut plans, rendering, &view, &candidates, target);
+        }
         let peer_plans = self.peers.plans(target, &prepared);
         self.tokenize_held_prefix(target, &queries, &plans, &peer_plans, &mut prepared)?;
+        if rendering.is_some() {
+            mixed_pool::tokenize_short_rest(&mut prepared)?;
+        }
         let source = self.key_source(target, &prepared);
 
         // From here on, the best holders count as candidates.
@@ -287,6 +326,10 @@ impl Scoring {
         };
         for (store, matches) in queries.iter().zip(matches) {
             rows.add(store, &matches, &mut listing);
+        }
+
+        if let Some(rendering) = rendering {
+            listing.keep_within(rendering);
         }
 
         let mut outcome = listing.into_outcome(self, query, view);

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use proto_api::{Document, Failure, FailureKind, Input, KeyList, PromptExtent, limits};
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
-    Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, LibraryError,
-    Model, ModelLibrary, PlainPrompt, PromptError, PromptText, RequestLimits, TokenizeOptions,
-    with_causes,
+    Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, Engine,
+    LibraryError, Model, ModelLibrary, PlainPrompt, PromptError, PromptText, RequestLimits,
+    TokenizeOptions, with_causes,
 };
 
 /// The models' tokenizers and templates, and the limits on their input.
@@ -225,20 +225,23 @@ impl Prompts {
         Ok((plain, PromptExtent::Whole))
     }
 
-    /// Sets the prompt up for tokenising as the engine would. A text has no token ids until
-    /// [`TokenPrompt::tokenize`] is called.
+    /// Sets the prompt up for tokenising as an engine with these `rules` would. A text has no token
+    /// ids until [`TokenPrompt::tokenize`] is called.
     pub(crate) fn prepare(
         &self,
         model: &str,
+        rules: Engine,
         parsed: Parsed,
         extras: PromptExtras,
     ) -> Result<Prepared, PromptsError> {
         let prompt = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
             Parsed::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
-            Parsed::Text(text) => self.prepare_text(model, text, extras)?,
-            Parsed::Chat(field, body) => self.prepare_chat(model, field, *body, extras)?,
-            Parsed::Completion(request) => self.prepare_completion(model, *request, extras)?,
+            Parsed::Text(text) => self.prepare_text(model, rules, text, extras)?,
+            Parsed::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
+            Parsed::Completion(request) => {
+                self.prepare_completion(model, rules, *request, extras)?
+            }
         };
         Ok(Prepared::Tokens(prompt))
     }
@@ -246,6 +249,7 @@ impl Prompts {
     fn prepare_text(
         &self,
         model: &str,
+        rules: Engine,
         text: String,
         extras: PromptExtras,
     ) -> Result<TokenPrompt, PromptsError> {
@@ -256,7 +260,7 @@ impl Prompts {
             truncate_right: false,
         };
 
-        let model = self.model(model)?;
+        let model = self.model(model, rules)?;
         let text = model
             .begin(text, options, extras.salt.as_ref())
             .map_err(|error| PromptsError::Prompt { field, error })?;
@@ -266,12 +270,13 @@ impl Prompts {
     fn prepare_chat(
         &self,
         model: &str,
+        rules: Engine,
         field: &'static str,
         body: ChatBody,
         extras: PromptExtras,
     ) -> Result<TokenPrompt, PromptsError> {
         // A fault of the body is reported before a missing tokenizer.
-        let model = self.model(model);
+        let model = self.model(model, rules);
         let read = match &model {
             Ok(model) => model.read_chat(body),
             Err(_) => body.into_chat(),
@@ -295,22 +300,20 @@ impl Prompts {
     fn prepare_completion(
         &self,
         model: &str,
+        rules: Engine,
         request: CompletionRequest,
         extras: PromptExtras,
     ) -> Result<TokenPrompt, PromptsError> {
         let field = "completion";
         let failed = |error| PromptsError::Prompt { field, error };
         let extent = extent_of(&request);
-        let engine = self.library.loaded(model).map(|model| model.engine());
-        let bypasses_cache = request
-            .prompt_logprobs()
-            .bypass_cache_of(engine.unwrap_or_default());
+        let bypasses_cache = request.prompt_logprobs().bypass_cache_of(rules);
 
         let options = request.tokenize_options();
         let (first, suffix) = request.into_first_prompt();
         let mut prompt = match first {
             CompletionPrompt::Text(text) => {
-                let model = self.model(model)?;
+                let model = self.model(model, rules)?;
                 let text = model.completion_text(text, suffix.as_deref());
                 let options = model.completion_options(options);
                 let text = model
@@ -321,7 +324,7 @@ impl Prompts {
             CompletionPrompt::Tokens(mut ids) => {
                 // Ready-made tokens need the model's files only to be truncated.
                 if options.truncate.is_some() {
-                    let model = self.model(model)?;
+                    let model = self.model(model, rules)?;
                     let options = model.completion_options(options);
                     ids = model.truncate(ids, options).map_err(failed)?;
                 }
@@ -335,9 +338,9 @@ impl Prompts {
     }
 
     /// A model's tokenizer and templates. The first call for a model starts to load them.
-    pub(crate) fn model(&self, model: &str) -> Result<Arc<Model>, PromptsError> {
+    pub(crate) fn model(&self, model: &str, rules: Engine) -> Result<Arc<Model>, PromptsError> {
         self.library
-            .try_get(model)
+            .try_get_for(model, rules)
             .inspect_err(|_| self.needs_tokenizers.store(true, Ordering::Relaxed))
             .map_err(|error| PromptsError::NoTokenizer {
                 model: model.to_owned(),

@@ -177,7 +177,8 @@ paths:
               schema:
                 type: object
                 properties: {revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count, version: *text,
-                  models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag}}},
+                  models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag,
+                    renderings: {type: array, items: {type: object, properties: {engine: *text, block_sizes: {type: array, items: *count}}}}}}},
                   stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}}}
         default: *error
   /v1/sharing:
@@ -598,7 +599,12 @@ components:
         warnings: *texts
         unknown_candidates: *texts
         token_ids: {type: array, items: *u32}
-        route_keys: {type: array, items: {type: object, properties: {profile: *profile, block_size: *count, keys: *texts}}}
+        route_keys: &routeKeys {type: array, items: {type: object, properties: {profile: *profile, block_size: *count, keys: *texts}}}
+        renderings:
+          type: array
+          items:
+            type: object
+            properties: {engine: *text, addresses: *texts, prompt_tokens: *count, prompt_tokens_estimated: *flag, token_ids: {type: array, items: *u32}, route_keys: *routeKeys}
     PickRequest:
       type: object
       description: Exactly one of text, chat, completion, responses, messages, tokens and token_ids_le is set

@@ -19,6 +19,7 @@ mod process;
 pub(crate) mod scorer;
 pub(crate) mod standalone;
 pub(crate) mod store;
+mod warm_up;
 
 pub(crate) use picker::{FIXED_POOL, Pool, host_name};
 pub(crate) use process::{Process, run};

@@ -23,6 +23,8 @@ pub(crate) struct Assignment {
     pub(crate) rank: Option<Rank>,
     /// Set if the engine is told to fetch a prefix.
     pub(crate) source: Option<P2pSource>,
+    /// The length of the prompt as the engine renders it.
+    pub(crate) prompt_tokens: u32,
     /// Tokens of the prompt that the engine neither has cached nor fetches.
     pub(crate) missing_tokens: u32,
 

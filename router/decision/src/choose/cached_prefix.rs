@@ -3,6 +3,9 @@
 //! Three kinds of evidence are merged: the index's match by tokens, its match by text, and this picker's
 //! memory of where it has sent prefixes. The memory is read here, under the lock of the comparison, so
 //! that it includes the request that was chosen a moment ago.
+//!
+//! Tokens outweigh text. Where the index is complete, the memory's match by text counts only as far as
+//! the keys of the remembered prompts do not contradict it.
 
 use std::iter;
 
@@ -13,7 +16,7 @@ use tokio::time::Instant;
 
 use super::ranks::Target;
 use crate::history::Placement;
-use crate::history::memory::{CONFIRMED_TTL, PrefixMemory, Recall, Recalled};
+use crate::history::memory::{CONFIRMED_TTL, PrefixMemory, PromptKeys, Recall, Recalled, SentKeys};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
@@ -38,6 +41,8 @@ struct Evidence {
     /// The index has all that the endpoint holds, except for the newest prompts.
     is_complete: bool,
     recalled: Recalled,
+    /// What was sent there by the prompts' keys. If they can tell, this replaces `recalled.share`.
+    sent_by_keys: Option<Held>,
     /// Tokens of other requests' prompts that the endpoint has yet to compute.
     pending_tokens: u64,
 }
@@ -83,6 +88,10 @@ impl<'a> CachedPrefixes<'a> {
         for (position, known) in evidence.iter_mut().enumerate() {
             known.recalled = recalled[position];
             known.pending_tokens = candidates[position].in_flight.prefill_tokens;
+            if known.is_complete && known.recalled.share > known.without_refused_speculation().share
+            {
+                known.sent_by_keys = self.sent_by_keys(&targets[position]);
+            }
         }
 
         let held = merge(
@@ -90,10 +99,14 @@ impl<'a> CachedPrefixes<'a> {
             self.prompt.text_threshold(),
             &evidence,
         );
-        for (candidate, held) in candidates.iter_mut().zip(held) {
-            candidate.reusable_tokens = held.tokens;
+        for ((candidate, target), held) in candidates.iter_mut().zip(targets).zip(held) {
+            candidate.reusable_tokens = held.tokens.min(self.prompt.tokens_at(target.engine.id));
             candidate.prefix = held.share;
         }
+    }
+
+    pub(super) fn keys_to_remember(&self, placement: Placement) -> Option<SentKeys> {
+        self.keys(placement)?.to_remember()
     }
 
     /// The cached tokens by the index alone.
@@ -138,6 +151,47 @@ impl<'a> CachedPrefixes<'a> {
             && ranks.all(|rank| self.scorer_evidence(rank).is_complete)
     }
 
+    /// The prefix that recent prompts bring to an endpoint before its events announce it. `None` if the
+    /// keys cannot tell.
+    fn sent_by_keys(&self, target: &Target<'_>) -> Option<Held> {
+        let placement = target.placement();
+        let keys = self.keys(placement)?;
+        let blocks = self
+            .memory
+            .shared_blocks(target.remembered_at(), self.hashes, keys)?;
+        if blocks <= keys.announced_blocks {
+            return Some(Held::default());
+        }
+
+        // An engine always computes the last token.
+        let prompt_tokens = self.prompt.tokens_at(placement.engine).max(1);
+        let block_size = keys.list.block_size;
+        let tokens = (blocks as u32).min((prompt_tokens - 1) / block_size) * block_size;
+        Some(Held {
+            tokens,
+            share: f64::from(tokens) / f64::from(prompt_tokens),
+        })
+    }
+
+    fn keys(&self, placement: Placement) -> Option<PromptKeys<'a>> {
+        let holdings = &self.prompt.holdings;
+        let list = holdings.keys(placement)?;
+        let blocks = self
+            .prompt
+            .tokens_at(placement.engine)
+            .checked_div(list.block_size)?;
+        let announced_blocks = holdings.of(placement).map_or(0, |row| {
+            row.matched_blocks
+                .saturating_sub(row.speculative_tokens / list.block_size)
+        });
+
+        Some(PromptKeys {
+            list,
+            blocks: blocks as usize,
+            announced_blocks: announced_blocks as usize,
+        })
+    }
+
     fn scorer_evidence(&self, placement: Placement) -> Evidence {
         let prompt = self.prompt;
         let mut evidence = Evidence::default();
@@ -155,13 +209,13 @@ impl<'a> CachedPrefixes<'a> {
                 share: (row.score * counted_share).max(0.0),
             };
             evidence.speculative_tokens = row.speculative_tokens;
-            evidence.is_complete = self.is_complete(row);
+            evidence.is_complete = self.is_complete(row, placement);
         }
         evidence
     }
 
     /// Whether a row says all that there is to know.
-    fn is_complete(&self, row: &v1::EndpointScore) -> bool {
+    fn is_complete(&self, row: &v1::EndpointScore, placement: Placement) -> bool {
         let has_all_events = match row.trust() {
             v1::Trust::Exact => true,
             // The missing blocks predate the index, and so every remembered prompt.
@@ -172,7 +226,7 @@ impl<'a> CachedPrefixes<'a> {
         // Tokens end at a picture. What follows is reusable only if all before it is cached.
         let lacking = self
             .prompt
-            .counted_tokens
+            .counted_tokens_at(placement.engine)
             .saturating_sub(row.reusable_tokens);
         has_all_events && (self.prompt.fallback.is_none() || lacking > row.block_size)
     }
@@ -188,7 +242,10 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
     let mut all_held = Vec::with_capacity(evidence.len());
     for known in evidence {
         let mut held = known.without_refused_speculation();
-        if counts_text {
+        if let Some(sent) = known.sent_by_keys {
+            held.tokens = held.tokens.max(sent.tokens);
+            held.share = held.share.max(sent.share);
+        } else if counts_text {
             let sent_share = known.sent_share(held.share, most_indexed, prompt_tokens);
             let by_text = sent_share.max(known.estimated_share());
             held.tokens = held.tokens.max((by_text * f64::from(prompt_tokens)) as u32);
@@ -277,6 +334,7 @@ mod tests {
                 "speculative" => at.speculative_tokens = tokens,
                 "estimated" => at.estimated = share,
                 "sent" => at.recalled.share = share,
+                "by_keys" => at.sent_by_keys = Some(Held { tokens, share }),
                 "id_age" => at.recalled.id_age = Some(Duration::from_secs(tokens.into())),
                 "refused" => at.recalled.has_refused = true,
                 "complete" => at.is_complete = true,
@@ -296,6 +354,8 @@ mod tests {
             (0.0, ["estimated=500 sent=250", ""], [(500, 500), (0, 0)]),
             // Events overrule estimated routes.
             (0.0, ["estimated=500 indexed=125 complete=1", ""], [(125, 125), (0, 0)]),
+            // Keys overrule the text that was sent.
+            (0.0, ["indexed=125 sent=750 by_keys=0", "sent=750 by_keys=250"], [(125, 125), (250, 250)]),
             // The threshold is for the best match by text.
             (0.5, ["estimated=500", "sent=250 indexed=125"], [(0, 0), (125, 125)]),
             (0.5, ["estimated=250", "sent=750"], [(250, 250), (750, 750)]),

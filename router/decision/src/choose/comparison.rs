@@ -108,10 +108,8 @@ impl<'a> Comparison<'a> {
         let best = selection.ranked[0];
         let target = &table.targets[best];
         let candidate = &table.candidates[best];
-        let missing_tokens = self
-            .prompt
-            .prompt_tokens
-            .saturating_sub(table.assured_tokens(best));
+        let prompt_tokens = self.prompt.tokens_at(target.engine.id);
+        let missing_tokens = prompt_tokens.saturating_sub(table.assured_tokens(best));
         let rank = self.rank_to_name(&table, best);
         if target.ignores_rank && self.request.parsed.is_scored() {
             target.engine.sent_without_rank(route);
@@ -125,21 +123,27 @@ impl<'a> Comparison<'a> {
 
         let attempt = begin_attempt(target.engine, missing_tokens);
         let hashes = self.request.hashes.to_remember();
+        let keys = self.cached.keys_to_remember(target.placement());
         let pending_prefix =
             history
                 .prefixes
-                .add_pending(target.engine, rank.map(|rank| rank.id), hashes);
+                .add_pending(target.engine, rank.map(|rank| rank.id), hashes, keys);
         let hash_of = |tokens| {
             let share = f64::from(tokens) / f64::from(self.prompt.prompt_tokens.max(1));
             self.request.hashes.hash_within(share)
         };
-        let sent = self.sent.to(best, &table.candidates, hash_of);
+        let sent = SentRequest {
+            prompt_tokens,
+            ..self.sent
+        };
+        let sent = sent.to(best, &table.candidates, hash_of);
         let in_flight = records.send(target.engine, target.placement().rank, sent);
 
         Ok(Assignment {
             predicted,
             rank,
             source,
+            prompt_tokens,
             missing_tokens,
             reason: selection.reason.into(),
             considered: considered(&table, &selection),

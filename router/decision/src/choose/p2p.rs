@@ -164,6 +164,14 @@ impl<'a> P2pSources<'a> {
             return false;
         }
 
+        let engines = [reader.id, offer.engine.id];
+        if !self
+            .holdings
+            .render_alike(engines, offer.tokens, offer.block_size)
+        {
+            return false;
+        }
+
         let mut rows = self.holdings.rows(reader.id);
         rows.all(|row| row.block_size == 0 || row.block_size == offer.block_size)
     }

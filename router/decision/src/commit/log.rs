@@ -50,7 +50,7 @@ pub(super) fn decision(decision: &Decision<'_>) {
             cost = cost_line(&choice.decode.considered),
             prefill = choice.prefill.as_ref().map(|prefill| tracing::field::display(prefill.engine())),
             source = choice.source().map(|source| tracing::field::display(&source.engine)),
-            prompt_tokens = prompt.prompt_tokens,
+            prompt_tokens = choice.decode.prompt_tokens,
             predicted_cached_tokens = choice.computing().predicted_tokens(),
             scorer_ms = prompt.scoring.map(millis),
             decision_ms = millis(decision.took),

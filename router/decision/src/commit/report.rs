@@ -91,7 +91,7 @@ pub(super) fn decision(
         mode: prompt.mode.as_str().to_owned(),
         fallback: prompt.fallback.map(|reason| reason.as_str().to_owned()),
         reason: choice.decode.reason.as_str().to_owned(),
-        prompt_tokens: prompt.prompt_tokens,
+        prompt_tokens: choice.decode.prompt_tokens,
         decision_us: micros(*took),
         scoring_us: prompt.scoring.map(micros),
         queue_us: request.queue_time().map(micros),
@@ -154,14 +154,19 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
     let has_ranks = sample.is_some_and(|sample| sample.ranks.len() > 1);
     let several_ranks =
         holdings.is_rank_unknown(placement) || (has_ranks && placement.rank.is_none());
-    prediction(request.parsed.path, row, &holdings.keys, several_ranks)
+    prediction(
+        request.parsed.path,
+        row,
+        holdings.keys(placement),
+        several_ranks,
+    )
 }
 
 /// What an endpoint's events say of a prompt with these `keys`. `None` unless it has sent events.
 fn prediction(
     path: ApiPath,
     row: &v1::EndpointScore,
-    keys: &[v1::RouteKeys],
+    keys: Option<&v1::RouteKeys>,
     several_ranks: bool,
 ) -> Option<v1::Prediction> {
     let api = match path {
@@ -177,10 +182,7 @@ fn prediction(
 
     let confirmed_tokens = row.reusable_tokens.saturating_sub(row.speculative_tokens);
     let confirmed_blocks = confirmed_tokens.checked_div(row.block_size)? as usize;
-    let next_key = keys
-        .iter()
-        .find(|list| list.profile == row.profile && list.block_size == row.block_size)
-        .and_then(|list| list.keys.get(confirmed_blocks).copied());
+    let next_key = keys.and_then(|list| list.keys.get(confirmed_blocks).copied());
 
     Some(v1::Prediction {
         api: api.to_owned(),
@@ -213,12 +215,12 @@ mod tests {
             trust: v1::Trust::Exact.into(),
             ..Default::default()
         };
-        let keys = [v1::RouteKeys {
+        let keys = v1::RouteKeys {
             block_size: 16,
             keys: vec![7, 8, 9],
             ..Default::default()
-        }];
-        let found = prediction(ApiPath::Messages, &row, &keys, false).unwrap();
+        };
+        let found = prediction(ApiPath::Messages, &row, Some(&keys), false).unwrap();
         assert_eq!((found.confirmed_tokens, found.next_key), (16, Some(8)));
         assert!(found.exact && found.api == "messages");
     }

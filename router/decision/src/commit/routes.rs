@@ -3,7 +3,6 @@
 //! A speculative route has the prompt's keys by tokens, and is recorded at once. An estimated route has
 //! its keys by text, and is recorded with the first token.
 
-use std::mem;
 use std::sync::Arc;
 
 use proto_api::v1;
@@ -27,13 +26,6 @@ pub(super) struct RouteRecorder {
     speculation_ms: u32,
 }
 
-/// A prompt's keys, with one list for each block size and profile.
-#[derive(Clone, Default)]
-struct PromptKeys {
-    by_tokens: Vec<v1::RouteKeys>,
-    by_text: Vec<v1::RouteKeys>,
-}
-
 /// A route cannot be recorded, because the endpoint's rank, name or list of keys is unknown.
 struct UnknownRoute;
 
@@ -51,28 +43,20 @@ impl RouteRecorder {
         }
     }
 
-    /// Records the routes to the chosen engines. The keys are long, so they are moved out of `prompt`.
-    pub(super) fn record(&self, prompt: &mut ScoredPrompt, choice: &mut Choice) {
-        let mut keys = PromptKeys {
-            by_tokens: mem::take(&mut prompt.holdings.keys),
-            by_text: Vec::new(),
-        };
-        if let Some(text_match) = &mut prompt.text_match {
-            keys.by_text = mem::take(&mut text_match.holdings.keys);
-        }
-
+    /// Records the routes to the chosen engines.
+    pub(super) fn record(&self, prompt: &ScoredPrompt, choice: &mut Choice) {
         if let Some(prefill) = &mut choice.prefill {
-            self.record_to(prefill, prompt, keys.clone());
+            self.record_to(prefill, prompt);
         }
-        self.record_to(&mut choice.decode, prompt, keys);
+        self.record_to(&mut choice.decode, prompt);
     }
 
-    fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt, keys: PromptKeys) {
+    fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt) {
         let placement = assignment.placement();
 
         if prompt.mode == Mode::Tracking {
             let kind = v1::RouteKind::Speculative;
-            if let Some(mut route) = self.route(kind, placement, &prompt.holdings, keys.by_tokens) {
+            if let Some(mut route) = self.route(kind, placement, &prompt.holdings) {
                 route.lifetime_ms = self.speculation_ms;
                 self.scorers.record(route);
             }
@@ -80,8 +64,7 @@ impl RouteRecorder {
 
         if let Some(text_match) = &prompt.text_match {
             let kind = v1::RouteKind::Estimated;
-            if let Some(mut route) = self.route(kind, placement, &text_match.holdings, keys.by_text)
-            {
+            if let Some(mut route) = self.route(kind, placement, &text_match.holdings) {
                 route.capacity = text_match.rules.capacity;
                 assignment.pending_prefix.record_when_confirmed(route);
             }
@@ -94,14 +77,13 @@ impl RouteRecorder {
         kind: v1::RouteKind,
         placement: Placement,
         holdings: &Holdings,
-        key_lists: Vec<v1::RouteKeys>,
     ) -> Option<v1::RecordRouteRequest> {
         let row = holdings.of(placement);
-        let Ok(mut keys) = keys_for(kind, placement, holdings, key_lists) else {
+        let Ok(keys) = keys_for(kind, placement, holdings) else {
             self.stats.not_recorded.inc();
             return None;
         };
-        keys.truncate(KEYS_MAX);
+        let keys = &keys[..keys.len().min(KEYS_MAX)];
 
         let confirmed = match row {
             Some(row) if kind == v1::RouteKind::Speculative && row.speculative_tokens == 0 => {
@@ -127,36 +109,26 @@ impl RouteRecorder {
             address,
             rank,
             kind: kind.into(),
-            keys,
+            keys: keys.to_vec(),
             ..Default::default()
         })
     }
 }
 
-/// The prompt's keys for the endpoint's block size and profile.
+/// The prompt's keys for the endpoint's rendering, block size and profile.
 fn keys_for(
     kind: v1::RouteKind,
     placement: Placement,
     holdings: &Holdings,
-    key_lists: Vec<v1::RouteKeys>,
-) -> Result<Vec<u64>, UnknownRoute> {
+) -> Result<&[u64], UnknownRoute> {
     let needs_rank = kind == v1::RouteKind::Speculative && holdings.is_rank_unknown(placement);
     let shares_address = placement.engine.url != 0;
     if needs_rank || shares_address {
         return Err(UnknownRoute);
     }
 
-    // A prompt shorter than a block has no keys at all.
-    if key_lists.is_empty() {
-        return Ok(Vec::new());
+    if !holdings.has_keys() {
+        return Ok(&[]);
     }
-
-    let row = holdings.of(placement);
-    let is_only_list = key_lists.len() == 1;
-    let fits = |list: &v1::RouteKeys| match row {
-        Some(row) => list.profile == row.profile && list.block_size == row.block_size,
-        None => is_only_list,
-    };
-    let list = key_lists.into_iter().find(fits).ok_or(UnknownRoute)?;
-    Ok(list.keys)
+    Ok(&holdings.keys(placement).ok_or(UnknownRoute)?.keys)
 }

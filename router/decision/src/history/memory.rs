@@ -10,6 +10,7 @@
 //! estimated route. The next process reads confirmed prefixes from a [file](super::saved_prompts).
 
 mod recipients;
+mod sent_keys;
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -27,9 +28,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::recipients::{Recipient, Recipients};
+use self::sent_keys::RecentPrompts;
 use super::Placement;
 use crate::Scorers;
 use crate::request::prompt_hashes::PromptHashes;
+
+pub(crate) use sent_keys::{PromptKeys, SentKeys};
 
 /// How long a computed prompt counts where the index cannot say what an engine holds.
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(10 * 60);
@@ -45,6 +49,7 @@ const EVICTIONS_MAX: usize = 16;
 
 pub(crate) struct PrefixMemory {
     known: Mutex<Known>,
+    recent: Mutex<RecentPrompts>,
     speculation: Duration,
     has_seen_response: AtomicBool,
     /// Set where confirmed prefixes are saved to a file.
@@ -83,6 +88,7 @@ impl PrefixMemory {
     pub(super) fn new(speculation: Duration) -> Arc<Self> {
         Arc::new(Self {
             known: Mutex::default(),
+            recent: Mutex::default(),
             speculation,
             has_seen_response: false.into(),
             unsaved: OnceLock::new(),
@@ -100,6 +106,7 @@ impl PrefixMemory {
         engine: &Arc<Engine>,
         rank: Option<u32>,
         hashes: Vec<u64>,
+        keys: Option<SentKeys>,
     ) -> PendingPrefix {
         let placement = Placement {
             engine: engine.candidate_id(),
@@ -111,9 +118,36 @@ impl PrefixMemory {
             memory: Arc::clone(self),
             engine: Arc::clone(engine),
             placement,
+            recent_number: self.add_recent(placement, &hashes, keys),
             hashes,
             route: None,
         }
+    }
+
+    fn add_recent(
+        &self,
+        endpoint: Placement,
+        hashes: &[u64],
+        keys: Option<SentKeys>,
+    ) -> Option<u64> {
+        let text_hash = *hashes.first()?;
+        Some(
+            self.recent
+                .lock()
+                .add(endpoint, text_hash, keys, self.speculation),
+        )
+    }
+
+    /// The most blocks that the prompt shares with one that `endpoint` has got lately. `None` if only
+    /// their texts can tell.
+    pub(crate) fn shared_blocks(
+        &self,
+        endpoint: Placement,
+        prompt: &PromptHashes,
+        keys: PromptKeys<'_>,
+    ) -> Option<usize> {
+        let text_hash = prompt.prefixes.first()?.hash;
+        self.recent.lock().shared_blocks(endpoint, text_hash, keys)
     }
 
     /// Adds a prefix that an earlier process has confirmed.
@@ -207,6 +241,8 @@ pub(crate) struct PendingPrefix {
     engine: Arc<Engine>,
     placement: Placement,
     hashes: Vec<u64>,
+    /// Its number among the [`RecentPrompts`], until it is confirmed.
+    recent_number: Option<u64>,
     /// The estimated route, which is recorded with the confirmation.
     route: Option<v1::RecordRouteRequest>,
 }
@@ -232,11 +268,15 @@ impl PendingPrefix {
             self.redirect_route(engine.candidate_id());
         }
 
+        let placement = Placement::whole(engine.candidate_id());
+        let keys = self.remove_recent();
+        self.recent_number = self.memory.add_recent(placement, &self.hashes, keys);
+
         let mut known = self.memory.known();
         known.remove_pending(self.placement, &self.hashes);
 
         self.engine = Arc::clone(engine);
-        self.placement = Placement::whole(engine.candidate_id());
+        self.placement = placement;
         known.add_pending(self.placement, &self.hashes, Instant::now());
     }
 
@@ -261,6 +301,11 @@ impl PendingPrefix {
         if let Some(route) = self.route.take() {
             scorers.record(route);
         }
+        if let Some(number) = self.recent_number.take() {
+            let expires_at = Instant::now() + self.memory.speculation;
+            let mut recent = self.memory.recent.lock();
+            recent.confirm(self.placement, number, expires_at);
+        }
         if self.hashes.is_empty() {
             return;
         }
@@ -281,6 +326,11 @@ impl PendingPrefix {
         self.memory.known().confirm(prefix);
     }
 
+    fn remove_recent(&mut self) -> Option<SentKeys> {
+        let number = self.recent_number.take()?;
+        self.memory.recent.lock().remove(self.placement, number)
+    }
+
     fn redirect_route(&mut self, engine: EngineId) {
         // The index cannot name an engine that shares its address.
         if engine.url != 0 {
@@ -296,6 +346,7 @@ impl PendingPrefix {
 
 impl Drop for PendingPrefix {
     fn drop(&mut self) {
+        self.remove_recent();
         if !self.hashes.is_empty() {
             self.memory
                 .known()

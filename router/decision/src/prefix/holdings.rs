@@ -15,7 +15,11 @@ pub(crate) struct Holdings {
     /// Indexes in `rows`, one for each rank.
     by_address: HashMap<SubsetEntry, SmallVec<[usize; 2]>>,
     /// The prompt's keys, one list for each block size and profile.
-    pub(crate) keys: Vec<v1::RouteKeys>,
+    keys: Vec<v1::RouteKeys>,
+    /// Empty where all engines make the same tokens of the prompt.
+    renderings: Vec<v1::PromptRendering>,
+    /// Indexes in `renderings`.
+    rendering_by_address: HashMap<SubsetEntry, usize>,
 }
 
 impl Holdings {
@@ -32,7 +36,71 @@ impl Holdings {
             rows,
             by_address,
             keys,
+            ..Self::default()
         }
+    }
+
+    pub(super) fn with_renderings(mut self, renderings: Vec<v1::PromptRendering>) -> Self {
+        for (index, rendering) in renderings.iter().enumerate() {
+            let addresses = rendering
+                .addresses
+                .iter()
+                .filter_map(|address| SubsetEntry::parse(address));
+            self.rendering_by_address
+                .extend(addresses.map(|address| (address, index)));
+        }
+        self.renderings = renderings;
+        self
+    }
+
+    /// The prompt as this engine renders it, if engines differ in that.
+    pub(super) fn rendering(&self, engine: EngineId) -> Option<&v1::PromptRendering> {
+        let mut exact_first = SubsetEntry::covering(engine.address).into_iter().rev();
+        let index = exact_first.find_map(|address| self.rendering_by_address.get(&address))?;
+        self.renderings.get(*index)
+    }
+
+    /// A prompt that is shorter than a block has none.
+    pub(crate) fn has_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    /// The prompt's keys in an endpoint's rendering, block size and profile. An endpoint without a
+    /// row is taken to be like the others, if those are alike.
+    pub(crate) fn keys(&self, placement: Placement) -> Option<&v1::RouteKeys> {
+        let (profile, block_size) = match (self.of(placement), &self.keys[..]) {
+            (Some(row), _) => (row.profile, row.block_size),
+            (None, [only]) => (only.profile, only.block_size),
+            (None, _) => return None,
+        };
+        self.key_lists(placement.engine)
+            .find(|list| list.profile == profile && list.block_size == block_size)
+    }
+
+    /// Whether two engines make the same first `tokens` of the prompt, in blocks of this size.
+    pub(crate) fn render_alike(
+        &self,
+        engines: [EngineId; 2],
+        tokens: u32,
+        block_size: u32,
+    ) -> bool {
+        let last_block = (tokens / block_size.max(1)).saturating_sub(1) as usize;
+        let [one, other] = engines.map(|engine| {
+            let list = self
+                .key_lists(engine)
+                .find(|list| list.block_size == block_size)?;
+            list.keys.get(last_block)
+        });
+        one == other
+    }
+
+    /// The first list of each format is the engine's.
+    fn key_lists(&self, engine: EngineId) -> impl Iterator<Item = &v1::RouteKeys> {
+        let own = self
+            .rendering(engine)
+            .into_iter()
+            .flat_map(|rendering| &rendering.route_keys);
+        own.chain(&self.keys)
     }
 
     /// The rows of an engine. They have the index's name for it, not the pool's: engines often name

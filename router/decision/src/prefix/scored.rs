@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_api::v1;
 use router_discovery::EstimatedRouting;
-use router_monitor::Engine;
+use router_monitor::{Engine, EngineId};
 
 use super::Holdings;
 use crate::history::Placement;
@@ -25,7 +25,8 @@ pub(crate) struct ScoredPrompt {
     pub(crate) mode: Mode,
     /// Why the scores are not exact.
     pub(crate) fallback: Option<FallbackReason>,
-    /// Estimated from the prompt's bytes if no scorer has counted them.
+    /// Estimated from the prompt's bytes if no scorer has counted them. Among several renderings,
+    /// the longest: see [`tokens_at`](Self::tokens_at).
     pub(crate) prompt_tokens: u32,
     /// The matches by tokens.
     pub(crate) holdings: Holdings,
@@ -65,7 +66,13 @@ impl ScoredPrompt {
 
     pub(super) fn tracked(response: v1::ScoreResponse, index_age: Duration, bytes: usize) -> Self {
         let guessed = Self::unscored(Mode::Tracking, bytes);
-        let counted_tokens = response.prompt_tokens.min(tokens_max(bytes));
+        let lengths = response
+            .renderings
+            .iter()
+            .map(|rendering| rendering.prompt_tokens);
+        let counted_tokens = lengths
+            .fold(response.prompt_tokens, u32::max)
+            .min(tokens_max(bytes));
 
         // The scorer does not count tokens after the first image or the first prompt.
         let prompt_tokens = match response.prompt_extent() {
@@ -79,7 +86,8 @@ impl ScoredPrompt {
             prompt_tokens,
             counted_tokens,
             index_age,
-            holdings: Holdings::new(response.endpoints, response.route_keys),
+            holdings: Holdings::new(response.endpoints, response.route_keys)
+                .with_renderings(response.renderings),
             peers: response.peers,
             ..guessed
         }
@@ -89,6 +97,19 @@ impl ScoredPrompt {
         Self {
             text_match: Some(text_match),
             ..Self::unscored(Mode::Estimated, bytes)
+        }
+    }
+
+    /// The prompt's length as this engine renders it.
+    pub(crate) fn tokens_at(&self, engine: EngineId) -> u32 {
+        self.prompt_tokens - self.counted_tokens + self.counted_tokens_at(engine)
+    }
+
+    /// Those of them that `holdings` cover.
+    pub(crate) fn counted_tokens_at(&self, engine: EngineId) -> u32 {
+        match self.holdings.rendering(engine) {
+            Some(rendering) => rendering.prompt_tokens.min(self.counted_tokens),
+            None => self.counted_tokens,
         }
     }
 

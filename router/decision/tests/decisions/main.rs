@@ -14,6 +14,7 @@ mod pools;
 mod prefill;
 mod ranks;
 mod remembered;
+mod renderings;
 mod requesters;
 mod requests;
 mod scorer_double;

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, post, row, rows};
+use crate::renderings::rendering;
 use crate::scorer_double::{Does, ScorerDouble};
 
 const HOLDER: &str = "10.0.0.1:8000";
@@ -116,6 +117,20 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
         (result.predicted_tokens, result.fetched_tokens),
         (Some(800), Some(704))
     );
+}
+
+#[tokio::test]
+async fn an_engine_fetches_only_a_prefix_that_it_renders_alike() {
+    for (shared_blocks, is_named) in [(50, true), (49, false)] {
+        let (picker, scorer) = fetching(view(&[IDLE], &[HOLDER]), Vec::new(), |_| {}).await;
+        scorer.does(Does::Answer(Box::new(v1::ScoreResponse {
+            renderings: vec![rendering(IDLE, 1000, shared_blocks)],
+            ..rows(vec![holding(HOLDER, 0)])
+        })));
+
+        let (_, source) = way(&picker, chat()).await;
+        assert_eq!(source.is_some(), is_named, "{shared_blocks}");
+    }
 }
 
 #[tokio::test]

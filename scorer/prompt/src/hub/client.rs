@@ -2,7 +2,7 @@
 //! name the commit, and the token must not be sent to another host.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +16,19 @@ const MAX_REDIRECTS: usize = 5;
 
 const COMMIT: &str = "x-repo-commit";
 
+/// A download makes progress with each piece of this size.
+const PIECE_BYTES: u64 = 4 << 10;
+
 /// The largest token file that is read, in bytes.
 const TOKEN_LIMIT: u64 = 16 << 10;
 
-pub(super) struct Client {
+pub(super) struct Client<'a> {
     agent: Agent,
     endpoint: Uri,
     token: Option<String>,
     proxies: Proxies,
     timeout: Duration,
+    note_progress: &'a dyn Fn(),
 }
 
 pub(super) struct Fetched {
@@ -39,8 +43,8 @@ struct HubResponse {
     sha256: Option<String>,
 }
 
-impl Client {
-    pub(super) fn new(config: &HubSettings) -> Result<Self, HubError> {
+impl<'a> Client<'a> {
+    pub(super) fn new(config: &HubSettings, note_progress: &'a dyn Fn()) -> Result<Self, HubError> {
         let bad = |reason: &str| HubError::Endpoint {
             endpoint: without_credentials(&config.endpoint),
             reason: reason.to_owned(),
@@ -66,6 +70,7 @@ impl Client {
             token: token(config)?,
             proxies: config.proxies.clone(),
             timeout: config.timeout,
+            note_progress,
         })
     }
 
@@ -85,7 +90,7 @@ impl Client {
     pub(super) fn get(&self, path: &str, limit: u64) -> Result<Option<Fetched>, HubError> {
         let reply = self.request(&Method::GET, path, self.timeout)?;
         match reply.response.status().as_u16() {
-            200 => reply.read(limit).map(Some),
+            200 => reply.read(limit, self.note_progress).map(Some),
             404 => Ok(None),
             _ => Err(self.refusal(&reply)),
         }
@@ -101,6 +106,7 @@ impl Client {
         let mut url = self.url(path);
         let mut sha256 = None;
         for _ in 0..=MAX_REDIRECTS {
+            (self.note_progress)();
             let response = self.send(method, &url, timeout)?;
             let headers = response.headers();
             if sha256.is_none() {
@@ -193,6 +199,17 @@ impl Client {
     }
 }
 
+fn read_in_pieces(mut body: impl Read, note_progress: &dyn Fn()) -> Result<Vec<u8>, ureq::Error> {
+    let mut content = Vec::new();
+    loop {
+        note_progress();
+        let read = body.by_ref().take(PIECE_BYTES).read_to_end(&mut content)?;
+        if (read as u64) < PIECE_BYTES {
+            return Ok(content);
+        }
+    }
+}
+
 fn redirect_target(url: &str, headers: &HeaderMap) -> Result<String, HubError> {
     let refuse = |reason| redirect_error(url, reason);
     let location = header(headers, "location").unwrap_or_default();
@@ -266,7 +283,7 @@ fn same_origin(a: &Uri, b: &Uri) -> bool {
 }
 
 impl HubResponse {
-    fn read(self, limit: u64) -> Result<Fetched, HubError> {
+    fn read(self, limit: u64, note_progress: &dyn Fn()) -> Result<Fetched, HubError> {
         let url = redacted(&self.url);
         let length = header(self.response.headers(), "content-length")
             .and_then(|length| length.parse::<u64>().ok());
@@ -275,7 +292,7 @@ impl HubResponse {
         }
 
         let body = self.response.into_body().into_with_config().limit(limit);
-        match body.read_to_vec() {
+        match read_in_pieces(body.reader(), note_progress) {
             Ok(content) => Ok(Fetched {
                 content,
                 sha256: self.sha256,

@@ -14,9 +14,13 @@ use crate::with_causes;
 /// Timeout for resolving the revision when a cached commit is available as a fallback.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn fetch(config: &HubSettings, model: &HubModel) -> Result<PathBuf, HubError> {
+pub(super) fn fetch(
+    config: &HubSettings,
+    model: &HubModel,
+    note_progress: &dyn Fn(),
+) -> Result<PathBuf, HubError> {
     let cached = cache::find(&config.cache, model).filter(Snapshot::is_usable);
-    let error = match download_missing(config, model, cached.as_ref()) {
+    let error = match download_missing(config, model, cached.as_ref(), note_progress) {
         Ok(snapshot) => return Ok(snapshot.path),
         // A cached copy must not hide that the model or revision does not exist.
         Err(error @ HubError::NotFound { .. }) => return Err(error),
@@ -40,6 +44,7 @@ fn download_missing(
     config: &HubSettings,
     model: &HubModel,
     cached: Option<&Snapshot>,
+    note_progress: &dyn Fn(),
 ) -> Result<Snapshot, HubError> {
     let is_complete = |snapshot: &Snapshot| FILES.iter().all(|(file, _)| snapshot.knows(file));
     // A commit never changes.
@@ -50,7 +55,7 @@ fn download_missing(
         return Ok(snapshot.clone());
     }
 
-    let client = Client::new(config)?;
+    let client = Client::new(config, note_progress)?;
     let timeout = match cached {
         Some(_) => COMMIT_TIMEOUT.min(config.timeout),
         None => config.timeout,
@@ -103,7 +108,7 @@ fn download_missing(
 /// Downloads the files that the snapshot does not know, and returns their number. `tokenizer` is
 /// the first of [`FILES`], if the caller has downloaded it already.
 fn add_missing_files(
-    client: &Client,
+    client: &Client<'_>,
     model: &HubModel,
     revision: &str,
     snapshot: &Snapshot,

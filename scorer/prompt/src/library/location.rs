@@ -25,7 +25,7 @@ pub(super) struct Described {
 }
 
 impl ModelLibrary {
-    /// Notes where an engine has a model's files from, and which engine it is, for later loads. A
+    /// Notes where an engine has a model's files from, and by whose rules to render it. A
     /// root is used if it is a directory here, or a name in the hub's cache.
     pub fn describe(&self, name: &str, root: Option<&str>, engine: Option<Engine>) {
         let mut all = self.described.lock();
@@ -87,25 +87,20 @@ impl ModelLibrary {
         is_cached.then_some(ModelLocation::Hub(model))
     }
 
-    /// The engine by whose rules the model is to be rendered.
+    /// The engine that the model's settings name.
+    pub fn configured_engine(&self, name: &str) -> Engine {
+        let source = self.config.models.get(name);
+        source.map_or_else(Engine::default, |source| source.options.engine)
+    }
+
+    /// The engine by whose rules the model is rendered, unless a caller asks for another's.
     pub fn engine(&self, name: &str) -> Engine {
-        let configured = self
-            .config
-            .models
-            .get(name)
-            .map_or_else(Engine::default, |source| source.options.engine);
         let described = self
             .described
             .lock()
             .get(name)
             .and_then(|described| described.engine);
-
-        match (configured, described) {
-            // vLLM without a version is the default, so it yields to any described engine.
-            (Engine::Vllm(None), Some(engine))
-            | (Engine::Sglang(None), Some(engine @ Engine::Sglang(_))) => engine,
-            _ => configured,
-        }
+        described.unwrap_or_else(|| self.configured_engine(name))
     }
 
     pub(super) fn location(

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::progress::{LoadProgress, LoadStall};
 use super::{LibraryError, LoadedModel};
 
 #[derive(Debug, Default)]
@@ -15,6 +16,7 @@ pub(super) struct ModelSlot {
     loading: Mutex<()>,
     /// Whether a background thread is loading the model, or is about to.
     claimed: AtomicBool,
+    progress: Mutex<Option<LoadProgress>>,
 }
 
 #[derive(Debug, Default)]
@@ -60,6 +62,10 @@ impl ModelSlot {
             return known.clone();
         }
 
+        *self.progress.lock() = Some(LoadProgress {
+            began: now(),
+            hub_heard_at: None,
+        });
         let result = load(previous.and_then(Result::err));
         *self.state.lock() = match &result {
             Ok(loaded) => LoadState::Loaded(loaded.clone()),
@@ -68,6 +74,7 @@ impl ModelSlot {
                 until: now() + failure_ttl,
             },
         };
+        *self.progress.lock() = None;
         result
     }
 
@@ -80,8 +87,17 @@ impl ModelSlot {
         }
     }
 
-    pub(super) fn replace(&self, loaded: LoadedModel) {
-        *self.state.lock() = LoadState::Loaded(loaded);
+    /// See [`LoadProgress::hub_heard_at`].
+    pub(super) fn set_hub_heard_at(&self, heard_at: Option<Instant>) {
+        if let Some(progress) = &mut *self.progress.lock() {
+            progress.hub_heard_at = heard_at;
+        }
+    }
+
+    pub(super) fn stall(&self, now: Instant) -> Option<LoadStall> {
+        self.progress
+            .lock()
+            .and_then(|progress| progress.stall(now))
     }
 
     /// Whether the model should be loaded, or tried again.

@@ -145,7 +145,7 @@ impl Model {
         salt: Option<&CacheSalt>,
     ) -> Result<PromptText, PromptError> {
         let [before, after] = if options.add_special_tokens {
-            self.tokenizer.around().clone()
+            self.tokenizer.around(self.engine()).clone()
         } else {
             Default::default()
         };

@@ -13,6 +13,7 @@ use tokenizers::pipeline::{
 
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
+use crate::engine::Engine;
 
 /// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];
@@ -32,6 +33,8 @@ pub(super) struct ModelTokenizer {
     cuts: Cuts,
     /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
+    /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
+    configured_around: Option<[Vec<u32>; 2]>,
 }
 
 impl fmt::Debug for ModelTokenizer {
@@ -76,16 +79,20 @@ impl ModelTokenizer {
             inner,
             unknown,
             around,
+            configured_around: None,
         };
 
         if config.add_bos_token.is_some() || config.add_eos_token.is_some() {
-            tokenizer.around = tokenizer.bos_and_eos(config, special);
+            tokenizer.configured_around = Some(tokenizer.bos_and_eos(config, special));
         }
         Ok(tokenizer)
     }
 
-    pub(super) fn around(&self) -> &[Vec<u32>; 2] {
-        &self.around
+    pub(super) fn around(&self, engine: Engine) -> &[Vec<u32>; 2] {
+        match &self.configured_around {
+            Some(configured) if !engine.has_transformers_5() => configured,
+            _ => &self.around,
+        }
     }
 
     pub(super) fn is_added_token(&self, token: &str) -> bool {

@@ -1,8 +1,9 @@
-//! Whether engines agree with the scorer about each model's prompts, by API.
+//! Whether engines agree with the scorer about each model's prompts, by rendering and API.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::RwLock;
+use scorer_prompt::Engine;
 
 /// The APIs that are checked, as inputs name them. All but the last are rendered as chats.
 pub(super) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
@@ -27,10 +28,10 @@ pub(super) fn entry<'a, T>(
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Agreement(RwLock<BTreeMap<String, ModelAgreement>>);
+pub(crate) struct Agreement(RwLock<BTreeMap<String, BTreeMap<Engine, RenderingAgreement>>>);
 
 #[derive(Debug, Default)]
-struct ModelAgreement {
+struct RenderingAgreement {
     /// The probes that differ, by the engines' version.
     probes: BTreeMap<String, Vec<ProbeDifference>>,
     /// In the order of [`APIS`].
@@ -64,44 +65,69 @@ impl Hits {
     }
 }
 
+impl RenderingAgreement {
+    /// The first probe that differs, and the APIs whose hits do.
+    fn findings(&self) -> impl Iterator<Item = &str> {
+        let probe = self
+            .probes
+            .values()
+            .flatten()
+            .take(1)
+            .map(|probe| &*probe.text);
+        probe.chain(self.hits.iter().filter_map(|hits| hits.finding.as_deref()))
+    }
+}
+
 impl Agreement {
-    /// Whether matches of this model and kind of input are in doubt. Requests that agree outweigh a
+    /// Whether matches of this rendering and kind of input are in doubt. Requests that agree outweigh a
     /// probe, since they may lack what the probe has.
-    pub(crate) fn is_doubted(&self, model: &str, input: &str) -> bool {
+    pub(crate) fn is_doubted(&self, model: &str, rules: Engine, input: &str) -> bool {
         let models = self.0.read();
-        let Some(model) = models.get(model) else {
+        let Some(rendering) = models.get(model).and_then(|all| all.get(&rules)) else {
             return false;
         };
         let Some(api) = APIS.iter().position(|api| *api == input) else {
             return false;
         };
 
-        let hits = &model.hits[api];
+        let hits = &rendering.hits[api];
         let is_chat = input != "completion";
-        let mut probes = model.probes.values().flatten();
+        let mut probes = rendering.probes.values().flatten();
         hits.finding.is_some() || (!hits.agree() && probes.any(|probe| probe.is_chat == is_chat))
     }
 
-    /// The first probe that differs, and the APIs whose hits do.
+    /// The differences of all the model's renderings.
     pub(super) fn finding(&self, model: &str) -> Option<String> {
         let models = self.0.read();
-        let model = models.get(model)?;
-
-        let probe = model
-            .probes
-            .values()
-            .flatten()
-            .next()
-            .map(|probe| &*probe.text);
-        let hits = model.hits.iter().filter_map(|hits| hits.finding.as_deref());
-        let found: Vec<_> = probe.into_iter().chain(hits).collect();
+        let renderings = models.get(model)?.values();
+        let found: Vec<_> = renderings.flat_map(RenderingAgreement::findings).collect();
         (!found.is_empty()).then(|| found.join("; "))
     }
 
+    pub(super) fn has_finding(&self, model: &str, rules: Engine) -> bool {
+        let models = self.0.read();
+        let rendering = models.get(model).and_then(|all| all.get(&rules));
+        rendering.is_some_and(|rendering| rendering.findings().next().is_some())
+    }
+
+    pub(super) fn retain(&self, is_in_use: impl Fn(&str, Engine) -> bool) {
+        self.0.write().retain(|model, renderings| {
+            renderings.retain(|rules, _| is_in_use(model, *rules));
+            !renderings.is_empty()
+        });
+    }
+
     /// Replaces the result of a version's probes.
-    pub(super) fn probed(&self, model: &str, version: &str, differences: Vec<ProbeDifference>) {
+    pub(super) fn probed(
+        &self,
+        model: &str,
+        rules: Engine,
+        version: &str,
+        differences: Vec<ProbeDifference>,
+    ) {
         let mut models = self.0.write();
-        let known = entry(&mut models, model, Default::default);
+        let renderings = entry(&mut models, model, BTreeMap::new);
+        let known = renderings.entry(rules).or_default();
         let before = known.probes.remove(version);
         let Some(first) = differences.first() else {
             if before.is_some() {
@@ -122,9 +148,16 @@ impl Agreement {
     }
 
     /// Counts a request that had a hit, or should have had one. `api` is an index of [`APIS`].
-    pub(super) fn count(&self, model: &str, api: usize, difference: Option<&HitDifference>) {
+    pub(super) fn count(
+        &self,
+        model: &str,
+        rules: Engine,
+        api: usize,
+        difference: Option<&HitDifference>,
+    ) {
         let mut models = self.0.write();
-        let hits = &mut entry(&mut models, model, Default::default).hits[api];
+        let renderings = entry(&mut models, model, BTreeMap::new);
+        let hits = &mut renderings.entry(rules).or_default().hits[api];
         if hits.latest.len() == WINDOW {
             hits.latest.pop_front();
         }
@@ -162,7 +195,7 @@ mod tests {
     fn the_models_that_are_remembered_are_bounded() {
         let agreement = Agreement::default();
         for model in 0..2 * MODELS_MAX {
-            agreement.count(&model.to_string(), 0, None);
+            agreement.count(&model.to_string(), Engine::default(), 0, None);
         }
         assert_eq!(agreement.0.read().len(), MODELS_MAX);
     }

@@ -12,7 +12,7 @@ use scorer_prompt::{Engine, with_causes};
 
 use super::call::{self, TokenizeError};
 use super::render::{EngineTokens, RenderRequest, TOKENIZE};
-use super::served::rules_of;
+use super::renderings::rules_of;
 
 /// How long an engine's version is cached. The engine may be restarted with another version.
 const VERSION_TTL: Duration = Duration::from_secs(600);

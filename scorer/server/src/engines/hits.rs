@@ -13,6 +13,7 @@ use std::time::Duration;
 use proto_api::ReplicaState;
 use proto_api::v1::{Decision, Prediction};
 use proto_model::{BlockKey, Source};
+use scorer_prompt::Engine;
 
 use super::agreement::{APIS, HitDifference};
 use crate::scoring::{Scoring, Target, View};
@@ -29,6 +30,8 @@ const WAITING_MAX: usize = 32;
 /// An ended request with a hit, predicted or reported.
 struct Hit {
     model: String,
+    /// The rendering rules of the engine that answered.
+    rules: Engine,
     /// An index of [`APIS`].
     api: usize,
     counts: HitDifference,
@@ -54,7 +57,10 @@ pub(crate) fn check_hits(scoring: &Arc<Scoring>, decisions: &[Decision]) {
         .filter_map(|decision| Hit::of(scoring, decision))
     {
         if hit.agrees(scoring) {
-            scoring.engines().agreement.count(&hit.model, hit.api, None);
+            scoring
+                .engines()
+                .agreement
+                .count(&hit.model, hit.rules, hit.api, None);
         } else if hit.is_conclusive && waiting.len() < WAITING_MAX {
             waiting.push(hit);
         }
@@ -79,7 +85,7 @@ async fn judge_after_events(scoring: Arc<Scoring>, mut waiting: Vec<Hit>) {
             }
             let difference = (!hit.agrees(&scoring)).then_some(&hit.counts);
             let agreement = &scoring.engines().agreement;
-            agreement.count(&hit.model, hit.api, difference);
+            agreement.count(&hit.model, hit.rules, hit.api, difference);
             false
         });
         if waiting.is_empty() {
@@ -121,16 +127,18 @@ impl Hit {
         let api = APIS.iter().position(|api| *api == prediction.api)?;
         let view = View::of(scoring.replicas());
         let target = Target::resolve(scoring, &view.directories(), &decision.model, None).ok()?;
+        let rules = scoring.rules_at(&target.model, &chosen.address);
 
         let others = [Some(chosen.requests), chosen.running, chosen.waiting];
         let is_idle = others.into_iter().flatten().all(|count| count == 0);
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
         let agreement = &scoring.engines().agreement;
-        let has_events = prediction.exact || agreement.is_doubted(&target.model, APIS[api]);
+        let has_events = prediction.exact || agreement.is_doubted(&target.model, rules, APIS[api]);
 
         Some(Self {
             model: target.model,
+            rules,
             api,
             counts: HitDifference {
                 engine: result.served_by.clone(),

@@ -182,7 +182,7 @@ impl RenderRequest {
         salt: Option<&CacheSalt>,
         seeds: &[RandomState; 2],
     ) -> u128 {
-        let model = (&served.base, &served.adapter);
+        let model = (&served.base, &served.adapter, served.rules);
         let all = (model, self.render, &self.body, salt.map(CacheSalt::expose));
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
         (u128::from(one) << 64) | u128::from(other)

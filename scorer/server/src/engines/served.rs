@@ -1,12 +1,12 @@
 //! The models that a pool's engines list, and the names under which requests reach them.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use common_engine::{EngineDescription, EngineKind, ModelList, ServedModel};
-use scorer_prompt::Engine;
+use common_engine::{EngineDescription, ModelList, ServedModel};
+use scorer_prompt::ModelLibrary;
 
+use super::renderings::{Renderings, rules_of};
 use crate::models::ModelCatalog;
 
 #[derive(Debug, Default)]
@@ -15,6 +15,8 @@ pub(crate) struct ServedModels {
     bases: BTreeMap<String, BaseModel>,
     /// `None` for a name that engines use for different models.
     names: HashMap<String, Option<Meaning>>,
+    /// Whether any model has several renderings.
+    pub(super) is_mixed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -24,6 +26,7 @@ pub(crate) struct BaseModel {
     /// Where its first engine has the weights from.
     pub(super) root: Option<String>,
     pub(super) engines: Vec<Arc<EngineDescription>>,
+    pub(crate) renderings: Arc<Renderings>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +36,26 @@ struct Meaning {
 }
 
 impl ServedModels {
-    pub(super) fn new(engines: &[Arc<EngineDescription>], catalog: &ModelCatalog) -> Self {
+    pub(super) fn new(
+        engines: &[Arc<EngineDescription>],
+        catalog: &ModelCatalog,
+        library: &ModelLibrary,
+    ) -> Self {
         let mut served = Self::default();
         for engine in engines {
             if let Some(list) = &engine.models {
                 served.add(engine, list, catalog);
             }
+        }
+
+        let with_rules = |engine: &Arc<EngineDescription>| {
+            let rules = rules_of(engine.kind, engine.version.as_deref())?;
+            Some((engine.location.address, rules))
+        };
+        for (name, base) in &mut served.bases {
+            let engines = base.engines.iter().filter_map(with_rules).collect();
+            base.renderings = Arc::new(Renderings::new(engines, library.configured_engine(name)));
+            served.is_mixed |= base.renderings.are_several();
         }
         served
     }
@@ -101,36 +118,4 @@ impl ServedModels {
         let base = self.bases.get(&meaning.base)?;
         Some((&meaning.base, base, meaning.is_adapter))
     }
-}
-
-impl BaseModel {
-    /// The rendering rules of most of its engines. They differ during an upgrade.
-    pub(super) fn rules(&self) -> Option<Engine> {
-        let mut counts: BTreeMap<String, (usize, Engine)> = BTreeMap::new();
-        for engine in &self.engines {
-            if let Some(rules) = rules_of(engine.kind, engine.version.as_deref()) {
-                let (count, _) = counts.entry(rules.to_string()).or_insert((0, rules));
-                *count += 1;
-            }
-        }
-
-        // Unlike `max_by_key`, this takes the first among equals.
-        let (_, rules) = counts
-            .into_values()
-            .min_by_key(|(count, _)| Reverse(*count))?;
-        Some(rules)
-    }
-}
-
-/// `None` for kinds whose rendering is not known.
-pub(super) fn rules_of(kind: EngineKind, version: Option<&str>) -> Option<Engine> {
-    let newest = match kind {
-        EngineKind::Vllm => Engine::Vllm(None),
-        EngineKind::Sglang => Engine::Sglang(None),
-        _ => return None,
-    };
-    let engine = format!("{newest} {}", version.unwrap_or_default()).parse();
-    // Untagged builds report version 0.1 or 0.0.
-    let tagged = engine.ok().filter(|engine: &Engine| engine.since(0, 4, 0));
-    Some(tagged.unwrap_or(newest))
 }

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::lookup::{HolderMatch, hybrid};
 use super::resolve::CandidateSet;
 use super::{Scoring, View, Warnings};
+use crate::engines::Rendering;
 use crate::replica::{Content, Directory, KnownPublisher};
 use matched::{EndpointMatch, MatchedBlocks};
 
@@ -310,6 +311,11 @@ impl<'a> Listing<'a> {
         }
     }
 
+    pub(crate) fn keep_within(&mut self, rendering: &Rendering) {
+        self.rows
+            .retain(|row| rendering.covers(row.publisher.endpoint.address()));
+    }
+
     /// The outcome, without the fields about the model and the prompt.
     pub(crate) fn into_outcome(
         mut self,
@@ -320,9 +326,7 @@ impl<'a> Listing<'a> {
         if scoring.replicas().may_share_names() {
             shared_names::deduplicate(&view.directories(), &mut self.rows, &mut self.warnings);
         }
-        sort(&mut self.rows);
-        let limit = query.limit.unwrap_or(limits::ENDPOINTS);
-        self.rows.truncate(limit.min(limits::ENDPOINTS));
+        sort_and_limit(&mut self.rows, query);
 
         // The best holders follow the query's own candidates, and are never called unknown.
         self.seen.truncate(query.candidates.len());
@@ -356,6 +360,12 @@ fn doubt_unheard(directory: &Directory, rows: &mut [Row]) {
 /// Whether the publisher's status or one of its key spaces names this base model.
 pub(crate) fn serves(known: &KnownPublisher, model: &str) -> bool {
     known.model() == model || known.spaces.iter().any(|space| space.model == model)
+}
+
+pub(super) fn sort_and_limit(rows: &mut Vec<Row>, query: &ScoreQuery) {
+    sort(rows);
+    let limit = query.limit.unwrap_or(limits::ENDPOINTS);
+    rows.truncate(limit.min(limits::ENDPOINTS));
 }
 
 /// Best first. Ties are ordered by name, so that answers are deterministic.

@@ -87,7 +87,7 @@ impl Scoring {
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
-        let best = BestHolders::new(query, &self.weights)
+        let best = BestHolders::new(query, None, &self.weights)
             .map(|best| best.look_up_keys(&view, keys).into_candidates());
         let named = best
             .as_ref()

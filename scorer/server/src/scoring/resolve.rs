@@ -64,17 +64,20 @@ impl<'a> Target<'a> {
 
     /// Reads the names as SGLang does, if it serves the model: only `base:adapter` or `lora_path`
     /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
-    /// nothing selects one.
+    /// nothing selects one. `rules` default to those of most of the model's engines.
     pub(crate) fn of_body(
         scoring: &'a Scoring,
         directories: &Directories<'_>,
         model: &str,
         lora_path: Option<&str>,
         selects_adapter: bool,
+        rules: Option<Engine>,
     ) -> Result<Self, ScoreError> {
         let resolve = |model: &str, lora| Self::resolve(scoring, directories, model, lora);
-        let is_sglang =
-            |target: &Self| matches!(scoring.library().engine(&target.model), Engine::Sglang(_));
+        let is_sglang = |target: &Self| {
+            let rules = rules.unwrap_or_else(|| scoring.library().engine(&target.model));
+            matches!(rules, Engine::Sglang(_))
+        };
 
         let (target, adapter) = match resolve(model, None) {
             Ok(target) if is_sglang(&target) => (target, None),

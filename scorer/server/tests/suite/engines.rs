@@ -3,6 +3,7 @@
 mod described;
 mod findings;
 mod hits;
+mod renderings;
 mod tokenize;
 
 use std::net::SocketAddr;

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use common_live::{Member, ScorerAddresses, StatusSections};
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::engines::publish_engines;
 use super::picker::PoolParts;
 use super::status::{INGEST_FINDINGS, Identity, POOLS, Status};
 use crate::config::{Config, Role};
@@ -50,6 +51,11 @@ pub(crate) fn join(config: &Config, process: &mut Process, role: Role, http_port
         );
         Arc::new(Member::start(host_name(), None, Some(addresses)))
     }));
+
+    if let Some(pool) = overview.pool.get() {
+        let publishing = publish_engines(pool.admin.engines.descriptions(), Arc::clone(&member));
+        process.spawn_until_stop("descriptions of engines", publishing);
+    }
 
     process.roles.spawn("status", async move {
         let publishing = Box::pin(publish(&overview, &member));

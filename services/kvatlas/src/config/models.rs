@@ -38,9 +38,9 @@ pub(crate) struct ModelSection {
     pub(crate) reasoning_efforts: BTreeMap<String, String>,
     /// The engines' context in tokens (`--max-model-len`), for requests that truncate to it.
     pub(crate) max_model_len: Option<usize>,
-    /// The engines that serve it, `vllm` or `sglang`, preferably with the version, as in `vllm
-    /// 0.23.0`. Prompts are rendered as that version does. Without a version the [engines
-    /// say](prompts.md#what-comes-from-the-engines) what they are, or the newest known version is
+    /// The engines that serve it, `vllm` or `sglang`. With a version, as in `vllm 0.23.0`, prompts are
+    /// rendered as that version does, also during an upgrade. Without one [each engine
+    /// says](prompts.md#what-comes-from-the-engines) what it is, or the newest known version is
     /// assumed. `AllBlocksCleared` empties the GPU's pool of vLLM, and every medium of SGLang.
     pub(crate) server: Engine,
     /// Whether the engines announce reused blocks again, as vLLM does for requests with

@@ -1,6 +1,6 @@
 //! Checks of the scorer's stores, memory and models.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
@@ -78,7 +78,7 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
 
 pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
     let models = &stats.models;
-    let mut found = mixed_block_sizes(models);
+    let mut found: Vec<_> = models.iter().flat_map(mixed_block_sizes).collect();
     found.extend(models.iter().filter_map(|model| two_names(model, models)));
     found.extend(
         models
@@ -89,23 +89,26 @@ pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
     found
 }
 
-fn mixed_block_sizes(models: &[ModelInfo]) -> Vec<Diagnosis> {
-    let mut sizes_by_model: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
-    for space in models.iter().flat_map(|model| &model.spaces) {
-        sizes_by_model
-            .entry(&space.model)
-            .or_default()
-            .insert(space.block_size);
+/// Kinds and versions have block sizes of their own, so only the engines of one rendering are compared.
+fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
+    let mut groups: Vec<(BTreeSet<u32>, String)> = Vec::new();
+    for rendering in &model.renderings {
+        let sizes = rendering.block_sizes.iter().copied().collect();
+        groups.push((sizes, format!(" at {}", rendering.engine)));
+    }
+    if groups.is_empty() {
+        let sizes = model.spaces.iter().map(|space| space.block_size).collect();
+        groups.push((sizes, String::new()));
     }
 
-    sizes_by_model
+    groups
         .iter()
-        .filter(|(_, sizes)| sizes.len() > 1)
-        .map(|(model, sizes)| Diagnosis {
+        .filter(|(sizes, _)| sizes.len() > 1)
+        .map(|(sizes, engines)| Diagnosis {
             level: Level::Warning,
-            subject: format!("model {model}"),
-            seen: format!("block sizes {sizes:?}"),
-            expected: "one --block-size for all engines of a model".to_owned(),
+            subject: format!("model {}", model.name),
+            seen: format!("block sizes {sizes:?}{engines}"),
+            expected: "one --block-size for all engines of one kind and version".to_owned(),
             advice: "every size is scored rightly, but each costs its own pass over the prompt"
                 .to_owned(),
         })
@@ -173,7 +176,8 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         seen: model.token_difference.clone(),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),
         advice: format!(
-            "set models[].server, chat_template and chat_template_kwargs as the engines have them; \
+            "set models[].chat_template and chat_template_kwargs as the engines have them, and give \
+             models[].server no version that they do not run; \
              --engine http://ENGINE --model {} compares known prompts",
             model.name
         ),
@@ -203,7 +207,7 @@ fn may_be_same(announced: &str, configured: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use proto_api::v1::{StoreStanding, StoreStats};
+    use proto_api::v1::{ModelRendering, StoreStanding, StoreStats};
 
     use super::*;
 
@@ -249,6 +253,24 @@ mod tests {
             ..Default::default()
         };
         assert!(index(&stats)[0].advice.contains("scorer.index_memory"));
+    }
+
+    #[test]
+    fn block_sizes_are_compared_within_a_rendering() {
+        let seen = |vllm_sizes: &[u32]| {
+            let rendering = |engine: &str, sizes: &[u32]| ModelRendering {
+                engine: engine.to_owned(),
+                block_sizes: sizes.to_vec(),
+            };
+            let model = ModelInfo {
+                renderings: vec![rendering("vllm", vllm_sizes), rendering("sglang", &[1])],
+                ..Default::default()
+            };
+            let found = mixed_block_sizes(&model).into_iter();
+            found.map(|found| found.seen).collect::<String>()
+        };
+        assert_eq!(seen(&[16]), "");
+        assert_eq!(seen(&[16, 32]), "block sizes {16, 32} at vllm");
     }
 
     #[test]

@@ -12,10 +12,12 @@ use anyhow::Result;
 use router_decision::Scorers;
 use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use super::Process;
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
+use super::warm_up::once_warm;
 use crate::config::{Config, Role};
 use crate::{cluster, dashboard};
 
@@ -35,7 +37,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let grpc = epp.picker.serve_grpc(config, process).await?;
 
     let (ext_proc, health) = epp.addresses()?;
-    epp.spawn(process);
+    epp.spawn(process, None);
     tracing::info!(ext_proc, health, http = http_url, grpc, "epp is up");
     Ok(())
 }
@@ -85,7 +87,8 @@ impl EppRole {
     }
 
     /// Starts everything. When the process drains, open streams finish before the other roles stop.
-    pub(super) fn spawn(self, process: &mut Process) {
+    /// gRPC health also waits for `is_warm`.
+    pub(super) fn spawn(self, process: &mut Process, is_warm: Option<watch::Receiver<bool>>) {
         let shutdown = process.draining.clone();
 
         self.picker
@@ -101,7 +104,10 @@ impl EppRole {
                     health: Some(self.health),
                 };
                 let lifecycle = Lifecycle {
-                    readiness,
+                    readiness: match is_warm {
+                        Some(is_warm) => once_warm(readiness, is_warm),
+                        None => readiness,
+                    },
                     shutdown,
                 };
 

@@ -12,29 +12,24 @@ use std::time::Duration;
 
 use anyhow::Result;
 use common_server::access::AllowedClients;
-use common_server::admin::ReadyGate;
 use common_server::listener::BoundPort;
 use common_server::tls::TlsSource;
 use router_decision::{PickerSettings, Scorers};
 use router_gateway::{Gateway, GatewaySettings, KeyCollector, Keys, PROTOCOLS};
 use router_monitor::Engines;
 use tokio::signal::ctrl_c;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::scorer::Tokenizers;
+use super::warm_up::{WarmUp, wait_briefly};
 use super::{Process, standalone};
 use crate::config::{Config, Role};
 use crate::{cluster, dashboard};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
-
-/// How long the first requests may wait for engines and tokenizers. Until these are known,
-/// requests are compared as text, and conversations may leave their engines.
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Without configured scorers, the process also runs a scorer, a store and an ingestor.
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
@@ -66,8 +61,7 @@ pub(super) struct GatewayRole {
     keys: Arc<Keys>,
     settings: GatewaySettings,
     port: BoundPort,
-    tokenizers: Option<Tokenizers>,
-    engines_gate: ReadyGate,
+    warm_up: WarmUp,
 }
 
 impl GatewayRole {
@@ -92,6 +86,7 @@ impl GatewayRole {
             ..config.picker()
         };
         let engines = Arc::clone(&pool.engines);
+        let warm_up = WarmUp::new(&pool, tokenizers, process);
         let picker = Picker::build(&epp, pool, scorers, None, process)?;
 
         let keys = Keys::read(section.keys.clone(), section.engine_key.clone())?;
@@ -116,8 +111,7 @@ impl GatewayRole {
             keys: Arc::new(keys),
             settings,
             port,
-            tokenizers,
-            engines_gate: process.readiness.gate("engines"),
+            warm_up,
         })
     }
 
@@ -130,15 +124,7 @@ impl GatewayRole {
     /// Starts everything. When the process drains, open responses finish before the other roles
     /// stop.
     pub(super) fn spawn(self, process: &mut Process) {
-        let warmed_up = CancellationToken::new();
-        let engines = Arc::clone(&self.engines);
-        let warming_up = warm_up(
-            engines,
-            self.tokenizers,
-            self.engines_gate,
-            warmed_up.clone(),
-        );
-        process.spawn_until_stop("engines", warming_up);
+        let is_warm = self.warm_up.spawn(process);
 
         let reloading_keys = Arc::clone(&self.keys).follow(process.roles.stop());
         process.roles.spawn("API keys", reloading_keys);
@@ -157,29 +143,11 @@ impl GatewayRole {
             let port = self.port;
             async move {
                 // Meanwhile clients wait in the port's backlog.
-                let _ = timeout(WARM_UP_TIMEOUT, warmed_up.cancelled()).await;
+                wait_briefly(is_warm).await;
                 router_gateway::serve(port, Arc::new(gateway), shutdown).await
             }
         });
     }
-}
-
-/// Opens `gate` and cancels `done` when the engines have been asked and their tokenizers are loaded.
-/// Never returns, because a dropped gate is not ready.
-async fn warm_up(
-    engines: Arc<Engines>,
-    tokenizers: Option<Tokenizers>,
-    gate: ReadyGate,
-    done: CancellationToken,
-) {
-    engines.asked().await;
-    if let Some(tokenizers) = tokenizers {
-        tokenizers.load().await;
-    }
-
-    gate.ready();
-    done.cancel();
-    std::future::pending::<()>().await;
 }
 
 /// Completes `delay` after the drain begins, so that load balancers notice it first. Ctrl-C skips

@@ -166,7 +166,7 @@ impl Process {
 
     /// Runs `task` as a role, and drops it when the roles stop. The task may end before that, which
     /// would otherwise count as the role's failure.
-    pub(super) fn spawn_until_stop(
+    pub(crate) fn spawn_until_stop(
         &mut self,
         name: impl Into<String>,
         task: impl Future<Output = ()> + Send + 'static,

@@ -18,7 +18,7 @@ use proto_model::Revision;
 use router_decision::ScorerApi;
 use router_discovery::PeerSettings;
 use scorer_index::IndexLimits;
-use scorer_prompt::ModelLibrary;
+use scorer_prompt::{LOAD_MAX, ModelLibrary};
 use scorer_server::{
     FollowSettings, InstanceNames, ModelCatalog, MoreServices, PeerSamples, Prompts, Replica,
     Replicas, RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
@@ -37,9 +37,6 @@ const READINESS_TICK: Duration = Duration::from_millis(100);
 
 /// How often a new scorer polls whether its models are loaded.
 const LOADING_TICK: Duration = Duration::from_millis(10);
-
-/// How long loading models may delay a new scorer's readiness.
-const MODELS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let mut stores = Vec::new();
@@ -221,12 +218,15 @@ impl ScorerRole {
             &self.watches,
             self.replica_gates,
         );
+        self.scorer.scoring().library().preload();
         let loading = load_models(
             self.models_gate,
             Arc::clone(&self.scorer),
             self.descriptions,
         );
         process.spawn_until_stop("models", loading);
+        let following = cluster::follow_pickers_engines(Arc::clone(&self.scorer));
+        process.spawn_until_stop("pickers' engines", following);
         let relaying = self.scorer.hub().relay_drains(self.routes.drains());
         process.spawn_until_stop("drains of the store", relaying);
         if let Some(writing) = self.route_writing {
@@ -323,41 +323,30 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     Ok(scoring)
 }
 
-/// Loads the configured models, and those that engines list. The scorer becomes ready even if one
-/// fails or is slow, so that the other models are served. Never returns, because a dropped gate is
+/// Waits for the configured models, and follows the engines. The scorer becomes ready even if a load
+/// fails or stalls, so that the other models are served. Never returns, because a dropped gate is
 /// not ready.
 async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<Descriptions>) {
-    scorer.scoring().library().preload();
-
     let ready = async {
         gate.not_ready("tokenizers are loading");
-        if !wait_for_tokenizers(&scorer).await {
-            tracing::warn!(
-                "tokenizers are still loading after {MODELS_TIMEOUT:?}; until they are loaded, \
-                 their models' prompts are compared as text"
-            );
-        }
+        wait_for_tokenizers(&scorer).await;
         gate.ready();
     };
-    let follow = async {
-        if let Some(descriptions) = descriptions {
-            scorer.follow_engines(descriptions).await;
-        }
-    };
+    let follow = scorer.follow_engines(descriptions);
 
     // `follow` is polled first, so that `ready` waits for the models that engines list already.
     tokio::join!(biased; follow, ready);
     std::future::pending::<()>().await;
 }
 
-/// Returns `false` after [`MODELS_TIMEOUT`].
-async fn wait_for_tokenizers(scorer: &Scorer) -> bool {
+async fn wait_for_tokenizers(scorer: &Scorer) {
     let loaded = async {
         while scorer.scoring().is_preparing() {
             tokio::time::sleep(LOADING_TICK).await;
         }
     };
-    tokio::time::timeout(MODELS_TIMEOUT, loaded).await.is_ok()
+    // Requests can start one load after another.
+    let _ = tokio::time::timeout(LOAD_MAX, loaded).await;
 }
 
 /// Lets a front end wait for the tokenizers of its engines' models, so that its first requests are
@@ -368,7 +357,7 @@ pub(crate) struct Tokenizers {
 }
 
 impl Tokenizers {
-    /// Waits a few seconds at most, until each model that is listed by now has loaded or failed.
+    /// Waits until each model that is listed by now has loaded, failed or stalled.
     pub(crate) async fn load(self) {
         self.scorer.scoring().describe(&self.descriptions.borrow());
         wait_for_tokenizers(&self.scorer).await;

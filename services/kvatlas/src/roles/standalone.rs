@@ -31,6 +31,7 @@ use super::open_store::{OpenStore, watch_members};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
 use super::process::ports::bind_http;
 use super::scorer::{ScorerRole, Tokenizers};
+use super::warm_up::{WarmUp, wait_briefly};
 use crate::config::wiring::{self, policy_model};
 use crate::config::{Config, Role};
 use crate::{cluster, dashboard};
@@ -165,7 +166,14 @@ pub(crate) async fn start_all(
 
     // With a picker, the other roles keep running until its last response has ended.
     match picker {
-        Some(PickerRole::Epp(epp)) => epp.spawn(process),
+        Some(PickerRole::Epp(epp, warm_up)) => {
+            let is_warm = warm_up.spawn(process);
+            epp.spawn(process, Some(is_warm.clone()));
+            process
+                .draining
+                .run_until_cancelled(wait_briefly(is_warm))
+                .await;
+        }
         Some(PickerRole::Gateway(gateway)) => {
             refill_index(config, &monitor, pooled_engines, process).await;
             gateway.spawn(process);
@@ -258,7 +266,7 @@ async fn refill_index(
 
 /// A picker with its front end.
 enum PickerRole {
-    Epp(Box<EppRole>),
+    Epp(Box<EppRole>, WarmUp),
     Gateway(Box<GatewayRole>),
 }
 
@@ -281,8 +289,9 @@ impl PickerRole {
 
         match front_end {
             FrontEnd::ExtProc => {
+                let warm_up = WarmUp::new(&pool, Some(tokenizers), process);
                 let epp = EppRole::build(config, pool, scorers, process).await?;
-                Ok(Self::Epp(Box::new(epp)))
+                Ok(Self::Epp(Box::new(epp), warm_up))
             }
             FrontEnd::Gateway => {
                 let gateway =
@@ -294,7 +303,7 @@ impl PickerRole {
 
     fn picker(&self) -> &Picker {
         match self {
-            Self::Epp(epp) => &epp.picker,
+            Self::Epp(epp, _) => &epp.picker,
             Self::Gateway(gateway) => &gateway.picker,
         }
     }
@@ -316,7 +325,7 @@ impl Addresses {
         };
 
         match picker {
-            Some(PickerRole::Epp(epp)) => addresses.epp = Some(epp.addresses()?),
+            Some(PickerRole::Epp(epp, _)) => addresses.epp = Some(epp.addresses()?),
             Some(PickerRole::Gateway(gateway)) => addresses.listen = Some(gateway.url()?),
             None => {}
         }

@@ -47,7 +47,7 @@ fn an_intent_follows_its_request_and_leaves_nothing() {
         let known = engines.iter().map(|at| recalled(&memory, at, &[1, 9], now));
         Vec::from_iter(known.map(|it| (it.share, it.has_refused)))
     };
-    let mut intent = memory.add_pending(&engines[0], None, vec![1, 2]);
+    let mut intent = memory.add_pending(&engines[0], None, vec![1, 2], None);
     assert_eq!(known(now), [(0.5, false), (0.0, false)]);
     intent.move_to(&engines[1]);
     assert_eq!(known(now), [(0.0, true), (0.5, false)]);
@@ -103,7 +103,7 @@ fn the_engines_of_a_prompt_are_found_among_many() {
 fn a_prefix_is_forgotten_with_the_last_of_its_engines() {
     let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
     let ports = [1, 2, 1, 3];
-    let intents = ports.map(|port| memory.add_pending(&engine(port), None, vec![7]));
+    let intents = ports.map(|port| memory.add_pending(&engine(port), None, vec![7], None));
     let mut intents = intents.into_iter();
     for expected in [[1.0, 1.0, 1.0], [1.0, 0.0, 1.0], [0.0, 0.0, 1.0], [0.0; 3]] {
         assert!(memory.knows(7));

@@ -127,7 +127,12 @@ pub(crate) fn best_of_each<'a>(
         .iter()
         .filter_map(|found| {
             let (known, source) = directory.holder(found.holder)?;
-            (source != Source::Estimated).then_some((found, known, source))
+            let counts = match source {
+                Source::Confirmed => true,
+                Source::Speculative => may_store_in(known, &found.space),
+                Source::Estimated => false,
+            };
+            counts.then_some((found, known, source))
         })
         .collect();
 
@@ -164,6 +169,15 @@ pub(crate) fn best_of_each<'a>(
         }
     }
     best
+}
+
+/// A route that is recorded before an engine's first event has the block size of other engines.
+fn may_store_in(known: &KnownPublisher, space: &KeySpace) -> bool {
+    known.spaces.is_empty()
+        || known
+            .spaces
+            .iter()
+            .any(|own| own.block_size == space.block_size)
 }
 
 #[cfg(test)]

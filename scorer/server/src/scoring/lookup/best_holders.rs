@@ -10,11 +10,14 @@ use rand::{Rng, SeedableRng};
 use scorer_index::{Match, Scratch};
 
 use super::IndexQuery;
+use crate::engines::Rendering;
 use crate::replica::Directory;
 use crate::scoring::{CandidateSet, View, Weights};
 
 pub(crate) struct BestHolders<'a> {
     query: &'a ScoreQuery,
+    /// If it is set, only its engines are drawn.
+    rendering: Option<&'a Rendering>,
     weights: Weights,
     ties: SmallRng,
     /// From each lookup, one endpoint more than was asked for.
@@ -48,9 +51,14 @@ pub(crate) struct BestCandidates {
 
 impl<'a> BestHolders<'a> {
     /// `None` if the query does not ask for them.
-    pub(crate) fn new(query: &'a ScoreQuery, weights: &Weights) -> Option<Self> {
+    pub(crate) fn new(
+        query: &'a ScoreQuery,
+        rendering: Option<&'a Rendering>,
+        weights: &Weights,
+    ) -> Option<Self> {
         (query.best_holders > 0).then(|| Self {
             query,
+            rendering,
             weights: weights.overridden(&query.weights),
             ties: SmallRng::seed_from_u64(query.seed),
             found: Vec::new(),
@@ -120,6 +128,9 @@ impl<'a> BestHolders<'a> {
                 }
                 let holder = tied.swap_remove(self.ties.random_range(0..tied.len()));
                 if let Some((known, _)) = directory.holder(holder)
+                    && self
+                        .rendering
+                        .is_none_or(|rendering| rendering.covers(known.name.endpoint.address()))
                     && listed.insert(&known.name.endpoint)
                 {
                     self.found.push(Holding {

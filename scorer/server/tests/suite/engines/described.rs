@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use super::{Engine, model};
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 
-type Described = Arc<[Arc<EngineDescription>]>;
+pub(super) type Described = Arc<[Arc<EngineDescription>]>;
 
-fn described(
+pub(super) fn described(
     address: SocketAddr,
     kind: EngineKind,
     version: Option<&str>,
@@ -39,7 +39,7 @@ fn described(
 }
 
 /// A world that follows an engine, once its tokenizers are loaded.
-async fn following(
+pub(super) async fn following(
     models: Vec<ModelSettings>,
     engines: Described,
 ) -> (World, watch::Sender<Described>) {
@@ -134,7 +134,7 @@ async fn rules_follow_the_engine_unless_they_are_configured() {
         model.source.as_mut().unwrap().options.engine = configured.parse().unwrap();
         let (world, pool) = following(vec![model], at(EngineKind::Vllm, "0.22.0")).await;
         let library = world.scorer.scoring().library();
-        let rules = || library.loaded("m").unwrap().engine().to_string();
+        let rules = || library.engine("m").to_string();
         assert_eq!(rules(), first);
         pool.send_replace(at(EngineKind::Sglang, "1.0.1"));
         until(|| rules() == then).await;

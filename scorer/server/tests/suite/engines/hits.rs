@@ -29,7 +29,7 @@ async fn world() -> (World, u64) {
     (world, key)
 }
 
-fn decision(predicted: u32, reported: u64, next_key: u64) -> v1::Decision {
+pub(super) fn decision(predicted: u32, reported: u64, next_key: u64) -> v1::Decision {
     v1::Decision {
         model: "m".to_owned(),
         endpoints: vec![v1::ConsideredEndpoint {

@@ -1,10 +1,10 @@
 //! Compares our tokens with a running engine's: template and tokenizer at once.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use axum::http::uri::Scheme;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
 use common_server::diagnosis::{Diagnosis, Level};
@@ -23,6 +23,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Engine {
     url: String,
     key: EngineKey,
+}
+
+struct ProbeAnswer {
+    probe: Probe,
+    address: SocketAddr,
+    tokens: Vec<u32>,
 }
 
 impl Engine {
@@ -53,13 +59,9 @@ impl Engine {
     }
 
     /// One client for each address of the URL's host.
-    async fn clients(&self) -> Result<Vec<EngineClient>> {
+    async fn clients(&self) -> Result<Vec<(SocketAddr, EngineClient)>> {
         let uri: Uri = self.url.parse()?;
-        let url = BaseUrl {
-            scheme: uri.scheme().cloned().unwrap_or(Scheme::HTTP),
-            authority: uri.authority().context("the URL has no host")?.clone(),
-            path_prefix: uri.path().trim_end_matches('/').to_owned(),
-        };
+        let url = BaseUrl::of_uri(&uri).context("the URL has no host")?;
 
         let usual_port = if url.is_https() { 443 } else { 80 };
         let lookup = tokio::net::lookup_host((url.host(), uri.port_u16().unwrap_or(usual_port)));
@@ -67,21 +69,26 @@ impl Engine {
 
         let client = |address| {
             let url = url.clone();
-            EngineClient::new(EngineLocation { address, url }, self.key.clone())
+            let location = EngineLocation { address, url };
+            (address, EngineClient::new(location, self.key.clone()))
         };
         Ok(addresses.map(client).collect())
     }
 
     /// The engine's tokens of each probe that it accepts. An address without a connection is skipped.
-    async fn tokens(&self, model: &str) -> Result<Vec<(Probe, Vec<u32>)>> {
+    async fn tokens(&self, model: &str) -> Result<Vec<ProbeAnswer>> {
         let mut clients = self.clients().await?.into_iter().peekable();
         let mut probes = Probe::all(model).into_iter().peekable();
         let mut answers = Vec::new();
         let mut failure = None;
 
-        while let (Some(client), Some(probe)) = (clients.peek(), probes.peek()) {
+        while let (Some((address, client)), Some(probe)) = (clients.peek(), probes.peek()) {
             match probe.ask(client).await {
-                Ok(tokens) => answers.extend(probes.next().zip(Some(tokens))),
+                Ok(tokens) => answers.extend(probes.next().map(|probe| ProbeAnswer {
+                    probe,
+                    address: *address,
+                    tokens,
+                })),
                 Err(TokenizeError::Unauthorized | TokenizeError::Status(StatusCode::FORBIDDEN)) => {
                     anyhow::bail!(
                         "the engine wants a key: give its API key with --engine-key-file, or in the \
@@ -126,7 +133,12 @@ pub(super) async fn compare(
 
     let mut scorer = client::scorer(connection);
     let mut found = Vec::new();
-    for (probe, theirs) in answers {
+    for ProbeAnswer {
+        probe,
+        address,
+        tokens: theirs,
+    } in answers
+    {
         let input = if probe.is_chat {
             Input::Chat(probe.body)
         } else {
@@ -135,6 +147,8 @@ pub(super) async fn compare(
         let request = ScoreRequest {
             model: model.to_owned(),
             input: Some(input),
+            // Selects the engine's own rendering.
+            candidates: vec![address.to_string()],
             include_token_ids: true,
             ..Default::default()
         };

@@ -1,0 +1,44 @@
+"""The README's pool: one vLLM and one SGLang. They differ in their block size, and in how they render a chat."""
+
+from processes import Server
+from scenarios import Run, Scenario
+from traffic import Turn
+
+ENGINES = ("readme-vllm", "readme-sglang")
+REQUESTS_MIN = 32
+REQUESTS_MAX = 160
+
+
+def readme_pair(run: Run, *, envoy: bool = False) -> None:
+    endpoints = [word for engine in run.engines for word in ("--endpoint", engine.address)]
+    run.front_end.start(envoy=envoy, engine_flags=["--private", *endpoints])
+    run.traffic.has_text_parts = True
+    turns = run.traffic.turns
+
+    def untried() -> list[str]:
+        return [engine.name for engine in run.engines if not has_continued_a_chat(engine, turns)]
+
+    # The front end decides which engine gets a conversation.
+    run.traffic.send(REQUESTS_MIN)
+    while untried() and len(turns) < REQUESTS_MAX:
+        run.traffic.send(4)
+    run.expect(not untried(), f"no chat with text parts and tools had a hit at {untried()}")
+
+    run.expect_exact("two kinds", turns)
+    for turn in turns:
+        length = run.front_end.decision(turn.request_id)["prompt_tokens"]
+        run.expect(length == turn.usage.prompt_tokens, f"a prompt of {length} tokens was predicted: {turn}")
+    for engine in run.engines:
+        run.notes.append(f"{engine.name} got {sum(turn.engine == engine.address for turn in turns)} requests")
+    run.expect_no_findings("at the end")
+
+
+def has_continued_a_chat(engine: Server, turns: list[Turn]) -> bool:
+    chats = [turn for turn in turns if turn.engine == engine.address and turn.api == "chat" and turn.has_tools]
+    return any(turn.previous and turn.is_hit and not turn.missed_its_prefix for turn in chats)
+
+
+SCENARIOS = {
+    "readme-pair": Scenario(ENGINES, readme_pair),
+    "readme-pair-envoy": Scenario(ENGINES, lambda run: readme_pair(run, envoy=True)),
+}

@@ -1,0 +1,286 @@
+//! Queries about a model whose engines render prompts differently.
+//!
+//! ```text
+//!  query ─┬─ as vLLM 0.32 renders it ── rows of those engines ─┬─ one answer
+//!         └─ as SGLang 1.0 renders it ─ rows of those engines ─┘
+//! ```
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::mem::take;
+
+use hashbrown::HashSet;
+use proto_api::v1::{PromptRendering, RouteKeys, ScoreResponse};
+use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
+use scorer_prompt::Engine;
+use serde::Deserialize;
+
+use super::answer::sort_and_limit;
+use super::keys::KeyPlan;
+use super::{CandidateSet, Directories, Outcome, ScoreError, Scoring, Target, View, Warnings};
+use crate::engines::Rendering;
+use crate::tokenize::Prepared;
+
+/// See [`tokenize_short_rest`].
+const SHORT_REST_TOKENS: usize = 4096;
+
+impl Scoring {
+    /// The renderings of the engines that a query is about. Empty if all engines of its model make
+    /// the same tokens of the input.
+    pub(crate) fn renderings_for(&self, query: &ScoreQuery, input: &Input) -> Vec<Rendering> {
+        let is_rendered = query.estimation.is_none() && input.text_bytes().is_some();
+        if !is_rendered || !self.engines.are_mixed() {
+            return Vec::new();
+        }
+
+        let name = match query.model.as_str() {
+            "" => model_in_body(input).unwrap_or_default(),
+            name => name.to_owned(),
+        };
+        // SGLang takes every name that vLLM takes.
+        let rules = Some(Engine::Sglang(None));
+        let view = View::of(&self.replicas);
+        let Ok(target) = Target::of_body(self, &view.directories(), &name, None, false, rules)
+        else {
+            return Vec::new();
+        };
+
+        let mut renderings = self.engines.renderings(&target.model).several();
+        if query.best_holders == 0 && !query.candidates.is_empty() {
+            // A candidate without a port stands for all engines of its host.
+            let directories = view.directories();
+            let candidates = CandidateSet::new(&query.candidates);
+            let known = directories
+                .iter()
+                .flat_map(|directory| candidates.known(directory));
+            let mut addresses: Vec<_> = known.map(|known| known.name.endpoint.address()).collect();
+            addresses.extend(query.candidates.iter().map(Candidate::address));
+
+            renderings
+                .retain(|rendering| addresses.iter().any(|address| rendering.covers(address)));
+        }
+        renderings
+    }
+}
+
+fn model_in_body(input: &Input) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Body {
+        model: String,
+    }
+
+    match input {
+        Input::Chat(body)
+        | Input::Completion(body)
+        | Input::Responses(body)
+        | Input::Messages(body) => Some(serde_json::from_slice::<Body>(body).ok()?.model),
+        Input::Text(_) | Input::Tokens(_) | Input::Keys(_) => None,
+    }
+}
+
+/// Counts the tokens after the held prefix, unless they are many. An estimate of the prompt's length
+/// errs by more than its renderings differ.
+pub(super) fn tokenize_short_rest(prepared: &mut Prepared) -> Result<(), ScoreError> {
+    if let Prepared::Tokens(prompt) = prepared
+        && prompt.text.tokens() <= prompt.text.ids().len() + SHORT_REST_TOKENS
+    {
+        prompt.tokenize(usize::MAX)?;
+    }
+    Ok(())
+}
+
+/// Drops the plans for block sizes that only another kind of engine has. Other versions count,
+/// because a new version has no events at first and may read a shared tier.
+pub(super) fn keep_own_block_sizes(
+    plans: &mut Vec<KeyPlan>,
+    rendering: &Rendering,
+    view: &View,
+    candidates: &CandidateSet<'_>,
+    target: &Target<'_>,
+) {
+    let is_own_kind = |address: &str| rendering.is_kind_at(address);
+    let mut sizes = block_sizes(&view.directories(), candidates, &target.model, is_own_kind);
+    sizes.extend(target.configured.and_then(|model| model.block_size));
+    plans.retain(|plan| sizes.contains(&plan.space.block_size));
+}
+
+/// The sizes in which the candidates at some addresses store the blocks of a model.
+pub(crate) fn block_sizes(
+    directories: &Directories<'_>,
+    candidates: &CandidateSet<'_>,
+    model: &str,
+    is_included: impl Fn(&str) -> bool,
+) -> BTreeSet<u32> {
+    directories
+        .iter()
+        .flat_map(|directory| candidates.known(directory))
+        .filter(|known| is_included(known.name.endpoint.address()))
+        .flat_map(|known| &known.spaces)
+        .filter(|space| space.model == model)
+        .map(|space| space.block_size)
+        .collect()
+}
+
+/// Makes one outcome of the results of all renderings.
+///
+/// A rendering without tokens becomes a warning. A query with a fallback fails instead, so that all
+/// its engines are compared by text.
+pub(crate) fn merge_renderings<'a>(
+    query: &ScoreQuery,
+    results: impl Iterator<Item = (&'a Rendering, Result<Outcome, ScoreError>)>,
+) -> Result<Outcome, ScoreError> {
+    let mut outcomes = Vec::new();
+    let mut warnings = Warnings::default();
+    let mut first_error = None;
+    for (rendering, result) in results {
+        match result {
+            Ok(outcome) => outcomes.push((rendering, outcome)),
+            Err(error) => {
+                let failure = Failure::from(&error);
+                if query.fallback.is_some() || failure.retryable() {
+                    return Err(error);
+                }
+                let rules = rendering.rules;
+                warnings.push(format!(
+                    "the engines with {rules} are left out: {}",
+                    failure.message
+                ));
+                first_error.get_or_insert(error);
+            }
+        }
+    }
+
+    let mut renderings = Vec::new();
+    let mut route_keys = Vec::new();
+    for (rendering, outcome) in &mut outcomes {
+        let own_keys = share_route_keys(take(&mut outcome.answer.route_keys), &mut route_keys);
+        renderings.push(describe(rendering, outcome, query, own_keys));
+        for text in take(&mut outcome.answer.warnings) {
+            warnings.push(text);
+        }
+    }
+
+    let Some(mut merged) = outcomes
+        .into_iter()
+        .map(|(_, outcome)| outcome)
+        .reduce(combine)
+    else {
+        return Err(first_error.unwrap_or(ScoreError::ModelMissing));
+    };
+    sort_and_limit(&mut merged.rows, query);
+    if query.best_holders > 0 {
+        keep_best_holders(&mut merged, query);
+    }
+
+    merged.answer.renderings = renderings;
+    merged.answer.route_keys = route_keys;
+    merged.answer.warnings = warnings.into_texts();
+    Ok(merged)
+}
+
+/// Moves the first list of each format to `shared`, where callers that know no renderings find it.
+/// Returns the lists that differ from the shared ones.
+fn share_route_keys(lists: Vec<RouteKeys>, shared: &mut Vec<RouteKeys>) -> Vec<RouteKeys> {
+    let format = |list: &RouteKeys| (list.profile, list.block_size);
+
+    let mut own = Vec::new();
+    for list in lists {
+        match shared.iter().find(|other| format(other) == format(&list)) {
+            Some(other) if *other == list => {}
+            None if shared.len() < limits::ROUTE_KEY_LISTS => shared.push(list),
+            _ => own.push(list),
+        }
+    }
+    own
+}
+
+fn describe(
+    rendering: &Rendering,
+    outcome: &Outcome,
+    query: &ScoreQuery,
+    route_keys: Vec<RouteKeys>,
+) -> PromptRendering {
+    let listed = outcome
+        .rows
+        .iter()
+        .map(|row| row.publisher.endpoint.address());
+    let named = query.candidates.iter().map(Candidate::address);
+    let addresses: BTreeSet<_> = named
+        .filter(|address| rendering.covers(address))
+        .chain(listed)
+        .collect();
+
+    PromptRendering {
+        engine: rendering.rules.to_string(),
+        addresses: addresses.into_iter().map(str::to_owned).collect(),
+        prompt_tokens: outcome.answer.prompt_tokens,
+        prompt_tokens_estimated: outcome.answer.prompt_tokens_estimated,
+        token_ids: outcome.answer.token_ids.clone(),
+        route_keys,
+    }
+}
+
+/// The model and the prompt stay those of `first`.
+fn combine(
+    mut first: Outcome,
+    Outcome {
+        rows,
+        answer: other,
+    }: Outcome,
+) -> Outcome {
+    first.rows.extend(rows);
+
+    let answer = &mut first.answer;
+    keep_older_freshness(answer, &other);
+    answer.unlisted_blocks = answer.unlisted_blocks.max(other.unlisted_blocks);
+    if other.prompt_extent() == PromptExtent::UntilMedia {
+        answer.set_prompt_extent(PromptExtent::UntilMedia);
+    }
+
+    let also_unknown: HashSet<_> = other.unknown_candidates.iter().collect();
+    answer
+        .unknown_candidates
+        .retain(|name| also_unknown.contains(name));
+
+    // The kind of a peer's engines is not known, so its longest match counts.
+    let mut listed = HashSet::new();
+    answer.peers.extend(other.peers);
+    answer
+        .peers
+        .sort_by_key(|peer| Reverse(peer.matched_tokens));
+    answer
+        .peers
+        .retain(|peer| listed.insert(peer.cluster.clone()));
+    first
+}
+
+/// An answer must not be older than it reports.
+fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
+    answer.revision = answer.revision.min(other.revision);
+    answer.age_ms = answer.age_ms.max(other.age_ms);
+
+    for (store, other) in answer.stores.iter_mut().zip(&other.stores) {
+        store.revision = store.revision.min(other.revision);
+        store.age_ms = store.age_ms.max(other.age_ms);
+    }
+}
+
+/// Each rendering has brought as many best holders as were asked for. The rows must be sorted.
+fn keep_best_holders(Outcome { rows, answer }: &mut Outcome, query: &ScoreQuery) {
+    let candidates = CandidateSet::new(&query.candidates);
+    let mut best = HashSet::new();
+
+    rows.retain(|row| {
+        let endpoint = &row.publisher.endpoint;
+        if best.len() < query.best_holders {
+            best.insert(endpoint.clone());
+        }
+
+        let is_kept =
+            best.contains(endpoint) || candidates.matching(&row.publisher).next().is_some();
+        if !is_kept {
+            answer.unlisted_blocks = answer.unlisted_blocks.max(Some(row.held.matched));
+        }
+        is_kept
+    });
+}

@@ -1,0 +1,106 @@
+//! Scorers take tokenizers and rendering rules from what engines say, in one process or in several.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::cluster::Cluster;
+use super::role::{Role, curl, free_port, ready};
+use crate::epp::FREE;
+use crate::running::{Running, recordings, run, text, wait_for};
+
+const ANY_PORT: &str = "127.0.0.1:0";
+
+/// An engine that answers everything with its version and its model `q`. Returns its address.
+fn engine(kind: &str, version: &str, root: &Path) -> String {
+    let models = json!([{"id": "q", "owned_by": kind, "root": root}]);
+    let body = json!({"version": version, "data": models}).to_string();
+    let answer = format!(
+        "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+
+    let listener = TcpListener::bind(ANY_PORT).expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut head = BufReader::new(&stream).lines().map_while(Result::ok);
+            if head.any(|line| line.is_empty()) {
+                let _ = stream.write_all(answer.as_bytes());
+            }
+        }
+    });
+    address
+}
+
+/// Asks `/v1/score` or `/v1/pick` about a chat with text parts at one engine.
+fn ask(server: &str, path: &str, engine: &str) -> Value {
+    let parts = vec![json!({"type": "text", "text": "the"}); 10];
+    let chat = json!({"model": "q", "messages": [{"role": "user", "content": parts}]});
+    let body = json!({"chat": chat, "candidates": [engine]}).to_string();
+
+    let (_, answer) = curl(&format!("{server}{path}"), &["--data-binary", &body]);
+    answer.parse().expect("JSON")
+}
+
+fn ready_standalone(engine: &str) -> Running {
+    let standalone = Running::start(&[&["--endpoint", engine], &FREE[..4]].concat());
+    ready(&standalone.http);
+    standalone
+}
+
+#[test]
+fn every_process_renders_for_each_engine_as_a_standalone_does_from_its_first_answer() {
+    let root = recordings().join("model");
+    let engines = [
+        engine("vllm", "0.32.0", &root),
+        engine("sglang", "1.0.1", &root),
+    ];
+    let lengths = engines.each_ref().map(|engine| {
+        let first = ask(&ready_standalone(engine).http, "/v1/pick", engine);
+        assert_eq!(first["mode"], "tracking", "{first}");
+        first["prompt_tokens"].clone()
+    });
+    assert_ne!(lengths[0], lengths[1]);
+
+    let store = Cluster::of(vec![free_port()], &[]);
+    let scorers = [(); 2].map(|()| store.scorer(&[]));
+    let addresses = scorers
+        .each_ref()
+        .map(|scorer| scorer.at("grpc").replace("http://", ""));
+
+    let mut args = vec!["gateway", "--listen", ANY_PORT, "--http", ANY_PORT];
+    for (scorer, engine) in addresses.iter().zip(&engines) {
+        args.extend(["--scorer", scorer, "--endpoint", engine]);
+    }
+    let gateways = [(); 2].map(|()| Role::start(&args));
+
+    for (roles, path) in [(&scorers, "/v1/score"), (&gateways, "/v1/pick")] {
+        for role in roles {
+            let length_at =
+                |engine: &String| ask(&role.at("http"), path, engine)["prompt_tokens"].take();
+            wait_for(&format!("lengths {lengths:?} from {path}"), || {
+                (engines.each_ref().map(length_at) == lengths).then_some(())
+            });
+        }
+    }
+}
+
+#[test]
+fn a_broken_tokenizer_is_a_finding_of_a_ready_standalone() {
+    let root = tempfile::tempdir().expect("a folder");
+    std::fs::write(root.path().join("tokenizer.json"), "{").expect("written");
+    let standalone = ready_standalone(&engine("vllm", "0.32.0", root.path()));
+
+    let doctor = run(&[
+        "doctor",
+        "--server",
+        &standalone.grpc,
+        "--http",
+        &standalone.http,
+    ]);
+    let findings = text(&doctor.stdout);
+    assert!(findings.contains("tokenizer.json"), "{findings}");
+}
