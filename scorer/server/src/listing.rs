@@ -12,7 +12,7 @@ use proto_api::v1::{
 };
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::{Publisher, Trust};
-use scorer_prompt::{LibraryError, LoadError, Model, with_causes};
+use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
 use serde::Deserialize;
 
 use crate::engines::Rendering;
@@ -320,6 +320,7 @@ fn model_info(
 fn has_unusable_files(scoring: &Scoring, name: &str) -> bool {
     match scoring.library().known(name) {
         Some(Err(LibraryError::Load(error))) => !matches!(*error, LoadError::Missing { .. }),
+        Some(Err(LibraryError::Hub(error))) => matches!(*error, HubError::Transfer { .. }),
         Some(_) => false,
         None => scoring.library().stall(name).is_some(),
     }

@@ -106,7 +106,8 @@ impl<'a> CachedPrefixes<'a> {
     }
 
     pub(super) fn keys_to_remember(&self, placement: Placement) -> Option<SentKeys> {
-        self.keys(placement)?.to_remember()
+        let keys = self.keys(placement).and_then(PromptKeys::to_remember);
+        keys.or_else(|| self.prompt.is_exact().then(SentKeys::default))
     }
 
     /// The cached tokens by the index alone.
@@ -181,8 +182,12 @@ impl<'a> CachedPrefixes<'a> {
             .tokens_at(placement.engine)
             .checked_div(list.block_size)?;
         let announced_blocks = holdings.of(placement).map_or(0, |row| {
+            let on_gpu = row
+                .by_medium
+                .map_or(row.reusable_tokens, |tokens| tokens.gpu);
+            let offloaded = row.reusable_tokens.saturating_sub(on_gpu);
             row.matched_blocks
-                .saturating_sub(row.speculative_tokens / list.block_size)
+                .saturating_sub(row.speculative_tokens.saturating_add(offloaded) / list.block_size)
         });
 
         Some(PromptKeys {

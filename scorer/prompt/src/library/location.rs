@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
 use crate::engine::Engine;
 use crate::hub::HubModel;
-use crate::model::ServingSettings;
+use crate::model::{CONFIG_FILE, ServingSettings, TOKENIZER_FILE};
 
 /// Beyond this many names, the descriptions of models that have no slot in the library are dropped.
 const DESCRIBED_MAX: usize = 16_384;
@@ -79,7 +79,9 @@ impl ModelLibrary {
     }
 
     fn find_root(&self, root: &str) -> Option<ModelLocation> {
-        if Path::new(root).is_dir() {
+        // The engine's path may be an unrelated directory on this machine.
+        let has = |file| Path::new(root).join(file).exists();
+        if has(TOKENIZER_FILE) || has(CONFIG_FILE) {
             return Some(ModelLocation::Directory(root.into()));
         }
         let model = HubModel::named(root).ok()?;

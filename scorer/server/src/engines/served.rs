@@ -48,11 +48,20 @@ impl ServedModels {
             }
         }
 
-        let with_rules = |engine: &Arc<EngineDescription>| {
-            let rules = rules_of(engine.kind, engine.version.as_deref())?;
-            Some((engine.location.address, rules))
-        };
         for (name, base) in &mut served.bases {
+            // Until an engine has told its version, it is taken to be like the others of its kind.
+            let version_of = |kind| {
+                let mut of_kind = base.engines.iter().filter(|engine| engine.kind == kind);
+                of_kind.find_map(|engine| engine.version.as_deref())
+            };
+            let with_rules = |engine: &Arc<EngineDescription>| {
+                let version = engine
+                    .version
+                    .as_deref()
+                    .or_else(|| version_of(engine.kind));
+                Some((engine.location.address, rules_of(engine.kind, version)?))
+            };
+
             let engines = base.engines.iter().filter_map(with_rules).collect();
             base.renderings = Arc::new(Renderings::new(engines, library.configured_engine(name)));
             served.is_mixed |= base.renderings.are_several();

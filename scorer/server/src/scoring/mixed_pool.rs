@@ -7,6 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::take;
 
 use hashbrown::HashSet;
@@ -17,7 +18,7 @@ use serde::Deserialize;
 
 use super::answer::sort_and_limit;
 use super::keys::KeyPlan;
-use super::{CandidateSet, Directories, Outcome, ScoreError, Scoring, Target, View, Warnings};
+use super::{CandidateSet, Directories, Outcome, Row, ScoreError, Scoring, Target, View, Warnings};
 use crate::engines::Rendering;
 use crate::tokenize::Prepared;
 
@@ -25,8 +26,8 @@ use crate::tokenize::Prepared;
 const SHORT_REST_TOKENS: usize = 4096;
 
 impl Scoring {
-    /// The renderings of the engines that a query is about. Empty if all engines of its model make
-    /// the same tokens of the input.
+    /// The renderings of the engines that a query is about. Empty if its model has only one, or
+    /// the input needs none.
     pub(crate) fn renderings_for(&self, query: &ScoreQuery, input: &Input) -> Vec<Rendering> {
         let is_rendered = query.estimation.is_none() && input.text_bytes().is_some();
         if !is_rendered || !self.engines.are_mixed() {
@@ -130,8 +131,8 @@ pub(crate) fn block_sizes(
 
 /// Makes one outcome of the results of all renderings.
 ///
-/// A rendering without tokens becomes a warning. A query with a fallback fails instead, so that all
-/// its engines are compared by text.
+/// A rendering without tokens becomes a warning. If it is the most common one, a query with a
+/// fallback fails instead, so that its engines are compared by text.
 pub(crate) fn merge_renderings<'a>(
     query: &ScoreQuery,
     results: impl Iterator<Item = (&'a Rendering, Result<Outcome, ScoreError>)>,
@@ -144,7 +145,8 @@ pub(crate) fn merge_renderings<'a>(
             Ok(outcome) => outcomes.push((rendering, outcome)),
             Err(error) => {
                 let failure = Failure::from(&error);
-                if query.fallback.is_some() || failure.retryable() {
+                let is_most_common = outcomes.is_empty();
+                if (query.fallback.is_some() && is_most_common) || failure.retryable() {
                     return Err(error);
                 }
                 let rules = rendering.rules;
@@ -290,19 +292,36 @@ fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
     }
 }
 
-/// Each rendering has brought as many best holders as were asked for. The rows must be sorted.
+/// Each rendering has brought as many best holders as were asked for. Ties go to named candidates, and
+/// then by the query's seed, as within one rendering.
 fn keep_best_holders(Outcome { rows, answer }: &mut Outcome, query: &ScoreQuery) {
     let candidates = CandidateSet::new(&query.candidates);
+    let is_named = |row: &Row| candidates.matching(&row.publisher).next().is_some();
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let tie = |row: &Row| {
+        (
+            !is_named(row),
+            hasher.hash_one((query.seed, &row.publisher.endpoint)),
+        )
+    };
+
+    let mut ranked: Vec<_> = rows.iter().map(|row| (row, tie(row))).collect();
+    ranked.sort_by(|(one, one_tie), (other, other_tie)| {
+        other
+            .score
+            .total_cmp(&one.score)
+            .then(one_tie.cmp(other_tie))
+    });
+
     let mut best = HashSet::new();
+    for (row, _) in ranked {
+        if best.len() < query.best_holders {
+            best.insert(row.publisher.endpoint.clone());
+        }
+    }
 
     rows.retain(|row| {
-        let endpoint = &row.publisher.endpoint;
-        if best.len() < query.best_holders {
-            best.insert(endpoint.clone());
-        }
-
-        let is_kept =
-            best.contains(endpoint) || candidates.matching(&row.publisher).next().is_some();
+        let is_kept = best.contains(&row.publisher.endpoint) || is_named(row);
         if !is_kept {
             answer.unlisted_blocks = answer.unlisted_blocks.max(Some(row.held.matched));
         }

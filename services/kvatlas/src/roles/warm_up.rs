@@ -47,7 +47,7 @@ impl WarmUp {
 
         if let Some(tokenizers) = self.tokenizers {
             self.gate
-                .not_ready("the tokenizers of their models are loading");
+                .not_ready("the tokenizers of the engines' models are loading");
             tokenizers.load().await;
         }
 

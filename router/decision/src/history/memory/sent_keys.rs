@@ -24,12 +24,13 @@ pub(crate) struct PromptKeys<'a> {
     pub(crate) list: &'a v1::RouteKeys,
     /// The whole blocks of the prompt, with or without a key.
     pub(crate) blocks: usize,
-    /// The leading blocks that the engine's events have announced.
+    /// The leading blocks that the engine's events have announced on its GPU.
     pub(crate) announced_blocks: usize,
 }
 
-/// A sent prompt's keys, from the last one that the engine had announced.
-#[derive(Debug)]
+/// A sent prompt's keys, from the last one that the engine had announced. Empty if the engine's
+/// block size was not known yet.
+#[derive(Debug, Default)]
 pub(crate) struct SentKeys {
     block_size: u32,
     first_block: usize,
@@ -57,7 +58,7 @@ struct RecentPrompt {
     number: u64,
     /// The hash of the shortest prefix of its text.
     text_hash: u64,
-    /// `None` if no scorer has told them.
+    /// `None` if no scorer has tokenised the prompt.
     keys: Option<SentKeys>,
     /// `None` while the prompt is pending.
     expires_at: Option<Instant>,
@@ -169,10 +170,11 @@ impl RecentPrompt {
     /// 0 where the index knows as much. `None` if the keys cannot tell.
     fn shared_blocks(&self, prompt: PromptKeys<'_>) -> Option<usize> {
         let is_computed = self.expires_at.is_some();
-        let is_comparable = |sent: &&SentKeys| sent.block_size == prompt.list.block_size;
-        let Some(sent) = self.keys.as_ref().filter(is_comparable) else {
+        let sent = self.keys.as_ref()?;
+        if sent.block_size != prompt.list.block_size {
+            // The engine's first events have come since, and they are this prompt's.
             return is_computed.then_some(0);
-        };
+        }
 
         // A key stands for all blocks up to its own.
         let own = prompt.list.keys.get(sent.first_block..).unwrap_or_default();

@@ -232,4 +232,19 @@ async fn without_a_tokenizer_one_engine_of_each_rendering_is_asked() {
         .await
         .unwrap();
     assert!(by_text.no_tokens.is_some());
+
+    // A rare version takes no exact match from the others.
+    let second = Engine::start("vllm 0.35.0", true, &tokens(1, 33), Value::Null).await;
+    world
+        .scorer
+        .scoring()
+        .describe(&pool(&[&vllm, &second, &too_old]));
+    let answer = world
+        .score(ScoreQuery {
+            fallback,
+            ..query()
+        })
+        .await
+        .unwrap();
+    assert_eq!(row(&answer, &vllm).reusable_tokens, 32);
 }
