@@ -233,7 +233,7 @@ async fn a_request_that_may_not_be_held_is_refused_and_ages_between_its_tries() 
             sleep(Duration::from_secs(100)).await;
         }
     };
-    while_crowded(&pickers, retrying).await;
+    Box::pin(while_crowded(&pickers, retrying)).await;
     assert_eq!(began.elapsed().as_secs(), 500);
 }
 

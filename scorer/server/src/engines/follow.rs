@@ -126,35 +126,37 @@ async fn end_outdated_findings(scoring: &Scoring) {
 }
 
 async fn log_missing_tokenizers(scoring: &Scoring) {
-    let library = scoring.library();
     let mut logged = HashSet::new();
-
     loop {
         sleep(TICK).await;
 
-        // Between a model's description and the start of its load, it would seem to be missing.
-        let _described = scoring.engines().described.lock();
-        let served = scoring.engines().served();
-        let configured = scoring.catalog().models().map(|model| model.name.as_str());
-        let mut missing = HashSet::new();
-
-        for model in served.bases().map(|(name, _)| name).chain(configured) {
-            let stall = library.stall(model);
-            let is_absent = served.find(model).is_some()
-                && !library.is_loading(model)
-                && library.loaded(model).is_none();
-            if (is_absent || stall.is_some())
-                && missing.insert(model.to_owned())
-                && !logged.contains(model)
-            {
-                tracing::warn!(
-                    model,
-                    reason = stall.map(tracing::field::display),
-                    "no tokenizer: prompts are compared as text; \
-                     --model {model}=DIRECTORY or --model {model}=HUB_NAME makes it exact"
-                );
-            }
+        let missing = models_without_tokenizer(scoring);
+        for model in missing.difference(&logged) {
+            tracing::warn!(
+                model,
+                reason = scoring.library().stall(model).map(tracing::field::display),
+                "no tokenizer: prompts are compared as text; \
+                 --model {model}=DIRECTORY or --model {model}=HUB_NAME makes it exact"
+            );
         }
         logged = missing;
     }
+}
+
+/// The engines' models that have none, and all models whose load has stalled.
+fn models_without_tokenizer(scoring: &Scoring) -> HashSet<String> {
+    // Between a model's description and the start of its load, it would seem to have none.
+    let _described = scoring.engines().described.lock();
+
+    let library = scoring.library();
+    let served = scoring.engines().served();
+    let listed = || served.bases().map(|(name, _)| name);
+    let configured = scoring.catalog().models().map(|model| model.name.as_str());
+
+    let absent =
+        listed().filter(|name| !library.is_loading(name) && library.loaded(name).is_none());
+    let stalled = listed()
+        .chain(configured)
+        .filter(|name| library.stall(name).is_some());
+    absent.chain(stalled).map(str::to_owned).collect()
 }
