@@ -60,6 +60,9 @@ struct Args {
     /// Serves the routes that pause an engine and put it to sleep; needs `--like v0.32`.
     #[arg(long)]
     development: bool,
+    /// `/metrics` has no series, as with vLLM's flag.
+    #[arg(long)]
+    disable_log_stats: bool,
     /// Messages have an empty topic.
     #[arg(long)]
     no_topic: bool,
@@ -70,7 +73,7 @@ struct Args {
     #[arg(long)]
     lora: Vec<String>,
     /// The model's `tokenizer.json`, for the token ids that a scorer counts. Without
-    /// it, every four bytes of text are a token.
+    /// it, every four bytes of text are a token. Chats get the template in its folder, or else ChatML.
     #[arg(long)]
     tokenizer: Option<PathBuf>,
     /// Which vLLM they are like: hashes, events, order of eviction.
@@ -162,6 +165,7 @@ impl Args {
                 apart: self.apart(listen, u16::try_from(number)?)?,
                 ranks: self.ranks,
                 development: self.development,
+                logs_stats: !self.disable_log_stats,
                 has_topic: !self.no_topic,
                 tokenizer: Arc::clone(&tokenizer),
                 speed: self.speed,

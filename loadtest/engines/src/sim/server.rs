@@ -4,6 +4,7 @@ mod adapters;
 mod answer;
 mod apart;
 mod body;
+mod chat;
 mod clock;
 mod development;
 mod driver;
@@ -15,6 +16,7 @@ mod render;
 mod responses;
 mod routes;
 mod shared;
+mod template;
 mod tiers;
 mod tokens;
 
@@ -59,6 +61,8 @@ pub struct SimConfig {
     pub ranks: u16,
     /// `VLLM_SERVER_DEV_MODE`: the routes that pause the engine and put it to sleep.
     pub development: bool,
+    /// Otherwise `/metrics` is empty.
+    pub logs_stats: bool,
     pub tokenizer: Arc<Tokenizer>,
     /// How much faster than the calibration time passes; 0: nothing is waited for.
     pub speed: f64,
@@ -92,6 +96,7 @@ impl Default for SimConfig {
             apart: None,
             ranks: 1,
             development: false,
+            logs_stats: true,
             tokenizer: Arc::new(Tokenizer::plain()),
             speed: 1.0,
             events: None,

@@ -122,9 +122,10 @@ async fn read(
     let tokenizer = Arc::clone(&shared.config.tokenizer);
     let limit = shared.config.body_bytes as u64;
     let read = tokio::task::spawn_blocking(move || {
+        let template = &tokenizer.template;
         let (params, prompt) = match coding {
-            Some(coding) => body::read(api, &body::decompress(&coding, &body, limit)?)?,
-            None => body::read(api, &body)?,
+            Some(coding) => body::read(api, &body::decompress(&coding, &body, limit)?, template)?,
+            None => body::read(api, &body, template)?,
         };
         let ids = match prompt {
             Prompt::TokenIds(ids) => ids,

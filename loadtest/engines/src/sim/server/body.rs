@@ -1,13 +1,12 @@
 //! Request bodies, read as vLLM reads them.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _};
 use serde_json::Value;
 
+use super::template::ChatTemplate;
 use super::{messages, responses};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,42 +61,8 @@ pub(crate) struct StreamOptions {
 }
 
 #[derive(Deserialize)]
-struct ChatBody {
-    #[serde(flatten)]
-    params: Params,
-    messages: Vec<Message>,
-    add_generation_prompt: Option<bool>,
-}
-
-#[derive(Deserialize)]
 struct CompletionBody {
-    #[serde(flatten)]
-    params: Params,
     prompt: CompletionPrompt,
-}
-
-#[derive(Deserialize)]
-struct MessagesBody {
-    #[serde(flatten)]
-    params: Params,
-    #[serde(default)]
-    system: Value,
-    messages: Vec<Value>,
-}
-
-#[derive(Deserialize)]
-struct ResponsesBody {
-    #[serde(flatten)]
-    params: Params,
-    instructions: Option<String>,
-    input: Value,
-}
-
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
-pub(super) struct Message {
-    pub(super) role: String,
-    #[serde(default, deserialize_with = "content")]
-    pub(super) content: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -125,28 +90,15 @@ fn parsed<'b, B: Deserialize<'b>>(body: &'b [u8]) -> Result<B> {
     serde_json::from_slice(body).context("body")
 }
 
-pub(crate) fn read(api: Api, body: &[u8]) -> Result<(Params, Prompt)> {
-    let (params, prompt) = match api {
-        Api::Chat => {
-            let body: ChatBody = parsed(body)?;
-            let prompt = render(body.messages, body.add_generation_prompt.unwrap_or(true))?;
-            (body.params, prompt)
-        }
-        Api::Completion => {
-            let body: CompletionBody = parsed(body)?;
-            (body.params, single_prompt(body.prompt)?)
-        }
-        Api::Messages => {
-            let body: MessagesBody = parsed(body)?;
-            let chat = messages::chat(&body.system, &body.messages);
-            (body.params, render(chat, true)?)
-        }
-        Api::Responses => {
-            let body: ResponsesBody = parsed(body)?;
-            let chat = responses::chat(body.instructions, &body.input);
-            (body.params, render(chat, true)?)
-        }
+pub(super) fn read(api: Api, body: &[u8], template: &ChatTemplate) -> Result<(Params, Prompt)> {
+    let params: Params = parsed(body)?;
+    let prompt = match api {
+        Api::Chat => Prompt::Text(template.render(parsed(body)?)?),
+        Api::Completion => single_prompt(parsed::<CompletionBody>(body)?.prompt)?,
+        Api::Messages => Prompt::Text(template.render(messages::chat(parsed(body)?))?),
+        Api::Responses => Prompt::Text(template.render(responses::chat(parsed(body)?))?),
     };
+
     ensure!(
         params.n.is_none_or(|n| n == 1),
         "n: must be 1; a simulated engine gives one reply"
@@ -158,34 +110,6 @@ pub(crate) fn read(api: Api, body: &[u8]) -> Result<(Params, Prompt)> {
     Ok((params, prompt))
 }
 
-/// Applies ChatML, the template of the test models. It has no role `developer`: if one occurs, vLLM
-/// merges all developer and system messages into one system message.
-fn render(mut messages: Vec<Message>, generation_prompt: bool) -> Result<Prompt> {
-    if messages.is_empty() {
-        bail!("messages: is empty; give at least one message");
-    }
-    if messages.iter().any(|message| message.role == "developer") {
-        let is_system = |message: &mut Message| ["developer", "system"].contains(&&*message.role);
-        let texts = messages
-            .extract_if(.., is_system)
-            .filter_map(|of| of.content);
-        let system = Message {
-            role: "system".to_owned(),
-            content: Some(texts.collect::<Vec<_>>().join("\n\n")),
-        };
-        messages.insert(0, system);
-    }
-    let mut text = String::new();
-    for Message { role, content } in &messages {
-        let content = content.as_deref().unwrap_or_default();
-        text.extend(["<|im_start|>", role, "\n", content, "<|im_end|>\n"]);
-    }
-    if generation_prompt {
-        text.push_str("<|im_start|>assistant\n");
-    }
-    Ok(Prompt::Text(text))
-}
-
 fn single_prompt(prompt: CompletionPrompt) -> Result<Prompt> {
     Ok(match prompt {
         CompletionPrompt::Text(text) => Prompt::Text(text),
@@ -194,39 +118,4 @@ fn single_prompt(prompt: CompletionPrompt) -> Result<Prompt> {
         CompletionPrompt::Lists(mut lists) if lists.len() == 1 => Prompt::TokenIds(lists.remove(0)),
         _ => bail!("prompt: holds several prompts; send one"),
     })
-}
-
-fn content<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    let content = Value::deserialize(deserializer)?;
-    text(&content).map_err(D::Error::custom)
-}
-
-/// The text of a message's content, with a line per part. An image becomes a line with its hash,
-/// and images come first.
-pub(super) fn text(content: &Value) -> Result<Option<String>, String> {
-    let parts = match content {
-        Value::Null => return Ok(None),
-        Value::String(text) => return Ok(Some(text.clone())),
-        Value::Array(parts) => parts,
-        _ => return Err("expected a text or a list of parts".to_owned()),
-    };
-    let (mut lines, mut texts) = (Vec::new(), Vec::new());
-    for part in parts {
-        match part["type"].as_str() {
-            Some("text" | "input_text" | "output_text") => {
-                texts.push(part["text"].as_str().unwrap_or_default().to_owned());
-            }
-            Some("image" | "image_url" | "input_image") => {
-                let mut hasher = DefaultHasher::new();
-                // Not the whole part: its `cache_control` varies between requests.
-                for of in [&part["source"], &part["image_url"]] {
-                    of.to_string().hash(&mut hasher);
-                }
-                lines.push(format!("picture {:016x}", hasher.finish()));
-            }
-            kind => return Err(format!("a part of type {kind:?} cannot be read")),
-        }
-    }
-    lines.extend(texts);
-    Ok(Some(lines.join("\n")))
 }

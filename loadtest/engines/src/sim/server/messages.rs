@@ -1,17 +1,27 @@
 //! Anthropic's Messages API, as vLLM has it: bodies become chats.
 
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
-use super::body::{Message, text};
+use super::chat::{Chat, Message, text};
 use super::ongoing::Ongoing;
 
 /// Claude Code's billing line differs between requests, so vLLM drops it.
 const BILLING: &str = "x-anthropic-billing-header";
 
-/// Converts a body to a chat. The simulated template renders neither tool calls nor thinking.
-pub(super) fn chat(system: &Value, turns: &[Value]) -> Vec<Message> {
-    let mut chat = Vec::new();
-    let system = match system {
+#[derive(Deserialize)]
+pub(super) struct MessagesBody {
+    #[serde(default)]
+    system: Value,
+    messages: Vec<Value>,
+    tools: Option<Vec<Value>>,
+    #[serde(default)]
+    thinking: Value,
+    chat_template_kwargs: Option<Map<String, Value>>,
+}
+
+pub(super) fn chat(body: MessagesBody) -> Chat {
+    let system = match &body.system {
         Value::Array(blocks) => blocks
             .iter()
             .filter_map(|block| block["text"].as_str())
@@ -20,38 +30,63 @@ pub(super) fn chat(system: &Value, turns: &[Value]) -> Vec<Message> {
     };
     let system = system.into_iter().filter(|text| !text.starts_with(BILLING));
     let system: String = system.collect();
+
+    let mut messages = Vec::new();
     if !system.is_empty() {
-        chat.push(message("system", Some(system)));
+        messages.push(Message::new("system", Some(system)));
     }
-    for turn in turns {
-        let role = turn["role"].as_str().unwrap_or_default();
-        let Some(blocks) = turn["content"].as_array() else {
-            chat.push(message(role, text(&turn["content"]).unwrap_or_default()));
-            continue;
-        };
-        let mut parts = Vec::new();
-        for block in blocks {
-            match block["type"].as_str() {
-                Some("tool_result") => {
-                    let result = text(&block["content"]).unwrap_or_default();
-                    chat.push(message("tool", result));
-                }
-                Some("text" | "image") => parts.push(block.clone()),
-                _ => {}
-            }
-        }
-        let parts = (!parts.is_empty()).then_some(Value::Array(parts));
-        if role == "assistant" || parts.is_some() {
-            let content = parts.and_then(|parts| text(&parts).ok().flatten());
-            chat.push(message(role, content));
-        }
+    for turn in &body.messages {
+        add_turn(&mut messages, turn);
     }
-    chat
+
+    let tool = |tool: &Value| {
+        json!({"function": {
+            "name": tool["name"], "description": tool["description"],
+            "parameters": tool["input_schema"], "strict": tool["strict"],
+        }})
+    };
+    Chat {
+        messages,
+        tools: body.tools.map(|tools| tools.iter().map(tool).collect()),
+        chat_template_kwargs: body.chat_template_kwargs,
+        reasoning_effort: (body.thinking["type"] == "disabled").then(|| "none".to_owned()),
+        add_generation_prompt: None,
+    }
 }
 
-fn message(role: &str, content: Option<String>) -> Message {
-    let role = role.to_owned();
-    Message { role, content }
+/// The results of tools become messages of their own, before the rest of the turn.
+fn add_turn(messages: &mut Vec<Message>, turn: &Value) {
+    let role = turn["role"].as_str().unwrap_or_default();
+    let Some(blocks) = turn["content"].as_array() else {
+        messages.push(Message::new(
+            role,
+            text(&turn["content"]).unwrap_or_default(),
+        ));
+        return;
+    };
+
+    let mut message = Message::new(role, None);
+    let mut parts = Vec::new();
+    for block in blocks {
+        match block["type"].as_str() {
+            Some("tool_result") => messages.push(Message::tool_result(
+                &block["tool_use_id"],
+                &block["content"],
+            )),
+            Some("tool_use") => message.add_call(&block["id"], &block["name"], &block["input"]),
+            Some("thinking") => message
+                .reasoning
+                .get_or_insert_default()
+                .extend(block["thinking"].as_str()),
+            Some("text" | "image") => parts.push(block.clone()),
+            _ => {}
+        }
+    }
+
+    if role == "assistant" || !parts.is_empty() {
+        message.content = text(&Value::Array(parts)).unwrap_or_default();
+        messages.push(message);
+    }
 }
 
 pub(super) fn whole(ongoing: &Ongoing) -> Value {

@@ -1,48 +1,81 @@
 //! OpenAI's Responses API, as vLLM has it: bodies become chats.
 
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
-use super::body::{Message, text};
+use super::chat::{Chat, Message, text};
 use super::ongoing::Ongoing;
 use crate::unix_time;
 
-/// Converts a body to a chat. The simulated template renders neither tool calls nor reasoning, but
-/// both belong to an assistant message.
-pub(super) fn chat(instructions: Option<String>, input: &Value) -> Vec<Message> {
-    let mut chat = Vec::new();
-    let mut push = |role: &str, content: Option<String>| {
-        // An assistant's reasoning, text and tool calls are one message. A second text starts
-        // another.
-        if role == "assistant"
-            && let Some(last) = chat
-                .last_mut()
-                .filter(|last: &&mut Message| last.role == role)
-            && (last.content.is_none() || content.is_none())
-        {
-            last.content = last.content.take().or(content);
-            return;
-        }
-        let role = role.to_owned();
-        chat.push(Message { role, content });
-    };
-    if let Some(instructions) = instructions {
-        push("system", Some(instructions));
+#[derive(Deserialize)]
+pub(super) struct ResponsesBody {
+    instructions: Option<String>,
+    input: Value,
+    tools: Option<Vec<Value>>,
+    #[serde(default)]
+    reasoning: Value,
+    chat_template_kwargs: Option<Map<String, Value>>,
+}
+
+pub(super) fn chat(body: ResponsesBody) -> Chat {
+    let mut messages = Vec::new();
+    if body.instructions.is_some() {
+        messages.push(Message::new("system", body.instructions));
     }
-    let Some(items) = input.as_array() else {
-        push("user", text(input).unwrap_or_default());
-        return chat;
-    };
-    for item in items {
-        match item["type"].as_str() {
-            Some("reasoning" | "function_call") => push("assistant", None),
-            Some("function_call_output") => push("tool", text(&item["output"]).unwrap_or_default()),
-            _ => {
-                let role = item["role"].as_str().unwrap_or_default();
-                push(role, text(&item["content"]).unwrap_or_default());
-            }
+    if let Some(items) = body.input.as_array() {
+        for item in items {
+            add_item(&mut messages, item);
         }
+    } else {
+        messages.push(Message::new("user", text(&body.input).unwrap_or_default()));
     }
-    chat
+
+    let functions = body
+        .tools
+        .iter()
+        .flatten()
+        .filter(|tool| tool["type"] == "function");
+    let tools: Vec<_> = functions.map(|tool| json!({"function": tool})).collect();
+    Chat {
+        messages,
+        tools: (!tools.is_empty()).then_some(tools),
+        chat_template_kwargs: body.chat_template_kwargs,
+        reasoning_effort: body.reasoning["effort"].as_str().map(str::to_owned),
+        add_generation_prompt: None,
+    }
+}
+
+/// An assistant's reasoning, text and tool calls are one message. A second text starts another.
+fn add_item(messages: &mut Vec<Message>, item: &Value) {
+    let mut open_answer = |has_text: bool| {
+        let is_open =
+            |last: &mut Message| last.role == "assistant" && !(has_text && last.content.is_some());
+        messages
+            .pop_if(is_open)
+            .unwrap_or_else(|| Message::new("assistant", None))
+    };
+    let content = || text(&item["content"]).unwrap_or_default();
+
+    let message = match (item["type"].as_str(), item["role"].as_str()) {
+        (Some("reasoning"), _) => Message {
+            reasoning: item["content"][0]["text"].as_str().map(str::to_owned),
+            ..open_answer(false)
+        },
+        (Some("function_call"), _) => {
+            let mut answer = open_answer(false);
+            answer.add_call(&item["call_id"], &item["name"], &item["arguments"]);
+            answer
+        }
+        (Some("function_call_output"), _) => {
+            Message::tool_result(&item["call_id"], &item["output"])
+        }
+        (_, Some("assistant")) => Message {
+            content: content(),
+            ..open_answer(true)
+        },
+        (_, role) => Message::new(role.unwrap_or_default(), content()),
+    };
+    messages.push(message);
 }
 
 pub(super) fn whole(ongoing: &Ongoing) -> Value {

@@ -185,7 +185,8 @@ async fn reset_prefix_cache(State(shared): Engine) -> Response {
 async fn exposition(State(shared): Engine) -> Response {
     let content_type = "text/plain; version=0.0.4; charset=utf-8";
     let headers = [(header::CONTENT_TYPE, content_type)];
-    (headers, metrics::render(&shared)).into_response()
+    let page = shared.config.logs_stats.then(|| metrics::render(&shared));
+    (headers, page.unwrap_or_default()).into_response()
 }
 
 async fn faults(State(shared): Engine) -> Response {

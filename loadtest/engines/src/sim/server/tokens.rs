@@ -12,11 +12,13 @@ use tokenizers::pipeline::{EncodeOptions, PipelineToken, PipelineTokenizer};
 
 use super::SimConfig;
 use super::body::Params;
+use super::template::ChatTemplate;
 
 /// The size of the replies' vocabulary.
 const WORDS: usize = 64;
 
 pub struct Tokenizer {
+    pub(super) template: ChatTemplate,
     model: Option<PipelineTokenizer>,
     /// The replies' vocabulary. Never empty.
     words: Vec<Word>,
@@ -32,7 +34,7 @@ struct Word {
 }
 
 impl Tokenizer {
-    /// Reads a `tokenizer.json`.
+    /// Reads a `tokenizer.json`, and the chat template in its folder.
     ///
     /// Replies are made of words that are one token each wherever they stand, so
     /// that a conversation's next prompt has the very tokens that were generated.
@@ -53,7 +55,10 @@ impl Tokenizer {
             .iter()
             .find_map(|token| model.get_added_vocabulary().token_to_id(token));
         let text = Arc::from("");
+        let template = ChatTemplate::of_model(&path.with_file_name(""))
+            .with_context(|| format!("read the chat template beside {}", path.display()))?;
         Ok(Self {
+            template,
             model: Some(model),
             words,
             end: end.map(|id| Word { id, text }),
@@ -69,6 +74,7 @@ impl Tokenizer {
             text: text(number).into(),
         };
         Self {
+            template: ChatTemplate::chat_ml(),
             model: None,
             words: (0..WORDS).map(word).collect(),
             end: None,
