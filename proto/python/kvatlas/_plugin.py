@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from ._asynchronous import AsyncClient
 from ._client import DEFAULT_URL
@@ -16,6 +17,16 @@ from ._types import PickRequest
 
 _PAUSE_SECONDS = 5
 _QUIET_SECONDS = 60
+# Hosts do not report every request that they drop after routing. A pick that is not sent in this time is withdrawn.
+UNSENT_SECONDS = 5
+
+
+class Signals(NamedTuple):
+    """What KVAtlas receives from an engine."""
+
+    address: str
+    has_metrics: bool
+    has_events: bool
 
 
 class Advisor:
@@ -60,9 +71,32 @@ class Advisor:
             return None
         return picks
 
-    def warn(self, cause: str, text: str) -> None:
+    async def signals(self, addresses: Collection[str]) -> list[Signals]:
+        """Of the engines with these addresses. Empty if KVAtlas does not say."""
+        if self._paused_until:
+            return []
+        client = self._client._client
+
+        def read_pool(timeout: float) -> Any:
+            return client._call("/v1/pool", None, client._deadline(timeout), lambda pool: pool["endpoints"])
+
+        try:
+            pool = await self._client._run(read_pool, None)
+            indexed = await self._client.endpoints()
+        except Error:
+            return []
+
+        # An engine may announce itself without its port.
+        publishers = {each.address for each in indexed if each.trust != "estimated"}
+        return [
+            Signals(address, bool(each.get("load")), address in publishers or address.rpartition(":")[0] in publishers)
+            for each in pool
+            if (address := each["address"]) in addresses
+        ]
+
+    def warn(self, cause: str, text: str, lacking: str = "KVAtlas") -> None:
         """Logs once for each cause, and again only after a minute without it."""
         now = time.monotonic()
         if cause not in self._last_seen or now - self._last_seen[cause] > _QUIET_SECONDS:
-            logging.getLogger("kvatlas").warning("Routing without KVAtlas: %s", text)
+            logging.getLogger("kvatlas").warning("Routing without %s: %s", lacking, text)
         self._last_seen[cause] = now

@@ -1,71 +1,112 @@
 """Routing for LiteLLM: `callbacks: kvatlas.litellm.routing` in the proxy's `litellm_settings`.
 
-It is a deployment filter and not a `CustomRoutingStrategyBase`. A strategy cannot be named in the
-proxy's configuration, and would replace LiteLLM's cooldowns and its own choice.
+It is a prompt caching check, because LiteLLM asks that check after all other callbacks' filters, and takes its
+answer as a preference that regions, tags and context lengths overrule. A `CustomRoutingStrategyBase` cannot be
+named in the proxy's configuration, and would replace LiteLLM's cooldowns and its own choice.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
+import litellm
 from cachetools import TTLCache
-from litellm.integrations.custom_logger import CustomLogger
+from litellm.caching.dual_cache import DualCache
+from litellm.router_utils.pre_call_checks.prompt_caching_deployment_check import PromptCachingDeploymentCheck
 
+from ._litellm_body import api_of, by_text, by_tokens, changed_field, logged_body, predict
+from ._litellm_router import RouterState
 from ._picks import Pick
-from ._plugin import Advisor
+from ._plugin import UNSENT_SECONDS, Advisor
 from ._types import PickRequest
 
 # Not every cancelled call can be noticed. Longer answers show in the engine's own metrics.
 _TTL_SECONDS = 60
+# How long a model's prompts are matched by text after LiteLLM has sent another body than predicted.
+_BY_TEXT_SECONDS = 600
 _TICKET = "kvatlas_ticket"
-_PROMPT_FIELDS = ("tools", "tool_choice", "chat_template_kwargs", "reasoning_effort", "cache_salt", "instructions")
-# A request with one of these may be unable to use a source.
-_SOURCE_FIELDS = ("n", "best_of", "echo", "kv_transfer_params", "prompt_logprobs", "use_beam_search")
-# LiteLLM filters and weighs by these after the plugin, and fails a request if no deployment is left.
+# LiteLLM filters and weighs by these after the plugin.
 _MUST_BE_EQUAL = ("model", "tags", "tag_regex", "weight", "max_input_tokens")
-_MUST_BE_ABSENT = ("rpm", "tpm")
+_MUST_BE_ABSENT = ("rpm", "tpm", "itpm", "otpm")
+_USE_GATEWAY = "remove that, or make `kvatlas gateway` the `api_base` of one deployment"
 
 
-class Routing(CustomLogger):  # type: ignore[misc]
+@dataclass
+class _Attempt:
+    pick: Pick
+    deployment_id: str
+    model: str
+    api: str
+    predicted_body: Mapping[str, Any] | None
+    stop_watching: Callable[[], object] = lambda: None
+
+
+class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
     """Takes `url`, `token_file`, `ca` and `timeout`."""
 
     def __init__(self, *url: Any, **settings: Any) -> None:
-        super().__init__()
+        super().__init__(DualCache())
         self._advisor = Advisor(*url, **settings)
-        # Each pick with the function that stops watching its task.
-        self._picks: TTLCache[str, tuple[Pick, Callable[[], object]]] = TTLCache(100_000, 10 * _TTL_SECONDS)
+        self._picks: TTLCache[str, _Attempt] = TTLCache(100_000, 10 * _TTL_SECONDS)
+        # The deployment of each ticket whose call LiteLLM has not begun.
+        self._unsent: dict[str, str] = {}
+        self._by_text_until: dict[tuple[str, str], float] = {}
+
+    def filters_deployments_for(self, request_kwargs: Any) -> bool:
+        if _builtin_check():
+            text = "LiteLLM's `prompt_caching` chooses instead; remove it from `optional_pre_call_checks`"
+            self._advisor.warn("prompt_caching", text)
+        return True
+
+    async def async_preferred_deployment_id(
+        self, model: str, healthy_deployments: list[Any], messages: Any, request_data: Any
+    ) -> Any:
+        if check := _builtin_check():  # LiteLLM asks only the first of its prompt caching checks.
+            return await check.async_preferred_deployment_id(model, healthy_deployments, messages, request_data)
+        return await self._prefer(model, healthy_deployments, messages, request_data)
 
     async def async_filter_deployments(
         self, model: str, healthy_deployments: list[Any], messages: Any, request_kwargs: Any = None, **_: Any
     ) -> list[Any]:
-        call = request_kwargs or {}
-        engines, request = _engines(healthy_deployments, call), _request(messages, call)
-        if len(engines) < 2 or not request:
-            return healthy_deployments
-        settings = [{**each.get("model_info", {}), **each, **each["litellm_params"]} for each in engines.values()]
-        obstacles = [name for name in _MUST_BE_EQUAL if any(s.get(name) != settings[0].get(name) for s in settings)]
-        obstacles += [name for name in _MUST_BE_ABSENT if any(s.get(name) for s in settings)]
-        if obstacles:
-            self._advisor.warn("unlike", f"LiteLLM chooses among the deployments of {model} by `{obstacles[0]}`")
-            return healthy_deployments
-        picks = await self._advisor.place(settings[0]["model"].partition("/")[2], [request], list(engines))
-        if picks is None:
-            return healthy_deployments
-        if earlier := self._take(call):
-            earlier.cancel()
-        self._keep(call, picks[0])
-        return [engines[picks[0].endpoint.candidate]]
+        """For callers that know no preferences."""
+        preferred = await self._prefer(model, healthy_deployments, messages, request_kwargs)
+        return [each for each in healthy_deployments if each["model_info"]["id"] == preferred] or healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> dict[str, Any] | None:
         """Tells the engine its rank, its prefill endpoint and its source."""
         pick = self._find(kwargs)
+        preferred = self._unsent.pop(pick.ticket, None) if pick else None
+        if pick and preferred and preferred != (kwargs.get("model_info") or {}).get("id", preferred):
+            self._withdraw(pick)
+            text = f"a rule in LiteLLM's `router_settings` has excluded {pick.url}; {_USE_GATEWAY}"
+            self._advisor.warn("overruled", text)
+            return None
         if not pick or not pick.headers:
             return None
         if pick.extra_body:
             kwargs = {**kwargs, "extra_body": {**(kwargs.get("extra_body") or {}), **pick.extra_body}}
         return {**kwargs, "extra_headers": {**(kwargs.get("extra_headers") or {}), **pick.headers}}
+
+    def log_pre_api_call(self, model: str, messages: Any, kwargs: Any) -> None:
+        """Compares the outgoing body with the predicted one. Other callbacks may have changed it."""
+        attempt = self._picks.get(str(_metadata(kwargs.get("litellm_params") or {}).get(_TICKET)))
+        sent = logged_body(kwargs.get("additional_args") or {})
+        if not attempt or not sent:
+            return
+
+        if attempt.predicted_body is None:
+            cause = "LiteLLM makes their bodies only during the call, as for MCP tools or `supported_endpoints`"
+        elif field := changed_field(attempt.predicted_body, sent):
+            self._by_text_until[attempt.model, attempt.api] = time.monotonic() + _BY_TEXT_SECONDS
+            cause = f"a callback, or `litellm_params` that differ among deployments, changed `{field}` after routing"
+        else:
+            return
+        text = f"prompts for {attempt.model} are matched by text, because {cause}; {_USE_GATEWAY}"
+        self._advisor.warn(f"body of {attempt.model}", text, lacking="the engines' events")
 
     async def async_post_call_streaming_iterator_hook(
         self, user_api_key_dict: Any, response: Any, request_data: Any
@@ -100,34 +141,134 @@ class Routing(CustomLogger):  # type: ignore[misc]
         if kwargs.get("completion_start_time") and (pick := self._take(kwargs.get("litellm_params") or {})):
             pick.failed()
 
-    def _keep(self, call: Mapping[str, Any], pick: Pick) -> None:
-        """LiteLLM tells no callback about a call that is cancelled, so its task is watched."""
+    async def _prefer(self, model: str, deployments: list[Any], messages: Any, call: Any) -> str | None:
+        """The id of the deployment that KVAtlas chooses. Never fails the call."""
+        call = dict(call or {})
+        if messages and not call.get("prompt") and not call.get("input"):
+            call.setdefault("messages", messages)
+        try:
+            if earlier := self._take(call):
+                earlier.cancel()
+            return await self._ask(model, deployments, call)
+        except Exception as error:
+            text = f"the plugin has failed with {error!r}; install a version of LiteLLM that docs/schedulers.md names"
+            self._advisor.warn("failed", text)
+            return None
+
+    async def _ask(self, model: str, deployments: list[Any], call: Mapping[str, Any]) -> str | None:
+        api = api_of(call)
+        if not api or call.get("previous_response_id"):  # LiteLLM knows which deployment has it.
+            return None
+        engines = _engines(deployments, call)
+        if engines is None and sum(bool(each["litellm_params"].get("api_base")) for each in deployments) > 1:
+            self._warn_of_unmarked(model, deployments)
+        if not engines or len(engines) < 2:
+            return None
+
+        first = next(iter(engines.values()))
+        router = RouterState(first["model_info"]["id"])
+        if obstacle := "routing_groups" if router.is_priority_group(model) else _obstacle(engines):
+            text = f"LiteLLM chooses among the deployments of {model} by `{obstacle}`; {_USE_GATEWAY}"
+            self._advisor.warn(f"rules of {model}", text)
+            return None
+        if not router.is_known:
+            text = "LiteLLM's router was not found; install a version of LiteLLM that docs/schedulers.md names"
+            self._advisor.warn("router", text, lacking="`max_parallel_requests`")
+
+        body = await asyncio.to_thread(predict, api, call, first, router.default_params)
+        request = self._request(model, api, call, body)
+        served_model = body["model"] if body else first["litellm_params"]["model"].partition("/")[2]
+        pick = await self._place(served_model, request, engines, router)
+        if not pick:
+            return None
+
+        deployment_id: str = engines[pick.endpoint.candidate]["model_info"]["id"]
+        self._keep(call, _Attempt(pick, deployment_id, model, api, body))
+        return deployment_id
+
+    def _warn_of_unmarked(self, model: str, deployments: list[Any]) -> None:
+        """Only where the deployments may be engines, and their operator has not decided."""
+        providers = {each["litellm_params"]["model"].partition("/")[0] for each in deployments}
+        is_excluded = any(each["model_info"].get("kvatlas") is False for each in deployments)
+        if providers & {"hosted_vllm", "openai"} and not is_excluded:
+            text = f"not all deployments of {model} are `hosted_vllm/` with an `api_base`"
+            self._advisor.warn(f"kinds of {model}", f"{text}; set `kvatlas` to true or false in their `model_info`")
+
+    def _request(self, model: str, api: str, call: Mapping[str, Any], body: Mapping[str, Any] | None) -> PickRequest:
+        if body is None:
+            prompt = by_text({**call, **(call.get("extra_body") or {})}, is_chat=False)
+        elif time.monotonic() < self._by_text_until.get((model, api), 0):
+            prompt = by_text(body, is_chat="messages" in body)
+        else:
+            prompt = by_tokens(body)
+        session, call_id = call.get("litellm_session_id"), call.get("litellm_call_id")
+        return {**prompt, "conversation": session, "request_id": call_id, "ttl": _TTL_SECONDS}
+
+    async def _place(
+        self, model: str, request: PickRequest, engines: Mapping[str, Any], router: RouterState
+    ) -> Pick | None:
+        """Leaves out the deployments that LiteLLM would refuse with 429. Other calls may fill one during the pick."""
+
+        def has_room(url: str) -> bool:
+            promised = list(self._unsent.values()).count(engines[url]["model_info"]["id"])
+            return router.has_free_slot(engines[url], promised)
+
+        for _ in engines:
+            candidates = [url for url in engines if has_room(url)]
+            picks = await self._advisor.place(model, [request], candidates) if candidates else None
+            if picks is None:
+                return None
+            if has_room(picks[0].endpoint.candidate):
+                return picks[0]
+            picks.cancel()
+        return None
+
+    def _keep(self, call: Mapping[str, Any], attempt: _Attempt) -> None:
+        """LiteLLM tells no callback about a call that is cancelled or that its router refuses, so it is watched."""
+        pick = attempt.pick
 
         def ended(task: asyncio.Task[Any]) -> None:
-            if task.cancelled():
-                pick.cancel()
+            if task.cancelled() or pick.ticket in self._unsent:
+                self._withdraw(pick)
 
         task = asyncio.current_task()
         assert task
         task.add_done_callback(ended)
+        task.get_loop().call_later(UNSENT_SECONDS, ended, task)
+        attempt.stop_watching = lambda: task.remove_done_callback(ended)
         _metadata(call)[_TICKET] = pick.ticket
-        self._picks[pick.ticket] = pick, lambda: task.remove_done_callback(ended)
+        self._picks[pick.ticket] = attempt
+        self._unsent[pick.ticket] = attempt.deployment_id
 
     def _find(self, call: Mapping[str, Any]) -> Pick | None:
-        kept: tuple[Pick, object] | None = self._picks.get(str(_metadata(call).get(_TICKET)))
-        return kept[0] if kept else None
+        kept: _Attempt | None = self._picks.get(str(_metadata(call).get(_TICKET)))
+        return kept.pick if kept else None
 
     def _take(self, call: Mapping[str, Any]) -> Pick | None:
-        pick = self._find(call)
-        if pick and (kept := self._picks.pop(pick.ticket, None)):
-            kept[1]()
+        if pick := self._find(call):
+            self._forget(pick)
         return pick
 
+    def _withdraw(self, pick: Pick) -> None:
+        self._forget(pick)
+        pick.cancel()
 
-def _engines(deployments: list[Any], call: Mapping[str, Any]) -> dict[str, Any]:
-    """The deployments that this attempt may use, by URL. Empty unless all of them are engines."""
+    def _forget(self, pick: Pick) -> None:
+        self._unsent.pop(pick.ticket, None)
+        if kept := self._picks.pop(pick.ticket, None):
+            kept.stop_watching()
+
+
+def _builtin_check() -> Any:
+    return next((each for each in litellm.callbacks if type(each) is PromptCachingDeploymentCheck), None)
+
+
+def _engines(deployments: list[Any], call: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The deployments that this attempt may use, by URL. None unless all of them are engines."""
     failed = {*(call.get("_excluded_deployment_ids") or ()), *(call.get("_retry_skipped_deployment_ids") or ())}
     usable = [each for each in deployments if each["model_info"]["id"] not in failed]
+    if region := call.get("allowed_model_region"):
+        usable = [each for each in usable if each["litellm_params"].get("region_name") == region]
     orders = {each["litellm_params"].get("order") for each in usable} - {None}
     order = call.get("_target_order", min(orders, default=None))
     engines = {}
@@ -137,29 +278,17 @@ def _engines(deployments: list[Any], call: Mapping[str, Any]) -> dict[str, Any]:
             # `openai/` is also how other companies' services are named, which must not join the pool.
             is_engine = each["model_info"].get("kvatlas", params["model"].startswith("hosted_vllm/"))
             if not is_engine or not params.get("api_base"):
-                return {}
+                return None
             engines[params["api_base"]] = each
     return engines
 
 
-def _request(messages: Any, call: Mapping[str, Any]) -> PickRequest | None:
-    if call.get("previous_response_id"):  # LiteLLM knows which deployment has it.
-        return None
-    given = {**call, **(call.get("extra_body") or {})}
-    body = {name: given[name] for name in _PROMPT_FIELDS + _SOURCE_FIELDS if given.get(name) is not None}
-    session, call_id = call.get("litellm_session_id"), call.get("litellm_call_id")
-    request: PickRequest = {"conversation": session, "request_id": call_id, "ttl": _TTL_SECONDS}
-    if call.get("prompt"):
-        request["completion"] = {**body, "prompt": call["prompt"]}
-    elif messages and call.get("system"):
-        request["messages"] = {**body, "system": call["system"], "messages": messages}
-    elif messages:
-        request["chat"] = {**body, "messages": messages}
-    elif call.get("input") and "litellm_metadata" in call:
-        request["responses"] = {**body, "input": call["input"]}
-    else:
-        return None
-    return request
+def _obstacle(engines: Mapping[str, Any]) -> str | None:
+    """A setting by which LiteLLM chooses among these deployments."""
+    settings = [{**each.get("model_info", {}), **each, **each["litellm_params"]} for each in engines.values()]
+    obstacles = [name for name in _MUST_BE_EQUAL if any(s.get(name) != settings[0].get(name) for s in settings)]
+    obstacles += [name for name in _MUST_BE_ABSENT if any(s.get(name) for s in settings)]
+    return next(iter(obstacles), None)
 
 
 def _metadata(call: Mapping[str, Any]) -> Any:

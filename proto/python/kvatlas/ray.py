@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import SimpleNamespace
+import asyncio
+import time
+from collections import Counter
 from typing import Any
 
+import ray
+from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 from ray.serve._private.request_router import PowerOfTwoChoicesRequestRouter
 
 from ._picks import Pick
-from ._plugin import Advisor
+from ._plugin import UNSENT_SECONDS, Advisor
+from ._ray_body import forward_responses, prompt_of, why_no_body
 from ._types import PickRequest
 
 _TTL_SECONDS = 600
@@ -17,6 +21,14 @@ _TTL_SECONDS = 600
 _UNOBSERVED_TTL_SECONDS = 10
 # Ray passes over a replica that does not tell its queue's length within 0.1 s, and doubles that time with each try.
 _PROBES = 5
+# Another replica loads an adapter once all replicas with that adapter have this many requests more.
+_ADAPTER_SPILL_REQUESTS = 8
+_ROUTE_PREFIX_TTL_SECONDS = 30
+_CONTROLLER_TIMEOUT_SECONDS = 2
+# By this time after its first request, an engine has shown its metrics and events.
+_SIGNALS_SECONDS = 15
+# A shorter prompt may fill no block, and so cause no event.
+_EVENT_TOKENS = 256
 
 
 class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
@@ -28,6 +40,15 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         self._advisor = Advisor(**settings)
         # Calls that one incoming request makes share its internal id.
         self._picks: dict[tuple[Any, str], list[Pick]] = {}
+        self._unsent: set[Pick] = set()
+        # For each replica, the directly streamed requests whose tickets have not expired.
+        self._unobserved: Counter[Any] = Counter()
+        self._being_picked: Counter[str] = Counter()  # By adapter.
+        self._route_prefix: str | None = None
+        self._route_prefix_lookup: asyncio.Task[None] | None = None
+        self._route_prefix_expiry = 0.0
+        self._signals_check: asyncio.Task[None] | None = None
+        forward_responses()
 
     async def choose_replicas(self, candidate_replicas: list[Any], pending_request: Any = None) -> Any:
         replica = await self._ask(candidate_replicas, pending_request) if pending_request else None
@@ -36,8 +57,13 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         return await super().choose_replicas(candidate_replicas, pending_request)
 
     def on_request_routed(self, pending_request: Any, replica_id: Any, result: Any) -> None:
+        self._unsent.discard(getattr(pending_request.routing_context, "kvatlas_pick", None))
         if result is None and (pick := self._take(replica_id, pending_request.metadata.internal_request_id)):
             pick.first_token()
+            self._unobserved[replica_id] += 1
+            asyncio.get_running_loop().call_later(_UNOBSERVED_TTL_SECONDS, self._expire_unobserved, replica_id)
+            if not self._signals_check and pick.prompt_tokens >= _EVENT_TOKENS:
+                self._signals_check = asyncio.create_task(self._check_signals(pick.endpoint.address))
 
     def on_request_completed(self, replica_id: Any, internal_request_id: str) -> None:
         if pick := self._take(replica_id, internal_request_id):
@@ -49,19 +75,28 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
             context.kvatlas_withdraw()
             return None
         request, replicas = _request(pending), self.select_available_replicas(replicas)
-        if request and metadata.multiplexed_model_id:
-            with_adapter = self.apply_multiplex_routing(pending)
-            replicas = [replica for replica in replicas if replica.replica_id in with_adapter]
+        if not request and (cause := why_no_body(pending, replicas)):
+            self._advisor.warn("no body", cause)
         if not request or not replicas:
             return None
-        engines = {_engine(replica): replica for replica in replicas}
+        route_prefix = await self._find_route_prefix() if replicas[0].backend_http_endpoint else ""
+        if route_prefix is None:
+            return None
+        if metadata.multiplexed_model_id:
+            replicas = self._for_adapter(replicas, metadata.multiplexed_model_id)
+        engines = {_engine(replica, route_prefix): replica for replica in replicas}
         if "" in engines:
-            text = "a replica has no HTTP port; turn on direct streaming, or put `kvatlas_endpoint` into its metadata"
+            text = "a replica has no HTTP port; set RAY_SERVE_ENABLE_HA_PROXY=1 and "
+            text += "RAY_SERVE_LLM_ENABLE_DIRECT_STREAMING=1, or put `kvatlas_endpoint` into its metadata"
             self._advisor.warn("unnamed", text)
             return None
         request["ttl"] = _UNOBSERVED_TTL_SECONDS if replicas[0].backend_http_endpoint else _TTL_SECONDS
         context.kvatlas_withdraw = lambda: None
-        picks = await self._advisor.place(metadata.multiplexed_model_id or self._model, [request], list(engines))
+        self._being_picked[metadata.multiplexed_model_id] += 1
+        try:
+            picks = await self._advisor.place(metadata.multiplexed_model_id or self._model, [request], list(engines))
+        finally:
+            self._being_picked -= Counter([metadata.multiplexed_model_id])
         if picks is None:
             return None
         pick, replica = picks[0], engines[picks[0].endpoint.candidate]
@@ -71,14 +106,76 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
             self._take(replica.replica_id, metadata.internal_request_id, pick)
             pick.cancel()
 
-        context.kvatlas_withdraw = withdraw
-        pending.future.add_done_callback(lambda future: withdraw() if future.cancelled() else None)
+        def assigned(future: asyncio.Future[Any]) -> None:
+            if future.cancelled():
+                withdraw()
+            else:  # Ray does not report a selection that its caller drops.
+                future.get_loop().call_later(UNSENT_SECONDS, lambda: withdraw() if pick in self._unsent else None)
+
+        context.kvatlas_withdraw, context.kvatlas_pick = withdraw, pick
+        self._unsent.add(pick)
+        pending.future.add_done_callback(assigned)
         return replica
+
+    def _for_adapter(self, replicas: list[Any], adapter: str) -> list[Any]:
+        """Every replica can load the adapter, so KVAtlas weighs that against the wait at those that have it.
+
+        KVAtlas keeps an adapter at the engines that list it, unless it has seen one of them load it on demand. These
+        engines are therefore left out while they are much busier than another.
+        """
+        load = self._unobserved.copy()
+        for (replica_id, _), picks in self._picks.items():
+            load[replica_id] += len(picks)
+
+        holders = [each for each in replicas if adapter in each.multiplexed_model_ids]
+        others = [each for each in replicas if adapter not in each.multiplexed_model_ids]
+        if not holders or not others:
+            return replicas
+
+        excess = min(load[each.replica_id] for each in holders) - min(load[each.replica_id] for each in others)
+        excess += self._being_picked[adapter] // len(holders)
+        if excess <= 0:
+            return holders
+        return others if excess >= _ADAPTER_SPILL_REQUESTS else replicas
+
+    def _expire_unobserved(self, replica_id: Any) -> None:
+        self._unobserved -= Counter([replica_id])
+
+    async def _find_route_prefix(self) -> str | None:
+        """A replica answers 404 outside its application's prefix. Requests wait only until it is known once."""
+        if not self._route_prefix_lookup or time.monotonic() > self._route_prefix_expiry:
+            self._route_prefix_expiry = time.monotonic() + _ROUTE_PREFIX_TTL_SECONDS
+            self._route_prefix_lookup = asyncio.create_task(self._look_up_route_prefix())
+        if self._route_prefix is None:
+            await asyncio.wait([self._route_prefix_lookup], timeout=_CONTROLLER_TIMEOUT_SECONDS)
+        return self._route_prefix
+
+    async def _look_up_route_prefix(self) -> None:
+        try:
+            controller = await asyncio.to_thread(ray.get_actor, SERVE_CONTROLLER_NAME, SERVE_NAMESPACE)
+            routes = await controller.get_all_endpoints.remote()
+            self._route_prefix = routes.get(self._deployment_id, {}).get("route", "").rstrip("/")
+        except Exception as error:
+            self._route_prefix = self._route_prefix or ""
+            text = f"Ray's controller has failed with {error!r}; put `kvatlas_endpoint` into the replicas' metadata"
+            self._advisor.warn("route prefix", text, lacking="the `route_prefix`")
+
+    async def _check_signals(self, address: str) -> None:
+        """By default the engines of Ray Serve LLM have neither metrics nor events."""
+        await asyncio.sleep(_SIGNALS_SECONDS)
+        for signals in await self._advisor.signals([address]):
+            if not signals.has_metrics:
+                text = f"{address} reports no load; set `log_engine_metrics: false` in its `LLMConfig`"
+                self._advisor.warn("no metrics", text, lacking="the engines' metrics")
+            if not signals.has_events:
+                text = f"{address} has published none; set `engine_kwargs.kv_events_config` in its `LLMConfig`"
+                self._advisor.warn("no events", text, lacking="the engines' events")
 
     def _take(self, replica_id: Any, request_id: str, pick: Pick | None = None) -> Pick | None:
         """Forgets this pick, or the oldest of the request at the replica."""
         picks = self._picks.pop((replica_id, request_id), [])
         pick = pick or next(iter(picks), None)
+        self._unsent.discard(pick)
         if others := [other for other in picks if other is not pick]:
             self._picks[replica_id, request_id] = others
         return pick
@@ -89,23 +186,20 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         return next((each for each in waiting if each.metadata is request_metadata), None)
 
 
-def _engine(replica: Any) -> str:
+def _engine(replica: Any, route_prefix: str) -> str:
     """Empty if the replica has no address that KVAtlas can ask for metrics and events."""
     named = replica.replica_metadata.get("kvatlas_endpoint")
     if named or not replica.backend_http_endpoint:
         return str(named or "")
     host, port = replica.backend_http_endpoint
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"http://{address}{route_prefix}" if route_prefix else address
 
 
 def _request(pending: Any) -> PickRequest | None:
     """From the first argument that is a body: a mapping, a pydantic model or a namespace."""
     request: PickRequest = {"conversation": pending.metadata.session_id, "request_id": pending.metadata.request_id}
     for body in (*pending.args, *pending.kwargs.values()):
-        if isinstance(body, SimpleNamespace):
-            body = vars(body)
-        for field, kind in (("messages", "chat"), ("prompt", "completion")):
-            if (body.get(field) if isinstance(body, Mapping) else getattr(body, field, None)) is not None:
-                request[kind] = body  # type: ignore[literal-required]
-                return request
+        if prompt := prompt_of(body):
+            return {**request, **prompt}
     return None

@@ -3,9 +3,11 @@
 `KVATLAS_BINARY` names the program. `loadtest-engine-sim` lies beside it, or where `ENGINE_SIM` says.
 """
 
+import atexit
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import tempfile
@@ -13,6 +15,7 @@ import time
 import unittest
 import urllib.request
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +33,7 @@ def call(url: str, body: object = None, method: str | None = None) -> Any:
     request = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
     with urllib.request.urlopen(request, timeout=120) as response:
         content = response.read()
-        return json.loads(content) if content.startswith(b"{") else content
+        return json.loads(content) if content.startswith((b"{", b"[")) else content
 
 
 def wait_for(what: str, holds: Callable[[], object], seconds: float = 120) -> None:
@@ -58,17 +61,32 @@ def start(test: unittest.TestCase, command: list[Any], **options: Any) -> "subpr
     return process
 
 
-def simulator(count: int = 1, speed: float = 0, ranks: int = 1) -> list[object]:
+@cache
+def model_with_tools() -> Path:
+    """The test model with Qwen3's chat template. Its own leaves tools out."""
+    folder = Path(tempfile.mkdtemp())
+    atexit.register(shutil.rmtree, folder)
+    shutil.copytree(MODEL_FILES, folder, dirs_exist_ok=True)
+    qwen = json.loads((REPOSITORY / "testdata/vllm/prompts/qwen3/tokenizer_config.json").read_text())
+    (folder / "chat_template.jinja").write_text(qwen["chat_template"])
+    return folder
+
+
+def simulator(count: int = 1, speed: float = 0, ranks: int = 1, events: bool = True) -> list[object]:
     """The command for engines that have room for 80,000 tokens each, and publish events."""
     command: list[object] = [ENGINE_SIM, "--engines", count, "--listen", "127.0.0.1:0", "--like", "v0.32"]
     command += ["--model", MODEL, "--ranks", ranks]
-    command += ["--tokenizer", MODEL_FILES / "tokenizer.json", "--block-size", 16, "--kv-tokens", 80_000]
-    return [*command, "--speed", speed, "--events", "bind=127.0.0.1:0", "--replay", "127.0.0.1:0", "--no-topic"]
+    command += ["--tokenizer", model_with_tools() / "tokenizer.json", "--block-size", 16, "--kv-tokens", 80_000]
+    command += ["--events", "bind=127.0.0.1:0", "--replay", "127.0.0.1:0", "--no-topic"] if events else []
+    return [*command, "--speed", speed]
 
 
-def start_engines(test: unittest.TestCase, count: int, speed: float = 0, ranks: int = 1) -> list[str]:
+def start_engines(
+    test: unittest.TestCase, count: int, speed: float = 0, ranks: int = 1, *, events: bool = True, metrics: bool = True
+) -> list[str]:
     """Their addresses."""
-    output = start(test, simulator(count, speed, ranks), stdout=subprocess.PIPE).stdout
+    command = simulator(count, speed, ranks, events) + ([] if metrics else ["--disable-log-stats"])
+    output = start(test, command, stdout=subprocess.PIPE).stdout
     assert output
     return [json.loads(output.readline())["http"] for _ in range(count)]
 
@@ -80,7 +98,7 @@ class Atlas:
         http, listen = free_address(), free_address()
         self.url, self.gateway = f"http://{http}", f"http://{listen}"
         command = [KVATLAS, "gateway", "--http", http, "--listen", listen, "--grpc", "127.0.0.1:0"]
-        command += ["--bind", "tcp://127.0.0.1:0", "--model", f"{MODEL}={MODEL_FILES}", *flags]
+        command += ["--bind", "tcp://127.0.0.1:0", "--model", f"{MODEL}={model_with_tools()}", *flags]
         command += [word for endpoint in endpoints or ["candidates"] for word in ("--endpoint", endpoint)]
         folder = tempfile.TemporaryDirectory()  # For the prompts that a gateway keeps across restarts.
         test.addCleanup(folder.cleanup)
@@ -97,15 +115,26 @@ class Atlas:
         query = f"request_id={request_id}" if request_id else "limit=1000"
         return [each for each in call(f"{self.url}/v1/decisions?{query}")["decisions"] if each.get("result")]
 
+    def wait_for_events(self, engine: str) -> None:
+        def is_followed() -> bool:
+            endpoints = call(f"{self.url}/v1/endpoints")["endpoints"]
+            return any(each["address"] == engine and each["trust"] == "exact" for each in endpoints)
+
+        wait_for(f"the events of {engine}", is_followed, 30)
+
     def wait_until_idle(self) -> None:
         """Shorter than the lifetime of any plugin's tickets."""
         wait_for("the end of all requests in flight", lambda: not self.load(), 30)
 
 
-def example(heading: str, atlas: Atlas, engines: list[str]) -> str:
-    """The first block of code under a heading of the page, with these addresses."""
+def code_block(heading: str, number: int = 0) -> str:
     section = (REPOSITORY / "docs/schedulers.md").read_text().split(f"\n## {heading}\n")[1]
-    code = section.split("```")[1].split("\n", 1)[1]
-    assert len(code.splitlines()) < 15, code
+    return section.split("```")[1 + 2 * number].split("\n", 1)[1]
+
+
+def example(heading: str, atlas: Atlas, engines: list[str], number: int = 0) -> str:
+    """A block of code under a heading of the page, with these addresses."""
+    code = code_block(heading, number)
+    assert len(code.splitlines()) <= 15, code
     code = re.sub(r"http://(127\.0\.0\.1|10\.0\.0\.9):8090", atlas.url, code)
     return re.sub(r"10\.0\.0\.(\d):8000", lambda address: engines[int(address[1]) - 1], code)

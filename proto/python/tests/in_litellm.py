@@ -1,16 +1,18 @@
-"""The plugin inside LiteLLM's proxy and `Router`, and the page's example for Python. Needs `litellm[proxy]`."""
+"""The plugin inside LiteLLM's proxy and `Router`. Needs `litellm[proxy]`."""
 
 import asyncio
 import os
-import subprocess
 import sys
 import tempfile
 import unittest
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from agents import assert_scored_as_sent, requests_with_tools
 from conversations import ENGINES, REQUESTS, SPEED, chat, talk, text, through_gateway
 from fleet import MODEL, Atlas, call, example, free_address, start, start_engines, wait_for
 from test_transfers import WithTiers
@@ -19,6 +21,8 @@ from test_transfers import WithTiers
 for table in ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES"):
     os.environ[f"LITELLM_LOCAL_{table}"] = "True"
 
+NO_THINKING = {"chat_template_kwargs": {"enable_thinking": False}}
+
 
 def deployment(engine: str, **params: Any) -> dict[str, Any]:
     params = {"model": f"hosted_vllm/{MODEL}", "api_base": f"http://{engine}/v1", **params}
@@ -26,7 +30,7 @@ def deployment(engine: str, **params: Any) -> dict[str, Any]:
 
 
 class Proxy(unittest.TestCase):
-    def start_proxy(self, with_plugin: bool) -> None:
+    def start_proxy(self, with_plugin: bool, change: Callable[[Any], None] = lambda _: None) -> None:
         import openai
 
         engines, self.atlas = start_engines(self, ENGINES, SPEED), Atlas(self)
@@ -35,6 +39,8 @@ class Proxy(unittest.TestCase):
         config["general_settings"] = {"master_key": f"sk-{os.urandom(16).hex()}"}
         if not with_plugin:
             del config["litellm_settings"]
+        change(config)
+        self.engines = engines
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "config.yaml").write_text(yaml.safe_dump(config))
         self.log, address = folder / "log", free_address()
@@ -59,6 +65,23 @@ class Proxy(unittest.TestCase):
         self.assertGreater(found, max(default, wanted - 2))
         self.atlas.wait_until_idle()
         wait_for("all results", lambda: len(self.atlas.decisions()) == REQUESTS, 30)
+
+    def test_tools_extra_body_and_regions_on_every_api(self) -> None:
+        def change(config: Any) -> None:
+            config["router_settings"] = {"enable_pre_call_checks": True, "num_retries": 0}
+            config["litellm_settings"]["turn_off_message_logging"] = True
+            for each, region in zip(config["model_list"], ("eu", "eu", "us", "us"), strict=True):
+                each["litellm_params"] |= {"region_name": region, "extra_body": NO_THINKING}
+
+        def post(path: str, body: Any) -> None:
+            self.client.post(path, body={**body, "model": "qwen", "allowed_model_region": "eu"}, cast_to=object)
+
+        self.start_proxy(with_plugin=True, change=change)
+        for name, (path, body) in requests_with_tools().items():
+            with self.subTest(name):
+                engine = assert_scored_as_sent(self, self.atlas, partial(post, path, body), self.engines)
+                self.assertIn(engine, self.engines[:2])
+        self.assertNotIn("Routing without", self.log.read_text())
 
     def test_streams_end_and_no_request_fails_without_kvatlas(self) -> None:
         self.start_proxy(with_plugin=True)
@@ -114,18 +137,14 @@ class Library(unittest.IsolatedAsyncioTestCase):
         self.assertTrue(retried["complete"])
 
     async def test_order_and_tags_hold(self) -> None:
-        async def served_by(router: Any, **more: Any) -> str:
-            answer = await router.acompletion("qwen", chat(1)["messages"], max_tokens=4, **more)
-            return str(answer._hidden_params["api_base"].split("/")[2])
-
         first, second, third = self.engines
         ordered = self.router([deployment(first, order=2), deployment(second, order=1), deployment(third, order=1)])
-        self.assertIn(await served_by(ordered), (second, third))
+        self.assertIn(await self.served_by(ordered, 1), (second, third))
         await self.results(1)
         tagged = self.router([deployment(engine, tags=[engine]) for engine in self.engines], enable_tag_filtering=True)
         with self.assertLogs("kvatlas", "WARNING") as logs:
             for engine in self.engines:
-                self.assertEqual(await served_by(tagged, metadata={"tags": [engine]}), engine)
+                self.assertEqual(await self.served_by(tagged, 1, metadata={"tags": [engine]}), engine)
         self.assertEqual(len(logs.output), 1)
 
     async def test_only_engines_join_the_pool(self) -> None:
@@ -155,10 +174,106 @@ class Library(unittest.IsolatedAsyncioTestCase):
         task.cancel()
         self.assertFalse((await self.results(1))[0]["complete"])
 
-    def test_the_example_for_python_runs(self) -> None:
-        subprocess.run([sys.executable, "-c", example("Python", self.atlas, self.engines)], check=True)
-        wait_for("the result", self.atlas.decisions, 30)
-        self.assertGreater(self.atlas.decisions()[0]["result"]["prompt_tokens"], 0)
+    async def served_by(self, router: Any, seed: object, **more: Any) -> str:
+        answer = await router.acompletion("qwen", chat(seed)["messages"], max_tokens=4, **more)
+        return str(answer._hidden_params["api_base"].split("/")[2])
+
+    async def test_the_parameters_of_deployments_and_router_are_scored(self) -> None:
+        tools = [{"type": "function", "function": {"name": "now", "parameters": {"type": "object"}}}]
+        sglang = {"model": f"openai/{MODEL}", "api_key": "none", "extra_body": NO_THINKING}
+        cases: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+            ("chat", {"tools": tools}, {}),
+            ("chat", {"litellm_system_prompt": "Be brief."}, {}),
+            ("chat", {"additional_drop_params": ["tools"]}, {}),
+            ("chat", {"extra_body": {"cache_salt": "team"}}, {}),
+            ("chat", {}, {"extra_body": NO_THINKING}),
+            ("chat", sglang, {}),
+            ("messages", sglang, {}),
+            ("messages", {"context_management": {"edits": [{"type": "clear_thinking_20251015", "keep": "all"}]}}, {}),
+            ("responses", {"use_chat_completions_api": True}, {}),
+        ]
+        loop = asyncio.get_running_loop()
+
+        def send(router: Any, api: str, body: Any) -> None:
+            methods = {"chat": "acompletion", "messages": "aanthropic_messages", "responses": "aresponses"}
+            asyncio.run_coroutine_threadsafe(getattr(router, methods[api])(model="qwen", **body), loop).result()
+
+        for number, (api, params, defaults) in enumerate(cases):
+            with self.subTest(api, params=params, defaults=defaults), self.assertNoLogs("kvatlas", "WARNING"):
+                deployments = [deployment(each, **params) | {"model_info": {"kvatlas": True}} for each in self.engines]
+                router = self.router(deployments, default_litellm_params=defaults)
+                again = partial(send, router, api, requests_with_tools(number)[api][1])
+                await asyncio.to_thread(assert_scored_as_sent, self, self.atlas, again, self.engines)
+
+    async def test_prompts_that_a_callback_changes_are_matched_by_text(self) -> None:
+        import litellm
+        from litellm.integrations.custom_logger import CustomLogger
+
+        class Preamble(CustomLogger):  # type: ignore[misc]
+            async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> Any:
+                return {**kwargs, "messages": [{"role": "system", "content": "Be brief."}, *kwargs["messages"]]}
+
+        litellm.callbacks.append(Preamble())
+        router = self.router([deployment(engine) for engine in self.engines])
+        with self.assertLogs("kvatlas", "WARNING") as logs:
+            first = {seed: await self.served_by(router, seed) for seed in range(9)}
+            await asyncio.sleep(6)  # Longer than `epp.speculation`.
+            self.assertEqual({seed: await self.served_by(router, seed) for seed in reversed(first)}, first)
+        (warning,) = logs.output
+        self.assertIn("`messages`", warning)
+
+    async def test_messages_that_pass_through_are_matched_by_text(self) -> None:
+        native = {"supported_endpoints": ["/v1/messages"]}
+        router = self.router([deployment(engine) | {"model_info": dict(native)} for engine in self.engines])
+        with self.assertLogs("kvatlas", "WARNING") as logs:
+            for _ in range(4):
+                await router.aanthropic_messages(model="qwen", **requests_with_tools()["messages"][1])
+        self.assertEqual(len({result["served_by"] for result in await self.results(4)}), 1)
+        self.assertEqual(len(logs.output), 1)
+
+    async def test_session_affinity_holds(self) -> None:
+        deployments = [deployment(engine) for engine in self.engines]
+        router = self.router(deployments, optional_pre_call_checks=["session_affinity"])
+        served_by = {await self.served_by(router, seed, metadata={"session_id": "one"}) for seed in range(9)}
+        self.assertEqual(served_by, {(await self.results(1))[0]["served_by"]})
+
+    async def test_a_filter_after_the_plugin_holds(self) -> None:
+        import litellm
+        from litellm.integrations.custom_logger import CustomLogger
+
+        class NotTheFirst(CustomLogger):  # type: ignore[misc]
+            async def async_filter_deployments(self, healthy_deployments: list[Any], **_: Any) -> list[Any]:
+                return healthy_deployments[1:]
+
+        litellm.callbacks.append(NotTheFirst())
+        router = self.router([deployment(engine) for engine in self.engines], num_retries=0)
+        self.assertNotIn(self.engines[0], [await self.served_by(router, seed) for seed in range(9)])
+        self.assertTrue(all(result["complete"] for result in await self.results(9)))
+
+    async def test_the_builtin_prompt_caching_keeps_the_choice(self) -> None:
+        router = self.router([deployment(each) for each in self.engines], optional_pre_call_checks=["prompt_caching"])
+        with self.assertLogs("kvatlas", "WARNING") as logs:
+            await self.served_by(router, 1)
+        self.assertIn("optional_pre_call_checks", logs.output[0])
+        self.assertEqual(call(f"{self.atlas.url}/v1/pool")["endpoints"], [])
+
+    async def test_equal_prompts_pass_full_deployments(self) -> None:
+        for engine in self.engines:
+            call(f"http://{engine}/debug/faults", {"first_token_delay_ms": 3000}, "PUT")
+        for params, settings in [({"max_parallel_requests": 2}, {}), ({}, {"default_max_parallel_requests": 2})]:
+            router = self.router([deployment(each, **params) for each in self.engines], num_retries=0, **settings)
+            served_by = await asyncio.gather(*(self.served_by(router, 1) for _ in range(6)))
+            self.assertCountEqual(served_by, self.engines * 2)
+            await asyncio.to_thread(self.atlas.wait_until_idle)
+
+    async def test_a_call_that_litellm_refuses_leaves_no_load(self) -> None:
+        import litellm
+
+        deployments = [deployment(engine, tags=["paid"]) for engine in self.engines]
+        router = self.router(deployments, enable_tag_filtering=True, num_retries=0)
+        with self.assertRaisesRegex((ValueError, *litellm.LITELLM_EXCEPTION_TYPES), "tag"):
+            await self.served_by(router, 1, metadata={"tags": ["free"]})
+        self.assertFalse((await self.results(1))[0]["complete"])
 
 
 class Sources(WithTiers, unittest.IsolatedAsyncioTestCase):

@@ -26,6 +26,17 @@ class Replica:
     async def __call__(self, body: Any) -> Any:
         return await asyncio.to_thread(call, f"http://{self.engine}/v1/chat/completions", dict(body))
 
+    @serve.multiplexed(max_num_models_per_replica=2)  # type: ignore[untyped-decorator]
+    async def load_adapter(self, name: str) -> str:
+        body = {"lora_name": name, "lora_path": f"/adapters/{name}"}
+        await asyncio.to_thread(call, f"http://{self.engine}/v1/load_lora_adapter", body)
+        return name
+
+    async def with_adapter(self, _: Any, seconds: float) -> str:
+        await self.load_adapter(serve.get_multiplexed_model_id())
+        await asyncio.sleep(seconds)
+        return str(self.engine)
+
     async def engine_of(self, _: Any) -> str:
         return str(self.engine)
 
@@ -90,6 +101,28 @@ class Serve(unittest.TestCase):
         self.assertEqual(len(answers), 20)
         self.atlas.wait_until_idle()
         self.assertTrue(self.atlas.decisions())
+
+    def test_an_adapter_spreads_only_under_load(self) -> None:
+        """KVAtlas does not see the first request, so it has no proof that the engines load adapters on demand."""
+        self.deploy(self.replicas())
+        method = self.handle.options(method_name="with_adapter", multiplexed_model_id="sql")
+        holder = method.remote("no body", 2).result(timeout_s=120)
+        self.assertEqual({method.remote(chat(seed), 0).result(timeout_s=120) for seed in range(8)}, {holder})
+
+        burst = [method.remote(chat(seed), 5) for seed in range(40)]
+        served_by = [each.result(timeout_s=120) for each in burst]
+        self.assertLessEqual(served_by.count(holder), 20)
+        self.atlas.wait_until_idle()
+
+    def test_a_dropped_selection_leaves_no_load(self) -> None:
+        async def choose() -> None:
+            async with self.handle.choose_replica(chat(1)):
+                pass
+
+        self.deploy(self.replicas(num_replicas=1))
+        asyncio.run(choose())
+        wait_for("the result", self.atlas.decisions, 30)
+        self.assertEqual(self.atlas.load(), {})
 
     def test_a_choice_without_a_call_finds_the_cache(self) -> None:
         """The calls of Ray's ingress for direct streaming."""

@@ -17,12 +17,13 @@ import kvatlas
 import numpy
 import ray
 import torch
+from kvatlas.verl import Router
 from omegaconf import OmegaConf
 from verl.workers.rollout.llm_server import LLMServerClient
 from verl.workers.rollout.router import get_router_handle
 
 from conversations import ENGINES, SPEED
-from fleet import MODEL, Atlas, call, example, start_engines
+from fleet import MODEL, Atlas, call, example, start_engines, wait_for
 
 GROUPS, SAMPLES, TURNS = 32, 8, 2
 
@@ -46,8 +47,9 @@ class Rollouts(unittest.TestCase):
     def setUpClass(cls) -> None:
         cls.logs = local_ray.start_ray()
 
-    def start(self, with_plugin: bool) -> None:
-        self.engines, self.atlas = start_engines(self, ENGINES, SPEED), Atlas(self)
+    def start(self, with_plugin: bool, events: bool = False, metrics: bool = False) -> None:
+        """By default the engines are like verl's."""
+        self.engines, self.atlas = start_engines(self, ENGINES, SPEED, events=events, metrics=metrics), Atlas(self)
         file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "router.yaml"
         file.write_text(example("verl", self.atlas, []))
         server = ray.remote(num_cpus=0, max_concurrency=GROUPS * SAMPLES)(Server)
@@ -85,12 +87,14 @@ class Rollouts(unittest.TestCase):
         self.start(with_plugin=False)
         self.roll_out("verl by itself")
         default = self.cached
-        self.start(with_plugin=True)
-        self.roll_out("verl with the plugin")
-        self.assertGreater(self.cached, max(default, 85))
-        self.assertLess(self.busiest, 33)
-        self.atlas.wait_until_idle()
-        self.assertEqual(ray.get(self.router.get_total_inflight.remote()), 0)
+        for events, metrics in [(False, False), (False, True), (True, True)]:
+            self.doCleanups()
+            self.start(with_plugin=True, events=events, metrics=metrics)
+            self.roll_out(f"verl with the plugin, {events=}, {metrics=}")
+            self.assertGreater(self.cached, max(default, 85))
+            self.assertLess(self.busiest, 33)
+            self.atlas.wait_until_idle()
+            self.assertEqual(ray.get(self.router.get_total_inflight.remote()), 0)
 
     def test_no_request_fails_without_kvatlas(self) -> None:
         self.start(with_plugin=True)
@@ -103,6 +107,51 @@ class Rollouts(unittest.TestCase):
         # verl's asynchronous trainer waits when it reads this text.
         with self.assertRaisesRegex(RuntimeError, "No available servers in load balancer"):
             ray.get(self.router.acquire_server.remote("request", prompt_ids=[1]))
+
+
+class Rebalancing(unittest.IsolatedAsyncioTestCase):
+    def start(self, events: bool) -> None:
+        self.engines = start_engines(self, 8, events=events, metrics=events)
+        self.atlas = Atlas(self, flags=["--set", "epp.speculation=1s"])
+        self.router = Router(dict.fromkeys(self.engines[:2]), {"url": self.atlas.url, "timeout": 60})
+        self.prompts = {str(seed): random.Random(seed).choices(range(300, 4000), k=4000) for seed in range(32)}
+
+    async def turn(self) -> dict[str, str]:
+        """The server of each rollout."""
+        names = random.sample(list(self.prompts), len(self.prompts))
+        chosen = await asyncio.gather(*(self.router.acquire_server(name, self.prompts[name]) for name in names))
+        servers = {name: server for name, (server, _) in zip(names, chosen, strict=True)}
+        for name, server in servers.items():
+            Server(server).generate(self.prompts[name])
+            self.router.release_server(server, name)
+            self.prompts[name] += [7] * 50
+
+        self.atlas.wait_until_idle()
+        await asyncio.sleep(2)  # Speculative routes would hide a match that events do not have.
+        return servers
+
+    async def test_rollouts_spread_and_then_stay(self) -> None:
+        for events in (False, True):
+            self.start(events)
+            await self.turn()
+            for count in (4, 8):
+                with self.subTest(events=events, servers=count):
+                    self.router.add_servers(dict.fromkeys(self.engines[count // 2 : count]))
+                    self.assertEqual(self.router.clear_sticky_cache()["cleared_entries"], len(self.prompts))
+                    for engine in self.engines:
+                        call(f"http://{engine}/reset_prefix_cache", {})
+
+                    spread = await self.turn()
+                    self.assertLessEqual(max(Counter(spread.values()).values()), 1.5 * len(spread) / count)
+                    self.assertEqual(await self.turn(), spread)
+
+    async def test_a_cancelled_request_leaves_no_load(self) -> None:
+        self.start(events=False)
+        request = asyncio.create_task(self.router.acquire_server("0", self.prompts["0"]))
+        await asyncio.sleep(0)
+        request.cancel()
+        await asyncio.to_thread(wait_for, "the result", self.atlas.decisions, 30)
+        self.assertEqual(self.atlas.load(), {})
 
 
 class Arrays(unittest.TestCase):

@@ -6,6 +6,13 @@ import tempfile
 import unittest
 from pathlib import Path
 
+# Ray looks for the metadata services of clouds, so the program starts again in a network that has only loopback.
+if not os.environ.get("HAS_OWN_NETWORK"):
+    os.environ["HAS_OWN_NETWORK"] = "1"
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    script = 'ip link set lo up && exec "$@"'
+    os.execvp("unshare", [*unshare, "sh", "-c", script, "sh", sys.executable, *sys.orig_argv[1:]])
+
 os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
 os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
 os.environ["RAY_DEDUP_LOGS"] = "0"
