@@ -286,6 +286,7 @@ mod tests {
             tenant: Some("research".to_owned()),
             conversation: Some(format!("prompt-{:012x}", number % 3)),
             tokens: Some(RequestTokens {
+                estimated: false,
                 prompt: 8_600,
                 cached: Some(4_000),
                 completion: 500,

@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng};
 use scorer_index::PrefixIndex;
 
 use super::evicted::EvictedBlocks;
+use super::more_cache::TIMES;
 use super::*;
 use crate::{DecisionFilter, IndexView, ObservedIndex};
 
