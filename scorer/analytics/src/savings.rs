@@ -49,6 +49,9 @@ const HITS_ARE_ESTIMATED: &str = "The estimate assumes that an engine keeps ever
     SGLang with --enable-cache-report, for requests with one answer. Ollama reports none, and \
     keeps only OLLAMA_NUM_PARALLEL prompts.";
 
+const EVENTS_SEE_LESS: &str = "That is less than the requests show, because events compare only \
+    confirmed blocks of one size and rendering.";
+
 const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer before you add any.";
 const FOR_LITTLE_GAIN: &str = "These are too few to be worth more cache.";
 const FOR_OUT_OF_REACH: &str = "Only a far larger cache would keep these, such as a tier on disk.";
@@ -270,6 +273,11 @@ impl EventSums {
         let elsewhere = sums[Sum::StoredElsewhere];
         let evicted = sums[Sum::Within8];
         let has_other_router = sums.compared() == 0 || !is_routed_here(sums);
+        let remedy = if elsewhere > 0 && has_other_router {
+            Some(FOR_OTHER_ROUTER)
+        } else {
+            (elsewhere < sums.of_cause(CauseKind::HeldElsewhere) / 2).then_some(EVENTS_SEE_LESS)
+        };
 
         Some(Self {
             computed_tokens: sums[Sum::Stored],
@@ -277,7 +285,7 @@ impl EventSums {
             share: share(elsewhere, sums[Sum::Stored])?,
             evicted_tokens: evicted,
             evicted_seconds_before: sums[Sum::EvictedTokenSeconds].checked_div(evicted),
-            remedy: (elsewhere > 0 && has_other_router).then(|| FOR_OTHER_ROUTER.to_owned()),
+            remedy: remedy.map(str::to_owned),
         })
     }
 }

@@ -24,7 +24,11 @@ impl Decision {
         let expected_cached = has_prediction.then(|| {
             let serving = self.serving_endpoint();
             let held = serving.map_or(0, |endpoint| self.tokens_held_by(endpoint, prompt));
-            result.predicted_tokens.unwrap_or(held)
+            match result.predicted_tokens {
+                Some(predicted) if self.has_exact_events || self.prefill.is_some() => predicted,
+                // The index lacks what the picker remembers of the prompts that it has sent.
+                predicted => held.max(predicted.unwrap_or(0)),
+            }
         });
 
         // The later samples of a request hit the blocks of its first, and engines report that hit.
@@ -140,6 +144,16 @@ mod tests {
         for (mode, prompt, cached, expected) in table {
             let found = counted(&answered(mode, prompt, cached));
             assert_eq!(found, expected, "{mode} {prompt:?} {cached:?}");
+        }
+    }
+
+    #[test]
+    fn without_exact_events_the_prompts_sent_before_count() {
+        for (has_exact_events, cached) in [(true, 0), (false, 300)] {
+            let mut decision = answered("tracking", Some(900), None);
+            decision.has_exact_events = has_exact_events;
+            decision.result.as_mut().unwrap().predicted_tokens = Some(0);
+            assert_eq!(counted(&decision), Some((900, Some(cached), false)));
         }
     }
 

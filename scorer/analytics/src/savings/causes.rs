@@ -69,7 +69,7 @@ impl PromptHistory {
             Some(comparison) => {
                 request.explain_by_index(&mut explanation);
                 request.explain_sent_text(&comparison, &mut explanation);
-                self.explain_rest(&comparison, &mut explanation);
+                self.explain_rest(&comparison, request.block_size(), &mut explanation);
                 self.remember(&comparison, now);
             }
             None => explanation.up_to(tokens.prompt, Reason::NotCompared),
@@ -86,9 +86,16 @@ impl PromptHistory {
     }
 
     /// After the prefix that was sent before, known text is changed and all other text is new.
-    fn explain_rest(&self, comparison: &Comparison<'_>, explanation: &mut Explanation) {
+    fn explain_rest(
+        &self,
+        comparison: &Comparison<'_>,
+        block_size: u32,
+        explanation: &mut Explanation,
+    ) {
         let changed = self.repeated(comparison, explanation.end);
-        explanation.up_to(explanation.end + changed, comparison.changed_part());
+        if changed >= block_size {
+            explanation.up_to(explanation.end + changed, comparison.changed_part());
+        }
         explanation.up_to(explanation.prompt, Reason::New);
 
         if explanation.tokens_of(CauseKind::Changed) > 0 {
@@ -175,7 +182,7 @@ impl<'a> Answered<'a> {
     /// Explains the tokens whose text was sent before, but whose blocks the index does not know.
     fn explain_sent_text(&self, comparison: &Comparison<'_>, explanation: &mut Explanation) {
         let start = explanation.end;
-        let is_start_exact = self.decision.is_by_tokens()
+        let is_start_exact = self.decision.has_exact_events
             || (self.tokens.reported && Some(start) == self.tokens.cached);
         let sent = comparison.sent_before(start, self.block_size(), is_start_exact);
         if sent <= start {
@@ -266,8 +273,7 @@ impl<'a> Answered<'a> {
     }
 
     fn block_size(&self) -> u32 {
-        let of_chosen = self.decision.prediction.as_ref();
-        match of_chosen.map_or(self.trace.block_size, |prediction| prediction.block_size) {
+        match self.trace.block_size {
             0 => BLOCK_TOKENS,
             known => known,
         }

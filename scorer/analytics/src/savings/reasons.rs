@@ -251,8 +251,8 @@ impl Reason {
                 name: "no_events",
                 detail: Some("sent before, but not checked against KV events"),
                 remedy: "Only exact KV events and the model's tokenizer tell an eviction from other \
-                    misses, and only up to a prompt's first picture. `kvatlas doctor` says what is \
-                    missing.",
+                    misses, and only up to a prompt's first picture. Start the engines with \
+                    --kv-events-config, and give KVAtlas the tokenizer with --model.",
             },
             Self::SeveralPrompts => &ReasonText {
                 cause: CauseKind::Unexplained,

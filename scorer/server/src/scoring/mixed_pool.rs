@@ -266,17 +266,19 @@ fn combine(
     first
 }
 
-/// The trace that knows more of the prompt, with the longer held prefix of the two.
+/// The trace that knows more of the prompt, with the longer held prefix and the larger blocks.
 fn longer_trace(one: PrefixTrace, other: PrefixTrace) -> PrefixTrace {
     let held = |trace: &PrefixTrace| (trace.held_tokens, trace.last_held_key);
     let (held_tokens, last_held_key) = held(&one).max(held(&other));
     let obstacle = one.obstacle.max(other.obstacle);
+    let block_size = one.block_size.max(other.block_size);
 
     let known = |trace: &PrefixTrace| (trace.held_tokens.max(trace.past_tokens), trace.block_size);
     PrefixTrace {
         held_tokens,
         last_held_key,
         obstacle,
+        block_size,
         ..std::cmp::max_by_key(one, other, known)
     }
 }

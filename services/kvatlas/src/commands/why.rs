@@ -127,6 +127,9 @@ fn prompt_tokens(decision: &Decision) -> u32 {
 
 /// The prompt tokens that were predicted to be cached at the endpoint that got the request.
 fn predicted(decision: &Decision) -> Option<u32> {
+    if let Some(counted) = decision.tokens.filter(|tokens| tokens.estimated) {
+        return counted.cached;
+    }
     if let Some(result) = &decision.result
         && result.predicted_tokens.is_some()
     {

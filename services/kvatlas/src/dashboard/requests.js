@@ -56,7 +56,7 @@ const time = (micros) => (typeof micros === 'number' ? duration(micros / 1e6) : 
 /** @param {Decision} row */
 const engineOf = (row) => row.result?.served_by || row.endpoints[0]?.address;
 /** @param {Decision} row */
-const predictedOf = (row) => row.result?.predicted_tokens ?? (row.tokens?.estimated ? row.tokens.cached : null) ?? row.endpoints[0]?.cached_tokens;
+const predictedOf = (row) => (row.tokens?.estimated ? row.tokens.cached : null) ?? row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
 /** @param {Decision} row */
 const promptOf = (row) => row.tokens?.prompt ?? row.prompt_tokens;
 
