@@ -5,6 +5,7 @@ The assistant's turns are made up, because the model is too small to call tools.
 
 import json
 import random
+import secrets
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,9 +20,11 @@ SCHEMA = {"type": "object", "properties": {"path": {"type": "string"}}, "require
 TOOL = {"name": "read", "description": "Reads a file."}
 ARGUMENTS = {"path": "notes.txt"}
 REPLY_TOKENS = 2
+# Only LiteLLM checks it.
+API_KEY = f"sk-{secrets.token_hex(16)}"
 
-OPENAI = openai.OpenAI(base_url=f"http://{CLIENTS}/v1", api_key="none", max_retries=0, timeout=120)
-ANTHROPIC = anthropic.Anthropic(base_url=f"http://{CLIENTS}", api_key="none", max_retries=0, timeout=120)
+OPENAI = openai.OpenAI(base_url=f"http://{CLIENTS}/v1", api_key=API_KEY, max_retries=0, timeout=120)
+ANTHROPIC = anthropic.Anthropic(base_url=f"http://{CLIENTS}", api_key=API_KEY, max_retries=0, timeout=120)
 SDK_ERRORS = (openai.OpenAIError, anthropic.AnthropicError)
 
 
@@ -46,6 +49,7 @@ class Conversation:
     messages: list[Any] = field(default_factory=list)
     turns: int = 0
     has_text_parts: bool = False
+    schema: dict[str, Any] = field(default_factory=lambda: SCHEMA)
 
     def send_next_turn(self, request_id: str) -> Usage:
         """With tools every second turn brings a tool's result. Half of all answers are streamed."""
@@ -56,7 +60,7 @@ class Conversation:
             self.messages.append({"role": "user", "content": self._question()})
         self.turns += 1
         send = {"chat": self._chat, "messages": self._messages, "responses": self._responses}
-        common = {"model": self.model, "extra_headers": {"x-request-id": request_id}}
+        common = {"model": self.model, "extra_headers": {"x-request-id": request_id, "x-litellm-call-id": request_id}}
         return send.get(self.api, self._completions)(common, random.random() < 0.5)
 
     def _question(self) -> object:
@@ -85,7 +89,7 @@ class Conversation:
 
     def _chat(self, body: dict[str, Any], streamed: bool) -> Usage:
         body["messages"] = [{"role": "system", "content": self.system}, *self.messages]
-        body |= self._tools({"type": "function", "function": {**TOOL, "parameters": SCHEMA}})
+        body |= self._tools({"type": "function", "function": {**TOOL, "parameters": self.schema}})
         return openai_usage(OPENAI.chat.completions, body, streamed)
 
     def _completions(self, body: dict[str, Any], streamed: bool) -> Usage:
@@ -94,14 +98,14 @@ class Conversation:
 
     def _responses(self, body: dict[str, Any], streamed: bool) -> Usage:
         body |= {"instructions": self.system, "input": self.messages, "max_output_tokens": REPLY_TOKENS}
-        body |= self._tools({"type": "function", **TOOL, "parameters": SCHEMA})
+        body |= self._tools({"type": "function", **TOOL, "parameters": self.schema})
         answer: Any = OPENAI.responses.create(**body, store=False, stream=streamed)
         usage = (list(answer)[-1].response if streamed else answer).usage
         return Usage(usage.input_tokens, usage.input_tokens_details.cached_tokens)
 
     def _messages(self, body: dict[str, Any], streamed: bool) -> Usage:
         body |= {"system": self.system, "messages": self.messages, "max_tokens": REPLY_TOKENS}
-        body |= self._tools({**TOOL, "input_schema": SCHEMA})
+        body |= self._tools({**TOOL, "input_schema": self.schema})
         if streamed:
             with ANTHROPIC.messages.stream(**body) as stream:
                 usage = stream.get_final_message().usage

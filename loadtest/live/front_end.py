@@ -4,7 +4,7 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +43,19 @@ class FrontEnd:
     def stop(self) -> None:
         for server in self._servers:
             server.stop()
+
+    def start_with_scheduler(self, scheduler: Callable[[Installation, Path], Server]) -> Server:
+        """Starts a standalone without engines, and then the scheduler, which gets the scenario's folder."""
+        home = hub_home(self._installation, "kvatlas", template_with_tools())
+        environment = {"HF_HOME": str(home), "HF_HUB_OFFLINE": "1", "TMPDIR": str(self._folder)}
+        command = [str(self._kvatlas), "standalone", "--private", "--endpoint", "candidates", "--model", MODEL]
+        standalone = Server("kvatlas", self._folder, OPERATORS, "/v1/pool", command, environment)
+
+        self._servers = [standalone, scheduler(self._installation, self._folder)]
+        for server in self._servers:
+            server.start()
+            server.wait_until_ready()
+        return self._servers[-1]
 
     def decision(self, request_id: str) -> Any:
         """What `kvatlas why` shows of a request that has ended."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import admission
 import apart
 import causes
+import litellm_proxy
 import rolling_update
 import scenarios
 import sglang_apart
@@ -25,6 +26,7 @@ from traffic import Traffic
 SCENARIOS = {
     **causes.SCENARIOS,
     **scenarios.VLLM_SCENARIOS,
+    **litellm_proxy.SCENARIOS,
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,
     **two_kinds.SCENARIOS,

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from conversations import APIS, Conversation, Usage, text
+from conversations import APIS, SCHEMA, Conversation, Usage, text
 from front_end import FrontEnd
 from model import MODEL
 
@@ -62,6 +62,7 @@ class Traffic:
         self.turns: list[Turn] = []
         self.system_words = 40
         self.has_text_parts = False
+        self.schema: dict[str, object] = dict(SCHEMA)
         self._front_end = front_end
         self._open: list[tuple[Conversation, Turn | None]] = []
         self._numbers = itertools.count()
@@ -83,7 +84,9 @@ class Traffic:
         has_tools = api != "completions" and number % 3 != 2
         has_text_parts = api != "completions" and self.has_text_parts
         model = models[number % len(models)]
-        return Conversation(api, model, has_tools, text(self.system_words), has_text_parts=has_text_parts)
+        return Conversation(
+            api, model, has_tools, text(self.system_words), has_text_parts=has_text_parts, schema=self.schema
+        )
 
     def _take_due_conversation(self) -> tuple[Conversation, Turn | None]:
         """A random one. In a fixed order either all turns or none would find their prefix evicted."""
