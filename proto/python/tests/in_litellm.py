@@ -231,6 +231,38 @@ class Library(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(len({result["served_by"] for result in await self.results(4)}), 1)
         self.assertEqual(len(logs.output), 1)
 
+    async def test_other_callbacks_do_not_see_the_dry_run(self) -> None:
+        import litellm
+        from litellm.integrations.custom_logger import CustomLogger
+
+        seen = []
+
+        class Recorder(CustomLogger):  # type: ignore[misc]
+            def log_pre_api_call(self, *_: Any, **__: Any) -> None:
+                seen.append("request")
+
+            def log_failure_event(self, *_: Any, **__: Any) -> None:
+                seen.append("failure")
+
+        litellm.callbacks.append(Recorder())
+        router = self.router([deployment(engine) for engine in self.engines])
+        await self.served_by(router, 1)
+        await router.atext_completion("qwen", text(400, 2), max_tokens=4)
+        await router.aanthropic_messages(model="qwen", **requests_with_tools()["messages"][1])
+        await self.results(3)
+        self.assertEqual(seen, ["request"] * 3)
+
+    async def test_an_overruled_pick_is_withdrawn(self) -> None:
+        """The plugin stands back for the rules that it knows, so the test plays a rule that it does not."""
+        import litellm
+
+        plugin, request = litellm.callbacks[0], {**chat(1), "metadata": {"model_group": "qwen"}}
+        router = self.router([deployment(engine) for engine in self.engines])
+        self.assertTrue(await plugin.async_preferred_deployment_id("qwen", router.model_list, None, request))
+        with self.assertLogs("kvatlas", "WARNING"):
+            await plugin.async_pre_call_deployment_hook({**request, "model_info": {"id": "another"}}, None)
+        self.assertFalse((await self.results(1))[0]["complete"])
+
     async def test_session_affinity_holds(self) -> None:
         deployments = [deployment(engine) for engine in self.engines]
         router = self.router(deployments, optional_pre_call_checks=["session_affinity"])

@@ -86,17 +86,19 @@ class Cluster(unittest.TestCase):
         self.addCleanup(serve.delete, self.name)
 
         # For a moment HAProxy serves without asking the router.
-        wait_for("a call of the router", lambda: self.send(chat("first")) and "/internal/route" in self.router_log())
+        wait_for("a call of the router", lambda: self.send(chat("first")) and self.is_router_called())
 
     def send(self, body: Any, path: str = "/chat/completions") -> Any:
         return call(self.url + path, {**body, "model": MODEL})
 
-    def router_log(self) -> str:
-        logs = (file.read_text(errors="replace") for file in self.logs.glob("worker-*.err"))
-        return "".join(log for log in logs if f"ServeReplica:{self.name}:LLMRouter" in log)
+    def is_router_called(self) -> bool:
+        return any("POST" in log.read_text() for log in self.logs.glob(f"serve/*{self.name}_LLMRouter*"))
 
     def warnings(self) -> list[str]:
-        return re.findall("Routing without .*", self.router_log())
+        """Without timeouts, which depend on the machine."""
+        logs = (file.read_text(errors="replace") for file in self.logs.glob("worker-*.err"))
+        lines = [line for log in logs if self.name in log for line in re.findall("Routing without .*", log)]
+        return [line for line in lines if "`timeout`" not in line]
 
 
 class ByTheManual(Cluster):
