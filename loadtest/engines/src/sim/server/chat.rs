@@ -146,7 +146,8 @@ pub(super) fn text(content: &Value) -> Result<Option<String>, String> {
     for part in parts {
         match part["type"].as_str() {
             Some("text" | "input_text" | "output_text") => {
-                texts.push(part["text"].as_str().unwrap_or_default().to_owned());
+                let text = part["text"].as_str().filter(|text| !text.is_empty());
+                texts.extend(text.map(str::to_owned));
             }
             Some("image" | "image_url" | "input_image") => {
                 let mut hasher = DefaultHasher::new();

@@ -162,12 +162,16 @@ mod tests {
             ]}),
             json!({"role": "user", "content": [{"type": "tool_result", "tool_use_id": "1", "content": "c"}]}),
         ];
-        let expected = [
-            message("system", Some("You are brief.".to_owned())),
-            message("user", Some("a\nb".to_owned())),
-            message("assistant", None),
-            message("tool", Some("c".to_owned())),
-        ];
-        assert_eq!(chat(&system, &turns), expected);
+        let body = serde_json::from_value(json!({"system": system, "messages": turns})).unwrap();
+
+        let call =
+            json!({"id": "1", "type": "function", "function": {"name": "Bash", "arguments": {}}});
+        let expected = json!([
+            {"role": "system", "content": "You are brief."},
+            {"role": "user", "content": "a\nb"},
+            {"role": "assistant", "content": "", "reasoning": "t", "tool_calls": [call]},
+            {"role": "tool", "content": "c", "tool_call_id": "1"},
+        ]);
+        assert_eq!(json!(chat(body).messages), expected);
     }
 }

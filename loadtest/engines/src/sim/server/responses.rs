@@ -137,7 +137,8 @@ mod tests {
             said("assistant", "There is one."),
             said("assistant", "It is short."),
         ]);
-        let seen = chat(Some("Be brief.".to_owned()), &input);
+        let messages = |body| chat(serde_json::from_value(body).unwrap()).messages;
+        let seen = messages(json!({"instructions": "Be brief.", "input": input}));
         let seen: Vec<_> = seen
             .iter()
             .map(|message| (&message.role[..], message.content.as_deref().unwrap_or("")))
@@ -152,6 +153,6 @@ mod tests {
             ("assistant", "It is short."),
         ];
         assert_eq!(seen, expected);
-        assert_eq!(chat(None, &json!("hi")).len(), 1);
+        assert_eq!(messages(json!({"input": "hi"})).len(), 1);
     }
 }
