@@ -17,6 +17,9 @@ from ._types import PickRequest
 
 _PAUSE_SECONDS = 5
 _QUIET_SECONDS = 60
+# A batch gets this much time for each further request, up to the time that KVAtlas spends on a batch.
+_BATCHED_REQUEST_SECONDS = 0.05
+_BATCH_SECONDS_MAX = 10
 # Hosts do not report every request that they drop after routing. A pick that is not sent in this time is withdrawn.
 UNSENT_SECONDS = 5
 
@@ -58,7 +61,9 @@ class Advisor:
         if self._paused_until:  # Only this call finds out whether KVAtlas answers again.
             self._paused_until = time.monotonic() + _PAUSE_SECONDS
         try:
-            picks = await self._client.pick_batch(model, requests, candidates=candidates)
+            more_seconds = min((len(requests) - 1) * _BATCHED_REQUEST_SECONDS, _BATCH_SECONDS_MAX)
+            timeout = self._client._client._deadline(None) - time.monotonic() + more_seconds
+            picks = await self._client.pick_batch(model, requests, candidates=candidates, timeout=timeout)
         except Error as error:
             self._paused_until = time.monotonic() + _PAUSE_SECONDS if error.code == "deadline_exceeded" else 0
             self.warn("away" if error.retryable else error.code, str(error))

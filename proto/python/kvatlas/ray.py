@@ -11,7 +11,7 @@ import ray
 from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 from ray.serve._private.request_router import PowerOfTwoChoicesRequestRouter
 
-from ._picks import Pick
+from ._picks import Pick, Picks
 from ._plugin import UNSENT_SECONDS, Advisor
 from ._ray_body import forward_responses, prompt_of, why_no_body
 from ._types import PickRequest
@@ -21,7 +21,7 @@ _TTL_SECONDS = 600
 _UNOBSERVED_TTL_SECONDS = 10
 # Ray passes over a replica that does not tell its queue's length within 0.1 s, and doubles that time with each try.
 _PROBES = 5
-# Another replica loads an adapter once all replicas with that adapter have this many requests more.
+# A replica gets no request for an adapter while it has this many requests more than another.
 _ADAPTER_SPILL_REQUESTS = 8
 _ROUTE_PREFIX_TTL_SECONDS = 30
 _CONTROLLER_TIMEOUT_SECONDS = 2
@@ -43,7 +43,6 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         self._unsent: set[Pick] = set()
         # For each replica, the directly streamed requests whose tickets have not expired.
         self._unobserved: Counter[Any] = Counter()
-        self._being_picked: Counter[str] = Counter()  # By adapter.
         self._route_prefix: str | None = None
         self._route_prefix_lookup: asyncio.Task[None] | None = None
         self._route_prefix_expiry = 0.0
@@ -82,8 +81,6 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         route_prefix = await self._find_route_prefix() if replicas[0].backend_http_endpoint else ""
         if route_prefix is None:
             return None
-        if metadata.multiplexed_model_id:
-            replicas = self._for_adapter(replicas, metadata.multiplexed_model_id)
         engines = {_engine(replica, route_prefix): replica for replica in replicas}
         if "" in engines:
             text = "a replica has no HTTP port; set RAY_SERVE_ENABLE_HA_PROXY=1 and "
@@ -92,11 +89,10 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
             return None
         request["ttl"] = _UNOBSERVED_TTL_SECONDS if replicas[0].backend_http_endpoint else _TTL_SECONDS
         context.kvatlas_withdraw = lambda: None
-        self._being_picked[metadata.multiplexed_model_id] += 1
-        try:
-            picks = await self._advisor.place(metadata.multiplexed_model_id or self._model, [request], list(engines))
-        finally:
-            self._being_picked -= Counter([metadata.multiplexed_model_id])
+        if metadata.multiplexed_model_id:
+            picks = await self._place_adapter(metadata.multiplexed_model_id, request, engines)
+        else:
+            picks = await self._advisor.place(self._model, [request], list(engines))
         if picks is None:
             return None
         pick, replica = picks[0], engines[picks[0].endpoint.candidate]
@@ -117,26 +113,36 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         pending.future.add_done_callback(assigned)
         return replica
 
-    def _for_adapter(self, replicas: list[Any], adapter: str) -> list[Any]:
+    async def _place_adapter(self, adapter: str, request: PickRequest, engines: dict[str, Any]) -> Picks | None:
         """Every replica can load the adapter, so KVAtlas weighs that against the wait at those that have it.
 
-        KVAtlas keeps an adapter at the engines that list it, unless it has seen one of them load it on demand. These
-        engines are therefore left out while they are much busier than another.
+        KVAtlas keeps an adapter at the engines that list it, unless it has seen one of them load it on demand. An
+        engine is therefore left out while it is much busier than another. A burst can cause that during a pick.
         """
+        holders = [name for name, replica in engines.items() if adapter in replica.multiplexed_model_ids]
+        repeats_left = len(engines)
+        while True:
+            excess = self._excess_requests(engines)
+            has_idle_holder = any(excess[name] == 0 for name in holders)
+            wanted = holders if has_idle_holder else list(engines)
+            candidates = [name for name in wanted if excess[name] < _ADAPTER_SPILL_REQUESTS]
+
+            picks = await self._advisor.place(adapter, [request], candidates)
+            if picks is None or not repeats_left:
+                return picks
+            if self._excess_requests(engines)[picks[0].endpoint.candidate] < _ADAPTER_SPILL_REQUESTS:
+                return picks
+            picks.cancel()
+            repeats_left -= 1
+
+    def _excess_requests(self, engines: dict[str, Any]) -> dict[str, int]:
+        """How many more of this router's requests each engine has than the least busy one."""
         load = self._unobserved.copy()
         for (replica_id, _), picks in self._picks.items():
             load[replica_id] += len(picks)
 
-        holders = [each for each in replicas if adapter in each.multiplexed_model_ids]
-        others = [each for each in replicas if adapter not in each.multiplexed_model_ids]
-        if not holders or not others:
-            return replicas
-
-        excess = min(load[each.replica_id] for each in holders) - min(load[each.replica_id] for each in others)
-        excess += self._being_picked[adapter] // len(holders)
-        if excess <= 0:
-            return holders
-        return others if excess >= _ADAPTER_SPILL_REQUESTS else replicas
+        least = min(load[replica.replica_id] for replica in engines.values())
+        return {name: load[replica.replica_id] - least for name, replica in engines.items()}
 
     def _expire_unobserved(self, replica_id: Any) -> None:
         self._unobserved -= Counter([replica_id])

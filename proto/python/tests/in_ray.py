@@ -111,7 +111,7 @@ class Serve(unittest.TestCase):
 
         burst = [method.remote(chat(seed), 5) for seed in range(40)]
         served_by = [each.result(timeout_s=120) for each in burst]
-        self.assertLessEqual(served_by.count(holder), 20)
+        self.assertLessEqual(served_by.count(holder), 20, served_by)
         self.atlas.wait_until_idle()
 
     def test_a_dropped_selection_leaves_no_load(self) -> None:
