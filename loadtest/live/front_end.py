@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from install import REPOSITORY, Installation
-from model import hub_home, template_with_tools
+from model import MODEL, hub_home, template_with_tools
 from processes import Failure, Server, ask, wait_for
 
 CLIENTS = "127.0.0.1:8080"
