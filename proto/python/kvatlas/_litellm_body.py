@@ -35,6 +35,8 @@ _NOT_FOR_DRY_RUNS = frozenset(
 )
 # LiteLLM runs these tools itself, with requests of its own.
 _HOSTED_TOOLS = ("mcp", "file_search")
+# LiteLLM fetches parts of such a prompt during the call.
+_STORED_PROMPTS = ("prompt_id", "vector_store_ids")
 # A scorer matches a chat by its text if it cannot render the template.
 _UNKNOWN_TEMPLATE = "{{ raise_exception('LiteLLM changes this prompt after routing') }}"
 
@@ -43,19 +45,26 @@ def api_of(call: Mapping[str, Any]) -> str | None:
     """The API that the client has called. None for calls without a prompt to cache, such as embeddings."""
     # The router keeps its state in `litellm_metadata` for the APIs that have a `metadata` of their own.
     if "model_group" in (call.get("litellm_metadata") or ()):
-        return "responses" if call.get("input") else "messages" if call.get("messages") else None
+        if call.get("input"):
+            return "responses"
+        return "messages" if call.get("messages") else None
     if "file" in call:
         return None
-    return "completion" if call.get("prompt") else "chat" if call.get("messages") else None
+    if call.get("prompt"):
+        return "completion"
+    return "chat" if call.get("messages") else None
 
 
 def predict(api: str, call: Mapping[str, Any], deployment: Any, defaults: Mapping[str, Any]) -> dict[str, Any] | None:
     """None if only the real call can tell. Blocks for some milliseconds, and sends nothing to the engine."""
+    module, name = _ENTRY_POINTS[api]
+    entry_point = inspect.unwrap(getattr(import_module(module), name))
+    arguments = _arguments(call, deployment, defaults)
+    if any(map(arguments.get, _STORED_PROMPTS)) or any(map(_is_hosted, arguments.get("tools") or ())):
+        return None
+
     try:
-        arguments = _arguments(call, deployment, defaults)
-        if not any(map(_is_hosted, arguments.get("tools") or ())):
-            module, name = _ENTRY_POINTS[api]
-            inspect.unwrap(getattr(import_module(module), name))(**arguments)
+        entry_point(**arguments)
     except _Captured as captured:
         return logged_body(captured.args[0])
     except Exception as error:  # Mostly an invalid request, which the real call reports to the client.

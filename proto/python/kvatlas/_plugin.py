@@ -51,18 +51,24 @@ class Advisor:
             raise invalid("token_file", f"{token_file} cannot be read: {error}") from error
         url = url or os.environ.get("KVATLAS_HTTP") or DEFAULT_URL
         self._client = AsyncClient(url, timeout=timeout, token=token, ca=ca or os.environ.get("KVATLAS_CA"))
+        self.timeout = float(timeout)
         self._paused_until = 0.0
         self._last_seen: dict[str, float] = {}
 
+    @property
+    def is_paused(self) -> bool:
+        """KVAtlas has just timed out, and is not asked."""
+        return time.monotonic() < self._paused_until
+
     async def place(self, model: str, requests: Sequence[PickRequest], candidates: Sequence[str]) -> Picks | None:
         """One pick for each request, or `None` if the host has to choose."""
-        if time.monotonic() < self._paused_until:
+        if self.is_paused:
             return None
         if self._paused_until:  # Only this call finds out whether KVAtlas answers again.
             self._paused_until = time.monotonic() + _PAUSE_SECONDS
         try:
             more_seconds = min((len(requests) - 1) * _BATCHED_REQUEST_SECONDS, _BATCH_SECONDS_MAX)
-            timeout = self._client._client._deadline(None) - time.monotonic() + more_seconds
+            timeout = self.timeout + more_seconds
             picks = await self._client.pick_batch(model, requests, candidates=candidates, timeout=timeout)
         except Error as error:
             self._paused_until = time.monotonic() + _PAUSE_SECONDS if error.code == "deadline_exceeded" else 0

@@ -25,14 +25,17 @@ def forward_responses() -> None:
 
 def prompt_of(body: Any) -> PickRequest | None:
     """None for an argument that is no body, and for a request that generates nothing."""
-    if isinstance(body, SimpleNamespace):
+    is_from_ingress = isinstance(body, SimpleNamespace)
+    if is_from_ingress:
         body = vars(body)
 
     if _field(body, "messages") is not None:
         if not _is_anthropic(body):
             return {"chat": body}
-        only_counts_tokens = _field(body, "max_tokens") is None
-        return None if only_counts_tokens else {"messages": body}
+        if _field(body, "max_tokens") is not None:
+            return {"messages": body}
+        # At the ingress, such a body only counts its tokens.
+        return None if is_from_ingress else {"chat": body}
     if _is_response(body):
         return {"responses": body}
     return {"completion": body} if _field(body, "prompt") is not None else None

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
@@ -51,23 +53,27 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
     def __init__(self, *url: Any, **settings: Any) -> None:
         super().__init__(DualCache())
         self._advisor = Advisor(*url, **settings)
-        self._picks: TTLCache[str, _Attempt] = TTLCache(100_000, 10 * _TTL_SECONDS)
+        self._attempts: TTLCache[str, _Attempt] = TTLCache(100_000, 10 * _TTL_SECONDS)
         # The deployment of each ticket whose call LiteLLM has not begun.
         self._unsent: dict[str, str] = {}
         self._by_text_until: dict[tuple[str, str], float] = {}
+        self._dry_runs = ThreadPoolExecutor(thread_name_prefix="kvatlas")
 
     def filters_deployments_for(self, request_kwargs: Any) -> bool:
-        if _builtin_check():
-            text = "LiteLLM's `prompt_caching` chooses instead; remove it from `optional_pre_call_checks`"
+        """LiteLLM asks only its first prompt caching check for a preference, so a later plugin warns here."""
+        check = _builtin_check()
+        if check and self in litellm.callbacks[litellm.callbacks.index(check) :]:
+            text = "LiteLLM's `prompt_caching` chooses instead; put the plugin before it in `litellm.callbacks`"
             self._advisor.warn("prompt_caching", text)
         return True
 
     async def async_preferred_deployment_id(
         self, model: str, healthy_deployments: list[Any], messages: Any, request_data: Any
     ) -> Any:
-        if check := _builtin_check():  # LiteLLM asks only the first of its prompt caching checks.
+        preferred = await self._prefer(model, healthy_deployments, messages, request_data)
+        if preferred is None and (check := _builtin_check()):
             return await check.async_preferred_deployment_id(model, healthy_deployments, messages, request_data)
-        return await self._prefer(model, healthy_deployments, messages, request_data)
+        return preferred
 
     async def async_filter_deployments(
         self, model: str, healthy_deployments: list[Any], messages: Any, request_kwargs: Any = None, **_: Any
@@ -80,7 +86,9 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         """Tells the engine its rank, its prefill endpoint and its source."""
         pick = self._find(kwargs)
         preferred = self._unsent.pop(pick.ticket, None) if pick else None
-        if pick and preferred and preferred != (kwargs.get("model_info") or {}).get("id", preferred):
+        # A call with a key of its own gets a copy of its deployment, with another id.
+        used = kwargs.get("model_info") or {}
+        if pick and preferred and preferred not in (used.get("id", preferred), used.get("original_model_id")):
             self._withdraw(pick)
             text = f"a rule in LiteLLM's `router_settings` has excluded {pick.url}; {_USE_GATEWAY}"
             self._advisor.warn("overruled", text)
@@ -93,13 +101,13 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
     def log_pre_api_call(self, model: str, messages: Any, kwargs: Any) -> None:
         """Compares the outgoing body with the predicted one. Other callbacks may have changed it."""
-        attempt = self._picks.get(str(_metadata(kwargs.get("litellm_params") or {}).get(_TICKET)))
+        attempt = self._attempts.get(str(_metadata(kwargs.get("litellm_params") or {}).get(_TICKET)))
         sent = logged_body(kwargs.get("additional_args") or {})
         if not attempt or not sent:
             return
 
         if attempt.predicted_body is None:
-            cause = "LiteLLM makes their bodies only during the call, as for MCP tools or `supported_endpoints`"
+            cause = "no dry run gave their bodies in time, as with MCP tools, stored prompts or `supported_endpoints`"
         elif field := changed_field(attempt.predicted_body, sent):
             self._by_text_until[attempt.model, attempt.api] = time.monotonic() + _BY_TEXT_SECONDS
             cause = f"a callback, or `litellm_params` that differ among deployments, changed `{field}` after routing"
@@ -147,6 +155,8 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         if messages and not call.get("prompt") and not call.get("input"):
             call.setdefault("messages", messages)
         try:
+            if _metadata(call).get("is_silent_experiment"):  # A mirrored call has copied its original's ticket.
+                _metadata(call).pop(_TICKET, None)
             if earlier := self._take(call):
                 earlier.cancel()
             return await self._ask(model, deployments, call)
@@ -167,7 +177,8 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
         first = next(iter(engines.values()))
         router = RouterState(first["model_info"]["id"])
-        if obstacle := "routing_groups" if router.is_priority_group(model) else _obstacle(engines):
+        obstacle = "routing_groups" if router.is_priority_group(model) else _obstacle(engines)
+        if obstacle:
             text = f"LiteLLM chooses among the deployments of {model} by `{obstacle}`; {_USE_GATEWAY}"
             self._advisor.warn(f"rules of {model}", text)
             return None
@@ -175,7 +186,9 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             text = "LiteLLM's router was not found; install a version of LiteLLM that docs/schedulers.md names"
             self._advisor.warn("router", text, lacking="`max_parallel_requests`")
 
-        body = await asyncio.to_thread(predict, api, call, first, router.default_params)
+        if self._advisor.is_paused:
+            return None
+        body = await self._predict(api, call, first, router)
         request = self._request(model, api, call, body)
         served_model = body["model"] if body else first["litellm_params"]["model"].partition("/")[2]
         pick = await self._place(served_model, request, engines, router)
@@ -185,6 +198,17 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         deployment_id: str = engines[pick.endpoint.candidate]["model_info"]["id"]
         self._keep(call, _Attempt(pick, deployment_id, model, api, body))
         return deployment_id
+
+    async def _predict(
+        self, api: str, call: Mapping[str, Any], deployment: Any, router: RouterState
+    ) -> dict[str, Any] | None:
+        """A dry run may download a file, so it has a deadline and threads of its own."""
+        dry_run = self._dry_runs.submit(copy_context().run, predict, api, call, deployment, router.default_params)
+        done, _ = await asyncio.wait([asyncio.wrap_future(dry_run)], timeout=self._advisor.timeout)
+        if not done:
+            dry_run.cancel()
+            return None
+        return done.pop().result()
 
     def _warn_of_unmarked(self, model: str, deployments: list[Any]) -> None:
         """Only where the deployments may be engines, and their operator has not decided."""
@@ -227,21 +251,21 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         """LiteLLM tells no callback about a call that is cancelled or that its router refuses, so it is watched."""
         pick = attempt.pick
 
-        def ended(task: asyncio.Task[Any]) -> None:
+        def withdraw_if_abandoned(task: asyncio.Task[Any]) -> None:
             if task.cancelled() or pick.ticket in self._unsent:
                 self._withdraw(pick)
 
         task = asyncio.current_task()
         assert task
-        task.add_done_callback(ended)
-        task.get_loop().call_later(UNSENT_SECONDS, ended, task)
-        attempt.stop_watching = lambda: task.remove_done_callback(ended)
+        task.add_done_callback(withdraw_if_abandoned)
+        task.get_loop().call_later(UNSENT_SECONDS, withdraw_if_abandoned, task)
+        attempt.stop_watching = lambda: task.remove_done_callback(withdraw_if_abandoned)
         _metadata(call)[_TICKET] = pick.ticket
-        self._picks[pick.ticket] = attempt
+        self._attempts[pick.ticket] = attempt
         self._unsent[pick.ticket] = attempt.deployment_id
 
     def _find(self, call: Mapping[str, Any]) -> Pick | None:
-        kept: _Attempt | None = self._picks.get(str(_metadata(call).get(_TICKET)))
+        kept: _Attempt | None = self._attempts.get(str(_metadata(call).get(_TICKET)))
         return kept.pick if kept else None
 
     def _take(self, call: Mapping[str, Any]) -> Pick | None:
@@ -255,7 +279,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
     def _forget(self, pick: Pick) -> None:
         self._unsent.pop(pick.ticket, None)
-        if kept := self._picks.pop(pick.ticket, None):
+        if kept := self._attempts.pop(pick.ticket, None):
             kept.stop_watching()
 
 

@@ -25,6 +25,7 @@ _PROBES = 5
 _ADAPTER_SPILL_REQUESTS = 8
 _ROUTE_PREFIX_TTL_SECONDS = 30
 _CONTROLLER_TIMEOUT_SECONDS = 2
+_LOOKUP_TIMEOUT_SECONDS = 10
 # By this time after its first request, an engine has shown its metrics and events.
 _SIGNALS_SECONDS = 15
 # A shorter prompt may fill no block, and so cause no event.
@@ -96,6 +97,12 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         if picks is None:
             return None
         pick, replica = picks[0], engines[picks[0].endpoint.candidate]
+        self._track(pick, replica, pending)
+        return replica
+
+    def _track(self, pick: Pick, replica: Any, pending: Any) -> None:
+        """Keeps the pick until its request ends, or turns out never to be sent."""
+        context, metadata = pending.routing_context, pending.metadata
         self._picks.setdefault((replica.replica_id, metadata.internal_request_id), []).append(pick)
 
         def withdraw() -> None:
@@ -105,13 +112,13 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         def assigned(future: asyncio.Future[Any]) -> None:
             if future.cancelled():
                 withdraw()
-            else:  # Ray does not report a selection that its caller drops.
+            elif self._use_replica_queue_len_cache:
+                # Ray does not report a selection that its caller drops. Without that cache it reports none at all.
                 future.get_loop().call_later(UNSENT_SECONDS, lambda: withdraw() if pick in self._unsent else None)
 
         context.kvatlas_withdraw, context.kvatlas_pick = withdraw, pick
         self._unsent.add(pick)
         pending.future.add_done_callback(assigned)
-        return replica
 
     async def _place_adapter(self, adapter: str, request: PickRequest, engines: dict[str, Any]) -> Picks | None:
         """Every replica can load the adapter, so KVAtlas weighs that against the wait at those that have it.
@@ -158,8 +165,9 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
 
     async def _look_up_route_prefix(self) -> None:
         try:
-            controller = await asyncio.to_thread(ray.get_actor, SERVE_CONTROLLER_NAME, SERVE_NAMESPACE)
-            routes = await controller.get_all_endpoints.remote()
+            found = asyncio.to_thread(ray.get_actor, SERVE_CONTROLLER_NAME, SERVE_NAMESPACE)
+            controller = await asyncio.wait_for(found, _LOOKUP_TIMEOUT_SECONDS)
+            routes = await asyncio.wait_for(controller.get_all_endpoints.remote(), _LOOKUP_TIMEOUT_SECONDS)
             self._route_prefix = routes.get(self._deployment_id, {}).get("route", "").rstrip("/")
         except Exception as error:
             self._route_prefix = self._route_prefix or ""

@@ -282,12 +282,22 @@ class Library(unittest.IsolatedAsyncioTestCase):
         self.assertNotIn(self.engines[0], [await self.served_by(router, seed) for seed in range(9)])
         self.assertTrue(all(result["complete"] for result in await self.results(9)))
 
-    async def test_the_builtin_prompt_caching_keeps_the_choice(self) -> None:
+    async def test_the_first_prompt_caching_check_chooses(self) -> None:
+        import litellm
+
         router = self.router([deployment(each) for each in self.engines], optional_pre_call_checks=["prompt_caching"])
+        self.assertEqual(await self.served_by(router, 1), (await self.results(1))[0]["served_by"])
+
+        litellm.callbacks.reverse()
         with self.assertLogs("kvatlas", "WARNING") as logs:
-            await self.served_by(router, 1)
-        self.assertIn("optional_pre_call_checks", logs.output[0])
-        self.assertEqual(call(f"{self.atlas.url}/v1/pool")["endpoints"], [])
+            await self.served_by(router, 2)
+        self.assertIn("`prompt_caching`", logs.output[0])
+
+    async def test_a_key_of_the_caller_overrules_no_pick(self) -> None:
+        router = self.router([deployment(each) for each in self.engines])
+        with self.assertNoLogs("kvatlas", "WARNING"):
+            await self.served_by(router, 1, api_key="own")
+        self.assertTrue((await self.results(1))[0]["complete"])
 
     async def test_equal_prompts_pass_full_deployments(self) -> None:
         for engine in self.engines:
