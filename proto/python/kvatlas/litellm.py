@@ -8,6 +8,7 @@ named in the proxy's configuration, and would replace LiteLLM's cooldowns and it
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -60,16 +61,18 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         self._dry_runs = ThreadPoolExecutor(thread_name_prefix="kvatlas")
 
     def filters_deployments_for(self, request_kwargs: Any) -> bool:
-        """LiteLLM asks only its first prompt caching check for a preference, so a later plugin warns here."""
-        check = _builtin_check()
-        if check and self in litellm.callbacks[litellm.callbacks.index(check) :]:
-            text = "LiteLLM's `prompt_caching` chooses instead; put the plugin before it in `litellm.callbacks`"
-            self._advisor.warn("prompt_caching", text)
         return True
 
     async def async_preferred_deployment_id(
         self, model: str, healthy_deployments: list[Any], messages: Any, request_data: Any
     ) -> Any:
+        if type(self).async_filter_deployments is not Routing.async_filter_deployments:
+            # LiteLLM does not call the filter of a prompt caching check, and a subclass may have rules there.
+            left = await self.async_filter_deployments(
+                model, healthy_deployments, messages, request_kwargs=request_data
+            )
+            return random.choice(left)["model_info"]["id"] if 0 < len(left) < len(healthy_deployments) else None
+
         preferred = await self._prefer(model, healthy_deployments, messages, request_data)
         if preferred is None and (check := _builtin_check()):
             return await check.async_preferred_deployment_id(model, healthy_deployments, messages, request_data)
@@ -84,6 +87,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> dict[str, Any] | None:
         """Tells the engine its rank, its prefill endpoint and its source."""
+        self._warn_if_never_asked()
         pick = self._find(kwargs)
         preferred = self._unsent.pop(pick.ticket, None) if pick else None
         # A call with a key of its own gets a copy of its deployment, with another id.
@@ -209,6 +213,13 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             dry_run.cancel()
             return None
         return done.pop().result()
+
+    def _warn_if_never_asked(self) -> None:
+        """LiteLLM asks only its first prompt caching check for a preference."""
+        check = _builtin_check()
+        if check and self in litellm.callbacks[litellm.callbacks.index(check) :]:
+            text = "LiteLLM's `prompt_caching` chooses instead; put the plugin before it in `litellm.callbacks`"
+            self._advisor.warn("prompt_caching", text)
 
     def _warn_of_unmarked(self, model: str, deployments: list[Any]) -> None:
         """Only where the deployments may be engines, and their operator has not decided."""

@@ -293,6 +293,19 @@ class Library(unittest.IsolatedAsyncioTestCase):
             await self.served_by(router, 2)
         self.assertIn("`prompt_caching`", logs.output[0])
 
+    async def test_the_filter_of_a_subclass_holds(self) -> None:
+        import litellm
+
+        from kvatlas.litellm import Routing
+
+        class OnlyTheLast(Routing):
+            async def async_filter_deployments(self, *arguments: Any, **_: Any) -> list[Any]:
+                return list(arguments[1][-1:])
+
+        litellm.callbacks[0] = OnlyTheLast(self.atlas.url)
+        router = self.router([deployment(each) for each in self.engines])
+        self.assertEqual({await self.served_by(router, seed) for seed in range(5)}, {self.engines[-1]})
+
     async def test_a_key_of_the_caller_overrules_no_pick(self) -> None:
         router = self.router([deployment(each) for each in self.engines])
         with self.assertNoLogs("kvatlas", "WARNING"):
