@@ -176,8 +176,12 @@ async fn the_next_turn_stays_before_the_engines_events_are_known() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_burst_is_shared_with_an_endpoint_that_still_computes_its_copy() {
+    // On a slow machine this would be no burst. A paused clock stands still while a task blocks.
+    let (_until_the_end, blocked) = std::sync::mpsc::sync_channel::<()>(0);
+    tokio::task::spawn_blocking(move || blocked.recv());
+
     // Contexts that end at different distances from a hash.
     for tokens in [6_000, 6_240, 6_480] {
         let prompt_tokens = tokens + 100;

@@ -236,7 +236,7 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
     });
     let findings = || text(&run(&["doctor", "--http", &process.http]).stdout);
     let found = findings();
-    assert!(found.contains(" endpoints, "), "{found}");
+    assert!(found.contains(" endpoints in the index, "), "{found}");
     assert!(
         !found.contains("tokenizer") && !found.contains("p2p"),
         "{found}"
