@@ -295,10 +295,9 @@ class Library(unittest.IsolatedAsyncioTestCase):
 
     async def test_the_filter_of_a_subclass_holds(self) -> None:
         import litellm
-
         from kvatlas.litellm import Routing
 
-        class OnlyTheLast(Routing):
+        class OnlyTheLast(Routing):  # type: ignore[misc]
             async def async_filter_deployments(self, *arguments: Any, **_: Any) -> list[Any]:
                 return list(arguments[1][-1:])
 
