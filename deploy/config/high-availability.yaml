@@ -1,0 +1,27 @@
+# High availability on three hosts, with one file for all roles
+# (docs/guides/deploy/high-availability.md). Each store node has its own --node-id.
+#
+#   kvatlas store    --config high-availability.yaml --node-id 1
+#   kvatlas ingestor --config high-availability.yaml
+#   kvatlas scorer   --config high-availability.yaml --model Qwen/Qwen3-32B
+#   kvatlas gateway  --config high-availability.yaml --http :8091
+
+store:
+  backend: raft
+  # Where ingestors, scorers and `kvatlas store` commands find the store.
+  addresses: [10.0.0.1:7400, 10.0.0.2:7400, 10.0.0.3:7400]
+  # The Raft members, by node ID.
+  peers: {1: 10.0.0.1:7400, 2: 10.0.0.2:7400, 3: 10.0.0.3:7400}
+  # Node 1 creates the store once it reaches all other nodes and none has data.
+  bootstrap: true
+  data: /var/lib/kvatlas
+
+# Routing settings. They apply to gateways as well as to endpoint pickers (EPP).
+epp:
+  # The engines. A DNS name stands for all its addresses.
+  endpoints: [10.0.1.1:8000, 10.0.1.2:8000]
+  # Every scorer's own address, never a load balancer.
+  scorers: [10.0.0.1:50051, 10.0.0.2:50051]
+  # The network of the KVAtlas hosts, so that draining an engine reaches all gateways.
+  # Every host in this network may add, drain and remove engines.
+  operator_networks: [10.0.0.0/24]
