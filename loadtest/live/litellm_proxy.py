@@ -52,8 +52,9 @@ def proxy_server(engines: list[Server], installation: Installation, folder: Path
 
 def write_configuration(folder: Path, engines: list[Server]) -> Path:
     """The manual's file, with these engines and their model."""
-    section = (REPOSITORY / "docs/schedulers.md").read_text().partition("\n## LiteLLM\n")[2]
-    configuration = yaml.safe_load(section.split("```")[1].removeprefix("yaml"))
+    guide = (REPOSITORY / "docs/guides/integrations/litellm.md").read_text()
+    (block,) = [block for block in guide.split("```")[1::2] if "model_list:" in block]
+    configuration = yaml.safe_load(block.removeprefix("yaml"))
     for deployment, engine in zip(configuration["model_list"], engines, strict=True):
         deployment["litellm_params"] |= {"model": f"hosted_vllm/{MODEL}", "api_base": f"http://{engine.address}/v1"}
 

@@ -7,8 +7,8 @@
 
 The client uses the HTTP interface, so it needs nothing but Python. gRPC would install
 `grpcio` and `protobuf`, whose version must fit the generated code and everything else in the
-environment; vLLM and SGLang bring their own. `docs/schedulers.md` describes the client and the
-plugins `kvatlas.litellm`, `kvatlas.ray` and `kvatlas.verl`.
+environment; vLLM and SGLang bring their own. `docs/reference/api/python.md` describes the client
+and the plugins `kvatlas.litellm`, `kvatlas.ray` and `kvatlas.verl`.
 """
 
 from pkgutil import extend_path

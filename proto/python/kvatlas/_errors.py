@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Error(Exception):
-    """KVAtlas refused the request, or did not answer. `code` is one of `docs/api.md`."""
+    """KVAtlas refused the request, or did not answer. `docs/reference/api/score.md` lists the values of `code`."""
 
     def __init__(self, code: str, message: str, field: str | None = None) -> None:
         super().__init__(f"{message} (field {field})" if field else message)

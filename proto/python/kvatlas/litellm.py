@@ -36,6 +36,7 @@ _TICKET = "kvatlas_ticket"
 _MUST_BE_EQUAL = ("model", "tags", "tag_regex", "weight", "max_input_tokens")
 _MUST_BE_ABSENT = ("rpm", "tpm", "itpm", "otpm")
 _USE_GATEWAY = "remove that, or make `kvatlas gateway` the `api_base` of one deployment"
+_USE_TESTED_VERSION = "install a version of LiteLLM that docs/guides/integrations/litellm.md names"
 
 
 @dataclass
@@ -165,7 +166,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
                 earlier.cancel()
             return await self._ask(model, deployments, call)
         except Exception as error:
-            text = f"the plugin has failed with {error!r}; install a version of LiteLLM that docs/schedulers.md names"
+            text = f"the plugin has failed with {error!r}; {_USE_TESTED_VERSION}"
             self._advisor.warn("failed", text)
             return None
 
@@ -187,7 +188,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             self._advisor.warn(f"rules of {model}", text)
             return None
         if not router.is_known:
-            text = "LiteLLM's router was not found; install a version of LiteLLM that docs/schedulers.md names"
+            text = f"LiteLLM's router was not found; {_USE_TESTED_VERSION}"
             self._advisor.warn("router", text, lacking="`max_parallel_requests`")
 
         if self._advisor.is_paused:

@@ -1,4 +1,4 @@
-"""Simulated engines and `kvatlas` as processes on loopback, and the examples of `docs/schedulers.md`.
+"""Simulated engines and `kvatlas` as processes on loopback, and the examples of `docs/guides/integrations`.
 
 `KVATLAS_BINARY` names the program. `loadtest-engine-sim` lies beside it, or where `ENGINE_SIM` says.
 """
@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import textwrap
 import time
 import unittest
 import urllib.request
@@ -127,14 +128,17 @@ class Atlas:
         wait_for("the end of all requests in flight", lambda: not self.load(), 30)
 
 
-def code_block(heading: str, number: int = 0) -> str:
-    section = (REPOSITORY / "docs/schedulers.md").read_text().split(f"\n## {heading}\n")[1]
-    return section.split("```")[1 + 2 * number].split("\n", 1)[1]
+def code_block(guide: str, beginning: str) -> str:
+    """The block of code in an integration guide that has this beginning."""
+    page = REPOSITORY / "docs/guides/integrations" / guide
+    blocks = [textwrap.dedent(fenced.partition("\n")[2]) for fenced in page.read_text().split("```")[1::2]]
+
+    matching = [block for block in blocks if block.startswith(beginning)]
+    assert len(matching) == 1, f"{page} has {len(matching)} blocks that begin with {beginning!r}; expected one"
+    return matching[0]
 
 
-def example(heading: str, atlas: Atlas, engines: list[str], number: int = 0) -> str:
-    """A block of code under a heading of the page, with these addresses."""
-    code = code_block(heading, number)
-    assert len(code.splitlines()) <= 15, code
-    code = re.sub(r"http://(127\.0\.0\.1|10\.0\.0\.9):8090", atlas.url, code)
+def example(guide: str, beginning: str, atlas: Atlas, engines: Sequence[str] = ()) -> str:
+    """A `code_block` with the addresses of these processes."""
+    code = code_block(guide, beginning).replace("http://127.0.0.1:8090", atlas.url)
     return re.sub(r"10\.0\.0\.(\d):8000", lambda address: engines[int(address[1]) - 1], code)

@@ -34,7 +34,7 @@ class Proxy(unittest.TestCase):
         import openai
 
         engines, self.atlas = start_engines(self, ENGINES, SPEED), Atlas(self)
-        config = yaml.safe_load(example("LiteLLM", self.atlas, engines))
+        config = yaml.safe_load(example("litellm.md", "model_list:", self.atlas, engines))
         config["model_list"] += [deployment(engine) for engine in engines[2:]]
         config["general_settings"] = {"master_key": f"sk-{os.urandom(16).hex()}"}
         if not with_plugin:

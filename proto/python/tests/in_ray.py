@@ -59,7 +59,8 @@ class Serve(unittest.TestCase):
     def replicas(self, with_plugin: bool = True, names_engine: bool = True, **options: Any) -> Any:
         self.engines, self.atlas = start_engines(self, ENGINES, SPEED), Atlas(self)
         options = {"num_replicas": ENGINES, "max_ongoing_requests": 100, **options}
-        options |= yaml.safe_load(example("Ray Serve", self.atlas, [])) if with_plugin else {}
+        if with_plugin:
+            options |= yaml.safe_load(example("ray-serve.md", "request_router_config:", self.atlas))
         return serve.deployment(Replica, ray_actor_options={"num_cpus": 0}, **options).bind(self.engines, names_engine)
 
     def deploy(self, application: Any) -> None:

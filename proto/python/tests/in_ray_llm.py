@@ -20,13 +20,13 @@ from agents import assert_scored_as_sent, requests_with_tools
 from conversations import SPEED, chat, talk
 from fleet import MODEL, Atlas, call, code_block, example, start_engines, wait_for
 
-HEADING = "Ray Serve LLM"
+GUIDE = "ray-serve.md"
 FORWARD_BODY = "RAY_SERVE_INGRESS_REQUEST_ROUTER_FORWARD_BODY"
 # `build_openai_app` gives a deployment this router unless its configuration names one.
 DEFAULT_ROUTER = {"request_router_class": "ray.serve.experimental.round_robin_router.RoundRobinRouter"}
 
 # Ray reads its variables when it is imported.
-os.environ.update(re.findall(r"export (\w+)=(.*)", code_block(HEADING)))
+os.environ.update(re.findall(r"export (\w+)=(.*)", code_block(GUIDE, "export RAY_SERVE_")))
 for wait in ("PROXY_READY_CHECK", "PROXY_HEALTH_CHECK", "HAPROXY_STARTUP", "HAPROXY_INGRESS_REQUEST_ROUTER"):
     os.environ[f"RAY_SERVE_{wait}_TIMEOUT_S"] = "200"
 
@@ -67,7 +67,7 @@ class Cluster(unittest.TestCase):
         from ray.llm._internal.serve.core.ingress.router import LLMRouter
 
         self.atlas = Atlas(self)
-        (application,) = yaml.safe_load(example(HEADING, self.atlas, [], 1))["applications"]
+        (application,) = yaml.safe_load(example(GUIDE, "applications:", self.atlas))["applications"]
         config = {name: value for name, value in application["args"]["llm_configs"][0].items() if name not in leave_out}
         options = config["deployment_config"] | changed_options
 

@@ -38,7 +38,7 @@ class Installation(unittest.TestCase):
 
     def install_client(self, *more: str | Path) -> None:
         """With the manual's command."""
-        (command,) = re.findall(r"pip install .*git\+URL.*", (REPOSITORY / "docs/schedulers.md").read_text())
+        (command,) = re.findall(r"pip install .*git\+URL.*", (REPOSITORY / "docs/reference/api/python.md").read_text())
         self.output(*shlex.split(command.replace("URL", REPOSITORY.as_uri())), *more)
 
     def imported_from(self) -> str:
@@ -47,7 +47,8 @@ class Installation(unittest.TestCase):
     def test_the_example_of_the_manual_runs(self) -> None:
         self.install_client("openai")
         atlas = Atlas(self)
-        self.assertTrue(self.output("python", "-c", example("Python", atlas, start_engines(self, 2))).strip())
+        program = example("custom-scheduler.md", "import kvatlas", atlas, start_engines(self, 2))
+        self.assertTrue(self.output("python", "-c", program).strip())
         wait_for("the result", atlas.decisions, 30)
         self.assertGreater(atlas.decisions()[0]["result"]["prompt_tokens"], 0)
 

@@ -51,7 +51,7 @@ class Rollouts(unittest.TestCase):
         """By default the engines are like verl's."""
         self.engines, self.atlas = start_engines(self, ENGINES, SPEED, events=events, metrics=metrics), Atlas(self)
         file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "router.yaml"
-        file.write_text(example("verl", self.atlas, []))
+        file.write_text(example("verl.md", "router_class:", self.atlas))
         server = ray.remote(num_cpus=0, max_concurrency=GROUPS * SAMPLES)(Server)
         servers = {engine: server.remote(engine) for engine in self.engines}
         self.router = get_router_handle(servers, str(file) if with_plugin else None)
