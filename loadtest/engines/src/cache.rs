@@ -2,8 +2,8 @@
 //! oracle.
 
 use crate::prompts::Prompt;
-use crate::sim::engine::pool::{BlockId, Pool};
-use crate::sim::engine::{CacheEvent, Link};
+use simulator::engine::pool::{BlockId, Pool};
+use simulator::engine::{CacheEvent, Link};
 
 #[derive(Debug)]
 pub struct Cache(Pool);

@@ -1,15 +1,17 @@
 //! An engine without scheduler or HTTP: a cache whose changes are published.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::Result;
+use simulator::engine::CacheEvent;
+use simulator::publisher::{Publisher, PublisherConfig};
+use simulator::{EventsEndpoint, unix_time};
 
 use crate::cache::Cache;
-use crate::kv_events::payload;
+use crate::feed::Feed;
+use crate::payload::payload;
 use crate::process::loopback;
 use crate::prompts::Prompt;
-use crate::publisher::{EventsEndpoint, Feed, Publisher, PublisherConfig};
-use crate::sim::engine::CacheEvent;
 
 /// The ports that an engine binds on 127.0.0.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,9 +139,4 @@ impl Engine {
             Outlet::Bound(publisher) => publisher.publish(payload, true).await,
         }
     }
-}
-
-/// The machine's clock, as the time since the Unix epoch.
-pub fn unix_time() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

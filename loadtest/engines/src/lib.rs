@@ -4,26 +4,25 @@
 //! socket included. Its cache is the ground truth that an index is compared with. This crate shares
 //! no code with the index.
 //!
-//! [`sim`] has whole vLLM servers without a model, with scheduler, HTTP interface and
+//! [`simulator`] has whole vLLM servers without a model, with scheduler, HTTP interface and
 //! metrics; `loadtest-engine-sim` runs them as a process.
 
 mod cache;
 mod engine;
-mod kv_events;
-mod link;
+mod feed;
+mod payload;
 mod process;
 mod prompts;
 mod proxy;
-mod publisher;
-pub mod sim;
 
 pub use cache::Cache;
-pub use engine::{Engine, Ports, unix_time};
-pub use kv_events::{event_batch, payload, stamp};
+pub use engine::{Engine, Ports};
+pub use feed::Feed;
+pub use payload::{payload, stamp};
 pub use process::{
     Process, Program, free_port, free_ports, kvatlas_for_tests, loopback, readyz,
     until_interrupted, wait_for_port,
 };
 pub use prompts::{BLOCK_SIZE, Population, Prompt};
 pub use proxy::{Proxy, Quality};
-pub use publisher::{EventsEndpoint, Feed};
+pub use simulator::{self as sim, EventsEndpoint, event_batch, unix_time};

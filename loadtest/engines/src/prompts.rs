@@ -7,7 +7,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::sim::engine::{CacheEvent, Link, Stored};
+use simulator::engine::{CacheEvent, Link, Stored};
 
 /// Tokens per block of the simulated engines.
 pub const BLOCK_SIZE: usize = 16;

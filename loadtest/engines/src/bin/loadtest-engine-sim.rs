@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use loadtest_engines::EventsEndpoint;
-use loadtest_engines::sim::engine::{EngineConfig, Generation, Lora};
-use loadtest_engines::sim::{Apart, EngineSim, SimConfig, Tiers, Tokenizer, port_above};
+use simulator::EventsEndpoint;
+use simulator::engine::{EngineConfig, Generation, Lora};
+use simulator::{Apart, EngineSim, SimConfig, Tiers, Tokenizer, port_above};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]

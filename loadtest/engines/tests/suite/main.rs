@@ -1,16 +1,4 @@
-//! The simulated engine: by itself, and from outside over real sockets.
+//! The program `loadtest-engine-sim`, by itself and behind the Python client.
 
-mod apart;
-mod client;
-mod events;
-mod faults;
-mod openai;
 mod process;
 mod python_client;
-mod ranks;
-mod recordings;
-mod scheduler;
-mod states;
-mod streams;
-mod tiers;
-mod virtual_time;

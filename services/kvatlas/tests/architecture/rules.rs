@@ -181,7 +181,8 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         LIVE => (&["proto-api", SERVER], &[]),
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
-        "loadtest-engines" => (&[], &[]),
+        "simulator" => (&[], &[]),
+        "loadtest-engines" => (&["simulator"], &[]),
         "loadtest-chaos" => (&["proto-api", "loadtest-engines"], &[]),
         // Steps of the product are measured one by one, and run in virtual time.
         "loadtest-bench" => (ANYTHING, &[]),

@@ -117,9 +117,9 @@ impl Package {
         names
     }
 
-    /// Whether it is part of what users run.
+    /// Whether it serves users' requests. The simulator stands in for their engines.
     pub(crate) fn is_product(&self) -> bool {
-        !self.folder.starts_with("loadtest/")
+        !self.folder.starts_with("loadtest/") && self.name != "simulator"
     }
 
     pub(crate) fn manifest(&self) -> String {

@@ -1,0 +1,85 @@
+//! Prefill and decode apart.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use simulator::{Apart, EngineSim, SimConfig};
+
+use crate::client::{cached, chat, get, newest, post};
+
+const PATH: &str = "/v1/chat/completions";
+const LONG: Apart = Apart::Nixl {
+    lease: Duration::from_secs(3_600),
+};
+
+async fn start(apart: Apart) -> EngineSim {
+    let apart = Some(apart);
+    let config = SimConfig { apart, ..newest() };
+    EngineSim::start(config).await.unwrap()
+}
+
+fn plain() -> Value {
+    chat(&"hi ".repeat(60), 8)
+}
+
+/// The decode engine's body.
+async fn prefilled(engine: &EngineSim) -> Value {
+    let (mut first, mut second) = (chat(&"hi ".repeat(60), 1), plain());
+    first["kv_transfer_params"] = json!({"do_remote_decode": true});
+    let (_, mut answer) = post(engine.address(), PATH, &first).await;
+    second["kv_transfer_params"] = answer["kv_transfer_params"].take();
+    second
+}
+
+async fn reply(engine: &EngineSim, body: &Value) -> Value {
+    let (status, mut answer) = post(engine.address(), PATH, body).await;
+    assert_eq!(status, StatusCode::OK);
+    answer["choices"].take()
+}
+
+#[tokio::test]
+async fn the_decode_engine_computes_nothing_and_reports_the_prefill_engines_hit() {
+    let (prefill, decode) = (start(LONG).await, start(LONG).await);
+    let (_, first) = post(decode.address(), PATH, &prefilled(&prefill).await).await;
+    let (_, second) = post(decode.address(), PATH, &prefilled(&prefill).await).await;
+    assert!(cached(&first) == 0 && cached(&second) > 0);
+    assert_eq!(first["choices"], reply(&prefill, &plain()).await);
+    let page = get(decode.address(), "/metrics").await;
+    assert!(page.contains("source=\"local_compute\"} 0\n"), "{page}");
+}
+
+#[tokio::test]
+async fn a_hand_over_that_is_late_or_used_twice_gives_a_wrong_answer_that_stays() {
+    let lease = Duration::ZERO;
+    for apart in [Apart::Nixl { lease }, LONG] {
+        let (prefill, decode) = (start(apart).await, start(apart).await);
+        let (body, right) = (prefilled(&prefill).await, reply(&prefill, &plain()).await);
+        if apart == LONG {
+            assert_eq!(reply(&decode, &body).await, right);
+        }
+        assert_ne!(reply(&decode, &body).await, right);
+        assert_ne!(reply(&decode, &plain()).await, right);
+    }
+}
+
+#[tokio::test]
+async fn without_its_prefill_engine_a_hand_over_fails_and_the_plain_body_works() {
+    let (prefill, decode) = (start(LONG).await, start(LONG).await);
+    let (body, right) = (prefilled(&prefill).await, reply(&prefill, &plain()).await);
+    prefill.stop().await;
+    assert_eq!(post(decode.address(), PATH, &body).await.0, 500);
+    assert_eq!(reply(&decode, &plain()).await, right);
+}
+
+#[tokio::test]
+async fn sglang_needs_a_room_in_which_both_requests_meet() {
+    let prefill = start(Apart::SglangPrefill { bootstrap_port: 0 }).await;
+    let (decode, alone) = (start(Apart::SglangDecode).await, start(LONG).await);
+    assert_eq!(post(decode.address(), PATH, &plain()).await.0, 400);
+    let mut body = plain();
+    (body["bootstrap_host"], body["bootstrap_room"]) = ("127.0.0.1".into(), 7.into());
+    body["bootstrap_port"] = prefill.bootstrap_port().into();
+    let (decoded, _) = tokio::join!(reply(&decode, &body), reply(&prefill, &body));
+    assert_eq!(decoded, reply(&alone, &plain()).await);
+}

@@ -1,0 +1,14 @@
+//! The simulated engine: by itself, and from outside over real sockets.
+
+mod apart;
+mod client;
+mod events;
+mod faults;
+mod openai;
+mod ranks;
+mod recordings;
+mod scheduler;
+mod states;
+mod streams;
+mod tiers;
+mod virtual_time;
