@@ -1,44 +1,86 @@
-//! The last hour of engines and requests, for the fleet and by model.
+//! The last hour of engines and requests for the fleet and for each model, and the last ten minutes for
+//! each engine.
 //!
 //! Requests are counted from pickers' decisions. While no picker routes any, the engines' own counters
-//! stand in.
-//! A model takes at most 170 kB, so all of them take at most 11 MB.
+//! stand in. A model takes at most 170 kB, and an engine 45 kB.
+
+mod traffic;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use proto_api::v1::{Decision, DecisionResult};
+use proto_api::v1::Decision;
 use serde::Serialize;
 
-/// The length of a fine step in seconds. [`STEPS`] of them make ten minutes.
-pub const FINE_S: u64 = 5;
-/// The length of a coarse step in seconds. [`STEPS`] of them make an hour.
-pub const COARSE_S: u64 = 30;
-pub const STEPS: u64 = 120;
+use self::traffic::Traffic;
 
-pub const HOUR_S: u64 = COARSE_S * STEPS;
+/// How often engines' counters and states are noted, in seconds.
+pub const SAMPLE_S: u64 = Resolution::FINE.step_s;
 
-/// Further models count only for the fleet.
+const HOUR_S: u64 = 3_600;
+
+/// Further models and engines count only for the fleet.
 const MODELS_MAX: usize = 64;
+const ENGINES_MAX: usize = 4_096;
 
-/// A model's name is cut to this length.
+/// The name of a model or an engine is cut to this length.
 const NAME_BYTES_MAX: usize = 256;
 
+/// Whose figures are meant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject<'a> {
+    Fleet,
+    Model(&'a str),
+    /// By its address.
+    Engine(&'a str),
+}
+
+/// The length of a series' steps, and how far back they reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resolution {
+    pub step_s: u64,
+    pub span_s: u64,
+}
+
+impl Resolution {
+    pub const FINE: Self = Self {
+        step_s: 5,
+        span_s: 600,
+    };
+    pub const COARSE: Self = Self {
+        step_s: 30,
+        span_s: HOUR_S,
+    };
+    /// One engine gets too few requests for fine steps, and a fleet has too many engines for an hour.
+    const ENGINE: Self = Self {
+        step_s: 10,
+        span_s: 600,
+    };
+}
+
+impl Subject<'_> {
+    /// The resolutions in which the subject's figures are kept, the finest first.
+    pub fn resolutions(self) -> &'static [Resolution] {
+        match self {
+            Self::Fleet | Self::Model(_) => &[Resolution::FINE, Resolution::COARSE],
+            Self::Engine(_) => &[Resolution::ENGINE],
+        }
+    }
+}
+
 /// Times are seconds since the start of the process.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct History {
     fleet: Series,
     models: BTreeMap<String, Series>,
+    engines: BTreeMap<String, Series>,
     last_decision: Option<u64>,
     /// The last decision that was no refusal.
     last_routed: Option<u64>,
 }
 
-/// Steps, oldest first. A step in which nothing was noted is missing.
-#[derive(Debug, Default)]
-struct Series {
-    fine: VecDeque<Step>,
-    coarse: VecDeque<Step>,
-}
+/// The steps of each resolution, oldest first. A step in which nothing was noted is missing.
+#[derive(Debug)]
+struct Series(Vec<(Resolution, VecDeque<Step>)>);
 
 #[derive(Debug, Default)]
 struct Step {
@@ -74,26 +116,7 @@ pub struct EngineCounters {
     pub cached_tokens: f64,
 }
 
-#[derive(Debug, Default, Serialize)]
-struct Traffic {
-    requests: u64,
-    /// Status 429 or 5xx, or an answer that its engine broke off.
-    failed: u64,
-    /// Other 4xx.
-    rejected: u64,
-    prompt_tokens: u64,
-    cached_tokens: u64,
-    /// The part of `prompt_tokens` of which no engine said how much it reused.
-    unreported_tokens: u64,
-    /// The part of `unreported_tokens` whose cached tokens are an estimate.
-    estimated_tokens: u64,
-    saved_seconds: f64,
-    first_token: Latency,
-    /// Whole answers that were not streamed.
-    answer: Latency,
-}
-
-/// A span of time, as the page gets it.
+/// A span of time, as the dashboard gets it.
 #[derive(Debug, Serialize)]
 pub struct Figures {
     seconds: f64,
@@ -101,6 +124,18 @@ pub struct Figures {
     under_way: Option<RequestCount>,
     #[serde(flatten)]
     traffic: Traffic,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        Self {
+            fleet: Series::of(Subject::Fleet),
+            models: BTreeMap::new(),
+            engines: BTreeMap::new(),
+            last_decision: None,
+            last_routed: None,
+        }
+    }
 }
 
 impl History {
@@ -112,13 +147,25 @@ impl History {
         }
 
         let count = |step: &mut Step| step.traffic.count(decision, is_new);
-        self.fleet.change(now, count);
+        self.change(Subject::Fleet, now, count);
 
         // Clients make up names, so only a success makes a model known.
         let status = decision.result.as_ref().and_then(|result| result.status);
         let is_known = status == Some(200) || self.models.contains_key(&decision.model);
-        if is_known && let Some(series) = self.model(&decision.model) {
-            series.change(now, count);
+        if is_known {
+            self.change(Subject::Model(&decision.model), now, count);
+        }
+
+        // A retry can change the engine, so an engine counts a request at the request's end.
+        if let Some(result) = &decision.result {
+            let prefill = decision
+                .prefill
+                .iter()
+                .filter(|prefill| **prefill != result.served_by);
+            for engine in prefill.chain([&result.served_by]) {
+                let count = |step: &mut Step| step.traffic.count(decision, true);
+                self.change(Subject::Engine(engine), now, count);
+            }
         }
     }
 
@@ -128,66 +175,55 @@ impl History {
     }
 
     /// Adds what an engine's counters have gained. `prefill_rate` is in tokens per second.
-    pub fn add_served(&mut self, now: u64, model: &str, served: EngineCounters, prefill_rate: f64) {
+    pub fn add_served(
+        &mut self,
+        now: u64,
+        engine: &str,
+        model: &str,
+        served: EngineCounters,
+        prefill_rate: f64,
+    ) {
         // The counters also have the requests that pickers route, which would count twice.
         if self.last_routed.is_some_and(|last| now < last + HOUR_S) {
             return;
         }
 
-        let traffic = Traffic {
-            requests: served.requests as u64,
-            prompt_tokens: served.prompt_tokens as u64,
-            cached_tokens: served.cached_tokens as u64,
-            saved_seconds: served.cached_tokens / prefill_rate,
-            first_token: Latency {
-                count: served.requests as u64,
-                seconds: served.first_token_seconds,
-                buckets: Vec::new(),
-            },
-            ..Traffic::default()
-        };
-
-        self.fleet.change(now, |step| step.traffic.add(&traffic));
-        if let Some(series) = self.model(model) {
-            series.change(now, |step| step.traffic.add(&traffic));
+        let traffic = Traffic::of_counters(served, prefill_rate);
+        for subject in [
+            Subject::Fleet,
+            Subject::Model(model),
+            Subject::Engine(engine),
+        ] {
+            self.change(subject, now, |step| step.traffic.add(&traffic));
         }
     }
 
-    /// Notes the engines of a model, or with `None` those of the fleet.
-    pub fn note_engines(&mut self, now: u64, model: Option<&str>, count: EngineCount) {
-        if let Some(series) = self.series(model) {
-            series.change(now, |step| step.engines = worse(step.engines, Some(count)));
-        }
+    pub fn note_engines(&mut self, now: u64, subject: Subject<'_>, count: EngineCount) {
+        self.change(subject, now, |step| {
+            step.engines = worse(step.engines, Some(count))
+        });
     }
 
-    /// Notes the requests under way for a model, or with `None` for the fleet.
-    pub fn note_requests(&mut self, now: u64, model: Option<&str>, count: RequestCount) {
-        if let Some(series) = self.series(model) {
-            series.change(now, |step| step.under_way = step.under_way.max(Some(count)));
-        }
+    pub fn note_requests(&mut self, now: u64, subject: Subject<'_>, count: RequestCount) {
+        self.change(subject, now, |step| {
+            step.under_way = step.under_way.max(Some(count))
+        });
     }
 
-    fn series(&mut self, model: Option<&str>) -> Option<&mut Series> {
-        match model {
-            None => Some(&mut self.fleet),
-            Some(model) => self.model(model),
+    /// Removes the models and engines whose steps have all expired, so that others can have a series.
+    pub fn forget_idle(&mut self, now: u64) {
+        for named in [&mut self.models, &mut self.engines] {
+            named.retain(|_, series| !series.has_expired(now));
         }
-    }
-
-    /// Removes the models without a step in the last hour, so that other models can have a series.
-    pub fn forget_idle_models(&mut self, now: u64) {
-        let is_used = |step: &Step| now < step.start + HOUR_S;
-        self.models
-            .retain(|_, series| series.coarse.back().is_some_and(is_used));
     }
 
     pub fn models(&self) -> impl Iterator<Item = &str> {
         self.models.keys().map(String::as_str)
     }
 
-    /// The sum of the steps of length `step_s` that begin in `from..to`, for a model or the fleet.
-    pub fn sum(&self, model: Option<&str>, step_s: u64, from: u64, to: f64) -> Figures {
-        let from = from - from % step_s;
+    /// The sum of the steps that begin in `from..to`. `resolution` is one of the subject's.
+    pub fn sum(&self, subject: Subject<'_>, resolution: Resolution, from: u64, to: f64) -> Figures {
+        let from = from - from % resolution.step_s;
         let mut figures = Figures {
             seconds: (to - from as f64).max(0.0),
             engines: None,
@@ -195,16 +231,13 @@ impl History {
             traffic: Traffic::default(),
         };
 
-        let series = match model {
-            None => Some(&self.fleet),
-            Some(model) => self.models.get(model),
+        let series = match subject {
+            Subject::Fleet => Some(&self.fleet),
+            Subject::Model(name) => self.models.get(name),
+            Subject::Engine(address) => self.engines.get(address),
         };
-        let Some(series) = series else {
+        let Some(steps) = series.and_then(|series| series.steps(resolution)) else {
             return figures;
-        };
-        let steps = match step_s {
-            COARSE_S => &series.coarse,
-            _ => &series.fine,
         };
 
         let first = steps.partition_point(|step| step.start < from);
@@ -219,18 +252,25 @@ impl History {
         figures
     }
 
-    /// A model's series, which is created if the limit allows it.
-    fn model(&mut self, name: &str) -> Option<&mut Series> {
-        let name = truncated(name);
-        if !name.is_empty() && self.models.len() < MODELS_MAX && !self.models.contains_key(name) {
-            self.models.insert(name.to_owned(), Series::default());
+    /// Changes the subject's steps that contain `time`. Its series is created if the limit allows it.
+    fn change(&mut self, subject: Subject<'_>, time: u64, change: impl Fn(&mut Step)) {
+        let (named, name, limit) = match subject {
+            Subject::Fleet => return self.fleet.change(time, change),
+            Subject::Model(name) => (&mut self.models, truncated(name), MODELS_MAX),
+            Subject::Engine(address) => (&mut self.engines, truncated(address), ENGINES_MAX),
+        };
+
+        if !name.is_empty() && named.len() < limit && !named.contains_key(name) {
+            named.insert(name.to_owned(), Series::of(subject));
         }
-        self.models.get_mut(name)
+        if let Some(series) = named.get_mut(name) {
+            series.change(time, change);
+        }
     }
 }
 
 fn truncated(name: &str) -> &str {
-    let end = (0..=NAME_BYTES_MAX).rfind(|end| name.is_char_boundary(*end));
+    let end = (0..=name.len().min(NAME_BYTES_MAX)).rfind(|end| name.is_char_boundary(*end));
     &name[..end.unwrap_or(0)]
 }
 
@@ -241,10 +281,34 @@ fn worse(one: Option<EngineCount>, other: Option<EngineCount>) -> Option<EngineC
 }
 
 impl Series {
-    /// Changes the fine and the coarse step that contain `time`.
+    fn of(subject: Subject<'_>) -> Self {
+        let resolutions = subject.resolutions().iter();
+        Self(
+            resolutions
+                .map(|resolution| (*resolution, VecDeque::new()))
+                .collect(),
+        )
+    }
+
+    fn steps(&self, wanted: Resolution) -> Option<&VecDeque<Step>> {
+        let (_, steps) = self
+            .0
+            .iter()
+            .find(|(resolution, _)| *resolution == wanted)?;
+        Some(steps)
+    }
+
+    fn has_expired(&self, now: u64) -> bool {
+        self.0.iter().all(|(resolution, steps)| {
+            steps
+                .back()
+                .is_none_or(|step| step.start + resolution.span_s <= now)
+        })
+    }
+
     fn change(&mut self, time: u64, change: impl Fn(&mut Step)) {
-        for (steps, step_s) in [(&mut self.fine, FINE_S), (&mut self.coarse, COARSE_S)] {
-            let start = time - time % step_s;
+        for (resolution, steps) in &mut self.0 {
+            let start = time - time % resolution.step_s;
             let position = steps.partition_point(|step| step.start < start);
             if steps.get(position).is_none_or(|step| step.start != start) {
                 let step = Step::default();
@@ -252,146 +316,10 @@ impl Series {
             }
 
             change(&mut steps[position]);
-            if steps.len() > STEPS as usize + 1 {
+            if steps.len() as u64 > resolution.span_s / resolution.step_s + 1 {
                 steps.pop_front();
             }
         }
-    }
-}
-
-impl Traffic {
-    fn count(&mut self, decision: &Decision, is_new: bool) {
-        if is_new {
-            self.requests += 1;
-        }
-
-        let Some(result) = &decision.result else {
-            return;
-        };
-        self.count_tokens(decision);
-
-        match result.status {
-            Some(429 | 500..) => self.failed += 1,
-            Some(400..) => self.rejected += 1,
-            _ if result.refusal.is_some() => self.failed += 1,
-            Some(200) => self.count_latency(result),
-            _ => {}
-        }
-    }
-
-    fn count_tokens(&mut self, decision: &Decision) {
-        // A request whose cached tokens nobody knows is no miss.
-        let Some(tokens) = decision.count_tokens() else {
-            return;
-        };
-        let Some(cached) = tokens.cached else {
-            return;
-        };
-
-        self.prompt_tokens += u64::from(tokens.prompt);
-        self.cached_tokens += u64::from(cached);
-        if !tokens.reported {
-            self.unreported_tokens += u64::from(tokens.prompt);
-        }
-        if tokens.estimated {
-            self.estimated_tokens += u64::from(tokens.prompt);
-        }
-
-        let token_seconds = f64::from(decision.token_seconds);
-        if token_seconds.is_normal() {
-            self.saved_seconds += f64::from(cached) * token_seconds;
-        }
-    }
-
-    fn count_latency(&mut self, result: &DecisionResult) {
-        match (result.first_token_us, result.duration_us) {
-            (Some(micros), _) => self.first_token.count(micros),
-            (None, Some(micros)) if result.complete => self.answer.count(micros),
-            _ => {}
-        }
-    }
-
-    fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.failed += other.failed;
-        self.rejected += other.rejected;
-        self.prompt_tokens += other.prompt_tokens;
-        self.cached_tokens += other.cached_tokens;
-        self.unreported_tokens += other.unreported_tokens;
-        self.estimated_tokens += other.estimated_tokens;
-        self.saved_seconds += other.saved_seconds;
-        self.first_token.add(&other.first_token);
-        self.answer.add(&other.answer);
-    }
-}
-
-/// A histogram of durations.
-#[derive(Debug, Default)]
-struct Latency {
-    count: u64,
-    /// The sum of all durations.
-    seconds: f64,
-    /// Bucket `n` begins at 2^(n/4) times [`Self::SHORTEST_S`]. Empty if only the sum is known.
-    buckets: Vec<u32>,
-}
-
-impl Latency {
-    const SHORTEST_S: f64 = 0.004;
-    /// The last one begins at 221 s.
-    const BUCKETS: usize = 64;
-
-    fn count(&mut self, micros: u64) {
-        let seconds = micros as f64 / 1e6;
-        let bucket = (4.0 * (seconds / Self::SHORTEST_S).log2()) as usize;
-        self.buckets.resize(Self::BUCKETS, 0);
-        self.buckets[bucket.min(Self::BUCKETS - 1)] += 1;
-
-        self.count += 1;
-        self.seconds += seconds;
-    }
-
-    fn add(&mut self, other: &Self) {
-        let buckets = self.buckets.len().max(other.buckets.len());
-        self.buckets.resize(buckets, 0);
-        for (sum, count) in self.buckets.iter_mut().zip(&other.buckets) {
-            *sum += count;
-        }
-
-        self.count += other.count;
-        self.seconds += other.seconds;
-    }
-
-    fn quantile(&self, share: f64) -> Option<f32> {
-        // Engines' counters add to the count and to no bucket.
-        let in_buckets: f64 = self.buckets.iter().copied().map(f64::from).sum();
-
-        let mut left = share * in_buckets;
-        for (bucket, count) in (0..).zip(self.buckets.iter().copied().map(f64::from)) {
-            if count >= left && count > 0.0 {
-                let position = f64::from(bucket) + left / count;
-                return Some((Self::SHORTEST_S * (position / 4.0).exp2()) as f32);
-            }
-            left -= count;
-        }
-        None
-    }
-}
-
-impl Serialize for Latency {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Seconds {
-            mean: f32,
-            p50: Option<f32>,
-            p95: Option<f32>,
-        }
-
-        let seconds = (self.count > 0).then(|| Seconds {
-            mean: (self.seconds / self.count as f64) as f32,
-            p50: self.quantile(0.5),
-            p95: self.quantile(0.95),
-        });
-        seconds.serialize(serializer)
     }
 }
 

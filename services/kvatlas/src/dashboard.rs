@@ -1,8 +1,9 @@
-//! The page for operators, served on the HTTP port of every role. The page queries the JSON routes of the
-//! same port, and hides the parts that need a scorer while there is none.
+//! The dashboard, served on the HTTP port of every role. Its scripts query the JSON routes of the same
+//! port, and hide the parts that need a scorer while there is none.
 
 mod answers;
 mod api;
+pub(crate) mod comparison;
 mod fleet;
 mod overview;
 
@@ -24,30 +25,31 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
+macro_rules! script {
+    ($name:literal) => {
+        (
+            concat!("/", $name),
+            SCRIPT,
+            include_str!(concat!("dashboard/", $name)),
+        )
+    };
+}
+
 /// Path, content type and content of each file. The files are public, because they contain no data.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: &[(&str, &str, &str)] = &[
     ("/", HTML, include_str!("dashboard/page.html")),
     ("/page.css", CSS, include_str!("dashboard/page.css")),
-    ("/table.js", SCRIPT, include_str!("dashboard/table.js")),
-    ("/draw.js", SCRIPT, include_str!("dashboard/draw.js")),
-    ("/trouble.js", SCRIPT, include_str!("dashboard/trouble.js")),
-    (
-        "/overview.js",
-        SCRIPT,
-        include_str!("dashboard/overview.js"),
-    ),
-    (
-        "/processes.js",
-        SCRIPT,
-        include_str!("dashboard/processes.js"),
-    ),
-    ("/savings.js", SCRIPT, include_str!("dashboard/savings.js")),
-    (
-        "/requests.js",
-        SCRIPT,
-        include_str!("dashboard/requests.js"),
-    ),
-    ("/page.js", SCRIPT, include_str!("dashboard/page.js")),
+    script!("page.js"),
+    script!("table.js"),
+    script!("draw.js"),
+    script!("trouble.js"),
+    script!("overview.js"),
+    script!("panels.js"),
+    script!("comparison.js"),
+    script!("processes.js"),
+    script!("savings.js"),
+    script!("engine.js"),
+    script!("requests.js"),
 ];
 
 /// The content security policy. It forbids loading from other origins. It also forbids parsing
@@ -69,7 +71,7 @@ pub(crate) fn routes(config: &Config, process: &Process) -> Router {
     }
 
     if config.dashboard {
-        for (path, content_type, content) in FILES {
+        for &(path, content_type, content) in FILES {
             router = router.route(
                 path,
                 get(move || async move { file(content_type, content) }),

@@ -211,6 +211,7 @@ paths:
         - {in: query, name: key, schema: *text, description: The name of an API key}
         - {in: query, name: tenant, schema: *text}
         - {in: query, name: conversation, schema: *text, description: "A decision's `conversation`, or the client's id for it"}
+        - {in: query, name: engine, schema: *text, description: "The address of the engine that was chosen, that served the request, or that was its prefill engine"}
         - {in: query, name: limit, schema: *count}
       responses:
         "200":
@@ -313,6 +314,7 @@ paths:
       summary: The page's first view, with findings, states and the last hour
       parameters:
         - {in: query, name: model, schema: *text, description: "`now`, `total` and `steps` are then this model's"}
+        - {in: query, name: engine, schema: *text, description: "An engine's address, instead of `model`. Its range is always 10m, in steps of 10 s"}
         - {in: query, name: range, schema: &range {enum: [10m, 1h]}, description: "Default: 10m in a process's first ten minutes, then 1h"}
       responses:
         "200":
@@ -323,17 +325,18 @@ paths:
                 type: object
                 properties:
                   findings: *diagnoses
-                  engines: &members {type: array, items: {type: object, properties: {name: *text, state: *text, models: *texts, disagreement: *text}}}
+                  engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text}}}
                   has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index}
                   peers: *members
                   stores: {type: array, items: *members, description: The nodes of each Raft store}
                   index: {type: [object, "null"], properties: {state: *text, blocks: *count}}
                   processes: *processes
-                  under_way: {type: [object, "null"], description: "The requests at this moment, of `model` if that is given",
+                  under_way: {type: [object, "null"], description: "The requests at this moment, of `model` or `engine` if that is given",
                     properties: {waiting_at_pickers: *count, longest_wait_seconds: *count, waiting_in_engines: *count, running: *count}}
                   saturated: {type: array, description: The models whose working engines are all saturated while requests wait, items: {type: object, properties: {model: *text, pool: *text}}}
                   is_relayed: {type: boolean, description: "This process has no scorer or is not ready, and has asked a scorer"}
                   own_part_only: *ownPartOnly
+                  demo: {type: object, description: "Only from `kvatlas demo --serve`, whose dashboard compares KVAtlas with round robin. Its fields may change"}
                   source: {enum: [decisions, engines], description: "Without a decision in the last hour, engines' counters stand in"}
                   range: *range
                   now: &figures

@@ -22,4 +22,4 @@ pub(crate) mod store;
 mod warm_up;
 
 pub(crate) use picker::{FIXED_POOL, Pool, host_name};
-pub(crate) use process::{Process, run};
+pub(crate) use process::{Process, run, tune_system};

@@ -41,6 +41,13 @@ impl ListenAddress {
         Self { host, port }
     }
 
+    /// The same host with another port.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Self {
+        let host = self.host.clone();
+        Self { host, port }
+    }
+
     /// The configured port. 0 lets the system choose.
     #[must_use]
     pub const fn port(&self) -> u16 {

@@ -15,7 +15,7 @@ const STORE_UNHEARD: &str = "the command has taken effect only at this picker, b
     tells it the store's drains. If the endpoint is drained for all pickers, repeat the command later";
 
 impl PoolAdmin {
-    pub(crate) async fn drain(
+    pub async fn drain(
         &self,
         id: &str,
         is_for_this_picker: bool,
@@ -50,7 +50,7 @@ impl PoolAdmin {
     }
 
     /// Adds an endpoint here, or ends its drain everywhere.
-    pub(crate) async fn add(&self, id: &str) -> Result<PoolListing, PoolControlError> {
+    pub async fn add(&self, id: &str) -> Result<PoolListing, PoolControlError> {
         // A pod that is not ready is in no list. As an operator's endpoint it would stay for good.
         let stored = self.stored_drains(id, &[]);
         let is_discovered = stored.iter().any(|drain| drain.target.is_discovered_as(id));

@@ -2,9 +2,6 @@
 
 use proto_api::v1::Decision;
 
-/// A request id, a key's name, a tenant and a conversation's label.
-pub(super) type Names<'a> = [Option<&'a str>; 4];
-
 /// A decision must match every field that is set.
 #[derive(Debug, Default)]
 pub struct DecisionFilter<'a> {
@@ -13,6 +10,8 @@ pub struct DecisionFilter<'a> {
     pub tenant: Option<&'a str>,
     /// As [`Decision::conversation`] has it.
     pub conversation: Option<&'a str>,
+    /// The address of the engine that was chosen, that served the request, or that was its prefill engine.
+    pub engine: Option<&'a str>,
 }
 
 impl<'a> DecisionFilter<'a> {
@@ -23,22 +22,62 @@ impl<'a> DecisionFilter<'a> {
         }
     }
 
-    pub(super) fn names(&self) -> Names<'a> {
-        [self.request_id, self.key, self.tenant, self.conversation]
+    pub(super) fn names(&self) -> Names<&'a str> {
+        Names {
+            request: [self.request_id, self.key, self.tenant, self.conversation],
+            engines: [self.engine, None, None],
+        }
     }
 }
 
-pub(super) fn names_of(decision: &Decision) -> Names<'_> {
-    [
-        Some(&decision.request_id),
-        decision.key.as_deref(),
-        decision.tenant.as_deref(),
-        decision.conversation.as_deref(),
-    ]
+/// The names by which a decision is found, or their hashes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Names<T> {
+    /// The request's id, the API key's name, the tenant and the conversation's label.
+    request: [Option<T>; 4],
+    /// In no particular order.
+    engines: [Option<T>; 3],
 }
 
-/// Whether `found` has every value that `wanted` sets. The values are names, or their hashes.
-pub(super) fn has_all<T: PartialEq>(found: &[Option<T>], wanted: &[Option<T>]) -> bool {
-    let mut pairs = found.iter().zip(wanted);
-    pairs.all(|(found, wanted)| wanted.is_none() || found == wanted)
+impl<'a> Names<&'a str> {
+    pub(super) fn of(decision: &'a Decision) -> Self {
+        Self {
+            request: [
+                Some(&decision.request_id),
+                decision.key.as_deref(),
+                decision.tenant.as_deref(),
+                decision.conversation.as_deref(),
+            ],
+            engines: [
+                decision.endpoints.first().map(|chosen| &*chosen.address),
+                decision.result.as_ref().map(|result| &*result.served_by),
+                decision.prefill.as_deref(),
+            ],
+        }
+    }
+}
+
+impl<T: PartialEq> Names<T> {
+    pub(super) fn map<U>(self, convert: impl Fn(T) -> U) -> Names<U> {
+        Names {
+            request: self.request.map(|name| name.map(&convert)),
+            engines: self.engines.map(|name| name.map(&convert)),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.request
+            .iter()
+            .chain(&self.engines)
+            .all(Option::is_none)
+    }
+
+    /// Whether these names include every name that `wanted` sets.
+    pub(super) fn include(&self, wanted: &Self) -> bool {
+        let mut pairs = self.request.iter().zip(&wanted.request);
+        let mut engines = wanted.engines.iter();
+
+        pairs.all(|(found, wanted)| wanted.is_none() || found == wanted)
+            && engines.all(|wanted| wanted.is_none() || self.engines.contains(wanted))
+    }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::{Causes, Decision};
 
-use super::filter::{DecisionFilter, Names, has_all, names_of};
+use super::filter::{DecisionFilter, Names};
 
 /// How long a decision is kept after it was shortened.
 const TTL: Duration = Duration::from_secs(10 * 60);
@@ -26,7 +26,7 @@ const BYTES_MAX: usize = 128 << 20;
 type Position = u64;
 
 /// The hashes of a decision's [`Names`], so that a search decodes only the likely entries.
-type NameHashes = [Option<NonZeroU32>; 4];
+type NameHashes = Names<NonZeroU32>;
 
 #[derive(Debug)]
 pub(super) struct DecisionRing {
@@ -67,7 +67,7 @@ pub(super) struct Summary {
 
 /// Copies of the entries that a search has found.
 pub(super) struct Found<'a> {
-    wanted: Names<'a>,
+    wanted: Names<&'a str>,
     /// Of two entries with one number, the later report comes first.
     encoded: Vec<Box<[u8]>>,
     limit: usize,
@@ -109,7 +109,7 @@ impl DecisionRing {
             Some(earlier) => earlier.position,
             None => self.first_whole + self.summaries.len() as Position,
         };
-        let names = self.hashes(names_of(&decision));
+        let names = self.hashes(Names::of(&decision));
         let entry = Entry {
             names,
             number,
@@ -142,7 +142,7 @@ impl DecisionRing {
 
         let mut whole: Vec<_> = self
             .summaries()
-            .filter(|summary| has_all(&summary.names, &hashes))
+            .filter(|summary| summary.names.include(&hashes))
             .collect();
         whole.sort_unstable_by_key(|summary| Reverse(summary.decided_at_ms));
         whole.truncate(limit);
@@ -151,10 +151,10 @@ impl DecisionRing {
             .map(|summary| self.entries[&summary.position].encoded.clone())
             .collect();
 
-        if wanted.iter().any(Option::is_some) {
+        if !wanted.is_empty() {
             let shortened = self.entries.range(..self.first_whole).rev();
             let matching = shortened
-                .filter(|(_, entry)| has_all(&entry.names, &hashes))
+                .filter(|(_, entry)| entry.names.include(&hashes))
                 // An end that was reported twice, far apart, has two entries.
                 .take(limit.saturating_mul(2));
             encoded.extend(matching.map(|(_, entry)| entry.encoded.clone()));
@@ -166,8 +166,8 @@ impl DecisionRing {
         }
     }
 
-    fn hashes(&self, names: Names<'_>) -> NameHashes {
-        names.map(|name| NonZeroU32::new(self.hasher.hash_one(name?) as u32 | 1))
+    fn hashes(&self, names: Names<&str>) -> NameHashes {
+        names.map(|name| NonZeroU32::MIN | self.hasher.hash_one(name) as u32)
     }
 
     fn shorten_oldest_whole(&mut self, now: Instant) {
@@ -226,7 +226,7 @@ impl Found<'_> {
             .encoded
             .iter()
             .filter_map(|encoded| Decision::decoded(encoded))
-            .filter(|decision| has_all(&names_of(decision), &self.wanted))
+            .filter(|decision| Names::of(decision).include(&self.wanted))
             .filter(|decision| numbers.insert(decision.number))
             .collect();
 
@@ -340,10 +340,10 @@ mod tests {
         }
         let found = |key, tenant, conversation, limit| -> Vec<u64> {
             let filter = DecisionFilter {
-                request_id: None,
                 key,
                 tenant,
                 conversation,
+                ..DecisionFilter::default()
             };
             let decisions = ring.find(&filter, limit).decode();
             decisions.iter().map(|decision| !decision.number).collect()
@@ -355,6 +355,28 @@ mod tests {
         assert_eq!(found(key, None, None, 3), [11, 9, 7]);
         assert_eq!(found(key, Some("research"), conversation, 9), [9, 3]);
         assert!(found(None, key, None, 9).is_empty());
+    }
+
+    #[test]
+    fn an_engine_finds_the_requests_that_were_sent_to_it_and_not_those_that_it_lost() {
+        let mut retried = decision(0);
+        retried.endpoints[0].address = "first".to_owned();
+        retried.endpoints[1].address = "rival".to_owned();
+        retried.result.as_mut().unwrap().served_by = "second".to_owned();
+        retried.prefill = Some("prefill".to_owned());
+
+        let mut ring = DecisionRing::new(1);
+        ring.insert(retried, Instant::now());
+        ring.insert(decision(1), Instant::now());
+
+        let found = ["first", "second", "prefill", "rival"].map(|engine| {
+            let filter = DecisionFilter {
+                engine: Some(engine),
+                ..DecisionFilter::default()
+            };
+            ring.find(&filter, 9).decode().len()
+        });
+        assert_eq!(found, [1, 1, 1, 0]);
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! What the history counts, and its bounds.
 
+use proto_api::v1::DecisionResult;
+
+use super::Subject::{Engine, Fleet, Model};
 use super::*;
 
 fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
@@ -20,9 +23,57 @@ fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
     }
 }
 
-fn hour(history: &History, model: Option<&str>, now: u64) -> Traffic {
+fn hour(history: &History, subject: Subject<'_>, now: u64) -> Traffic {
     let from = now.saturating_sub(HOUR_S);
-    history.sum(model, COARSE_S, from, now as f64).traffic
+    history
+        .sum(subject, Resolution::COARSE, from, now as f64)
+        .traffic
+}
+
+fn of_engine(history: &History, address: &str) -> Traffic {
+    history
+        .sum(Engine(address), Resolution::ENGINE, 0, 600.0)
+        .traffic
+}
+
+fn served_by(address: &str) -> Decision {
+    let mut decision = ended("a", 200, 100);
+    decision.result.as_mut().unwrap().served_by = address.to_owned();
+    decision
+}
+
+#[test]
+fn a_request_counts_at_the_engines_that_served_it_and_not_at_the_first_choice() {
+    let mut retried = served_by("second");
+    retried.endpoints[0].address = "first".to_owned();
+    retried.prefill = Some("prefill".to_owned());
+    let begun = Decision {
+        result: None,
+        ..retried.clone()
+    };
+
+    let mut history = History::default();
+    history.count(1, &begun, true);
+    history.count(2, &retried, false);
+
+    assert_eq!(of_engine(&history, "first").requests, 0);
+    for address in ["second", "prefill"] {
+        let traffic = of_engine(&history, address);
+        assert_eq!((traffic.requests, traffic.cached_tokens), (1, 800));
+    }
+}
+
+#[test]
+fn engines_that_have_left_make_room_for_others() {
+    let mut history = History::default();
+    for number in 0..=ENGINES_MAX {
+        history.count(1, &served_by(&number.to_string()), true);
+    }
+    assert_eq!(history.engines.len(), ENGINES_MAX);
+
+    history.count(300, &served_by("7"), true);
+    history.forget_idle(600);
+    assert!(history.engines.keys().eq(["7"]));
 }
 
 #[test]
@@ -41,14 +92,20 @@ fn requests_are_counted_once_by_how_they_end() {
         history.count(41, &ended(model, status, 0), true);
     }
     let counts = |it: Traffic| (it.requests, it.failed, it.rejected);
-    assert_eq!(counts(hour(&history, None, 50)), (5, 2, 1));
-    assert_eq!(counts(hour(&history, Some("a"), 50)), (4, 2, 0));
+    assert_eq!(counts(hour(&history, Fleet, 50)), (5, 2, 1));
+    assert_eq!(counts(hour(&history, Model("a"), 50)), (4, 2, 0));
     assert!(history.models().eq(["a"]));
-    let all = hour(&history, None, 50);
+    let all = hour(&history, Fleet, 50);
     let tokens = (all.prompt_tokens, all.cached_tokens, all.unreported_tokens);
     assert_eq!((tokens, all.saved_seconds), ((2000, 900, 1000), 450.0));
-    assert_eq!(history.sum(None, FINE_S, 0, 5.0).traffic.requests, 2);
-    assert_eq!(hour(&history, None, HOUR_S + 30).requests, 3);
+    assert_eq!(
+        history
+            .sum(Fleet, Resolution::FINE, 0, 5.0)
+            .traffic
+            .requests,
+        2
+    );
+    assert_eq!(hour(&history, Fleet, HOUR_S + 30).requests, 3);
 }
 
 #[test]
@@ -57,7 +114,7 @@ fn a_request_without_a_prediction_or_a_report_is_no_miss() {
     embedding.mode = "load".to_owned();
     embedding.result.as_mut().unwrap().cached_tokens = None;
     history.count(1, &embedding, true);
-    let all = hour(&history, None, 9);
+    let all = hour(&history, Fleet, 9);
     assert_eq!(
         (all.requests, all.prompt_tokens, all.cached_tokens),
         (1, 0, 0)
@@ -68,7 +125,7 @@ fn a_request_without_a_prediction_or_a_report_is_no_miss() {
 fn quantiles_are_within_a_few_percent() {
     let mut history = History::default();
     (1..=1000).for_each(|ms| history.count(ms / 10, &ended("a", 200, ms), true));
-    let latency = hour(&history, None, 200).first_token;
+    let latency = hour(&history, Fleet, 200).first_token;
     for share in [0.5, 0.95] {
         let seconds = f64::from(latency.quantile(share).unwrap());
         assert!((seconds / share - 1.0).abs() < 0.04, "{seconds}");
@@ -83,20 +140,21 @@ fn engines_counters_stand_in_until_a_request_is_routed_and_their_history_stays()
         cached_tokens: 50.0,
         ..EngineCounters::default()
     };
-    history.add_served(1, "a", served, 100.0);
-    assert_eq!(hour(&history, Some("a"), 9).saved_seconds, 0.5);
+    history.add_served(1, "e", "a", served, 100.0);
+    assert_eq!(hour(&history, Model("a"), 9).saved_seconds, 0.5);
+    assert_eq!(of_engine(&history, "e").cached_tokens, 50);
 
     let refused = Decision {
         endpoints: Vec::new(),
         ..ended("a", 400, 0)
     };
     history.count(2, &refused, true);
-    history.add_served(3, "a", served, 100.0);
-    assert_eq!(hour(&history, None, 9).requests, 4 + 1 + 4);
+    history.add_served(3, "e", "a", served, 100.0);
+    assert_eq!(hour(&history, Fleet, 9).requests, 4 + 1 + 4);
 
     history.count(4, &ended("a", 200, 100), true);
-    history.add_served(5, "a", served, 100.0);
-    for model in [None, Some("a")] {
+    history.add_served(5, "e", "a", served, 100.0);
+    for model in [Fleet, Model("a")] {
         let all = hour(&history, model, 9);
         assert_eq!((all.requests, all.cached_tokens), (10, 50 + 50 + 800));
         assert!(all.first_token.quantile(0.95).is_some());
@@ -108,14 +166,13 @@ fn a_short_outage_stays_visible_and_memory_is_bounded() {
     let mut history = History::default();
     for now in 0..2 * HOUR_S {
         let up = u32::from(now != HOUR_S + 7);
-        history.note_engines(now, None, EngineCount { up, all: 1 });
+        history.note_engines(now, Fleet, EngineCount { up, all: 1 });
         history.count(now, &ended(&now.to_string(), 200, 1), true);
     }
-    let engines = history.sum(None, COARSE_S, HOUR_S, 1e9).engines;
+    let engines = history.sum(Fleet, Resolution::COARSE, HOUR_S, 1e9).engines;
     assert_eq!(engines, Some(EngineCount { up: 0, all: 1 }));
-    let Series { fine, coarse } = &history.fleet;
-    assert_eq!((fine.len(), coarse.len()), (121, 121));
+    assert!(history.fleet.0.iter().all(|(_, steps)| steps.len() == 121));
     assert_eq!(history.models().count(), MODELS_MAX);
-    history.forget_idle_models(2 * HOUR_S);
+    history.forget_idle(2 * HOUR_S);
     assert_eq!(history.models().count(), 0);
 }

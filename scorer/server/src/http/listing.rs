@@ -98,6 +98,7 @@ pub(super) struct DecisionParameters {
     tenant: Option<String>,
     /// A label, or a client's id.
     conversation: Option<String>,
+    engine: Option<String>,
     limit: Option<usize>,
 }
 
@@ -114,6 +115,7 @@ pub(super) async fn decisions(
         key: wanted.key.as_deref(),
         tenant: wanted.tenant.as_deref(),
         conversation: conversation.as_deref(),
+        engine: wanted.engine.as_deref(),
     };
 
     let decisions = http.scorer.decisions();

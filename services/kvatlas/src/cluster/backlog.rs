@@ -25,7 +25,7 @@ pub(crate) struct Backlog {
 pub(crate) struct RequestFigures {
     pub(crate) waiting_at_pickers: u64,
     /// How long the oldest of these has waited.
-    longest_wait_seconds: u64,
+    pub(crate) longest_wait_seconds: u64,
     pub(crate) waiting_in_engines: u64,
     pub(crate) running: u64,
 }

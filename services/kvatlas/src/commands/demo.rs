@@ -3,6 +3,8 @@
 //! The recordings are played byte for byte, over real sockets, into a standalone in this process.
 //! Before each recorded request, exactly the messages that preceded it are published. The scorer's
 //! prediction over gRPC must then equal what vLLM reported for that request.
+//!
+//! With `--serve` the command [routes simulated traffic](serve) instead.
 
 mod plan;
 mod player;
@@ -14,8 +16,7 @@ mod serve;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use common_server::config::ListenAddress;
-use common_server::drain::{ServeError, cancel_on_signal};
+use common_server::drain::ServeError;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -29,6 +30,10 @@ use crate::roles::Process;
 use crate::roles::standalone::{self, Addresses, FrontEnd};
 
 pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
+    if let Some(address) = &args.serve {
+        return Box::pin(serve::run(args, address)).await;
+    }
+
     // The built-in recordings stay on disk until this is dropped.
     let unpacked;
     let folder = match &args.recordings {
@@ -40,16 +45,14 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
     };
 
     let scenarios = plan::scenarios(args, folder)?;
-    match &args.serve {
-        Some(address) => serve_page(address, scenarios, folder).await,
-        None => compare(args, &scenarios, folder).await,
-    }
+    compare(args, &scenarios, folder).await
 }
 
 /// Plays each recording once. Fails if any prediction differs.
 #[expect(clippy::print_stdout, reason = "the table is this command's output")]
 async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Result<()> {
-    let standalone = RunningStandalone::start(&plan::config(scenarios, folder)).await?;
+    let config = plan::config(scenarios, folder);
+    let standalone = RunningStandalone::start(&config, Process::new(), FrontEnd::ExtProc).await?;
     let addresses = &standalone.addresses;
     if !args.json {
         println!(
@@ -83,42 +86,6 @@ async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Resu
     Ok(())
 }
 
-/// Plays the recordings until a signal arrives, and serves the operators' page at `address`.
-#[expect(
-    clippy::print_stdout,
-    reason = "the page's URL is this command's output"
-)]
-async fn serve_page(address: &str, mut scenarios: Vec<Scenario>, folder: &Path) -> Result<()> {
-    ensure!(
-        !scenarios.is_empty(),
-        "no recording in {} matches",
-        folder.display()
-    );
-
-    let mut config = plan::config(&scenarios, folder);
-    config.scorer.http = match address.trim().parse() {
-        Ok(port) => ListenAddress::loopback(port),
-        Err(_) => serde_json::from_value(address.into()).context("--serve")?,
-    };
-    serve::start_engines(&mut scenarios, &mut config).await?;
-    let standalone = RunningStandalone::start(&config).await?;
-    cancel_on_signal(standalone.draining.clone())?;
-
-    // Browsers do not open the address that stands for every interface.
-    let page = standalone
-        .addresses
-        .http_url
-        .replace("//[::]:", "//localhost:")
-        .replace("//0.0.0.0:", "//localhost:");
-    let count = scenarios.len();
-    println!("Playing {count} recorded vLLM servers. Open {page} in a browser. Ctrl-C ends it.");
-
-    let playing = Box::pin(serve::play(&standalone.addresses, &scenarios));
-    let played = standalone.draining.run_until_cancelled(playing).await;
-    standalone.stop().await?;
-    played.unwrap_or(Ok(()))
-}
-
 /// The standalone in this process.
 struct RunningStandalone {
     addresses: Addresses,
@@ -127,14 +94,8 @@ struct RunningStandalone {
 }
 
 impl RunningStandalone {
-    async fn start(config: &Config) -> Result<Self> {
-        let mut process = Process::new();
-        let addresses = Box::pin(standalone::start_all(
-            config,
-            &mut process,
-            FrontEnd::ExtProc,
-        ))
-        .await?;
+    async fn start(config: &Config, mut process: Process, front_end: FrontEnd) -> Result<Self> {
+        let addresses = Box::pin(standalone::start_all(config, &mut process, front_end)).await?;
         Ok(Self {
             addresses,
             draining: process.draining,
@@ -155,6 +116,4 @@ pub(crate) struct Scenario {
     model: String,
     /// Whether blocks are known by the engine's own hashes.
     by_engine_hash: bool,
-    /// Whether messages get the time at which they are played.
-    is_live: bool,
 }

@@ -173,7 +173,7 @@ pub(crate) enum Command {
         kvatlas store init --at store-1:7400 --node 1=store-1:7400 --node 2=store-2:7400 --node 3=store-3:7400"
     )]
     Store(StoreArgs),
-    /// Play recorded vLLM streams into a standalone and compare with vLLM's own cache hits.
+    /// Try KVAtlas without a GPU: check its predictions against recordings of vLLM, or watch it route (--serve).
     Demo(DemoArgs),
     /// Ask a running scorer how much of a prompt each endpoint would reuse.
     Score(ScoreArgs),
@@ -229,18 +229,23 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// A folder with recordings to play, in place of the ones in this program.
+    /// Route simulated chats to simulated engines, beside round robin, and serve the dashboard at this
+    /// address. The default is 127.0.0.1:8090, and a bare port is on loopback.
+    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:8090", conflicts_with_all = ["all_rows", "json"])]
+    pub(crate) serve: Option<String>,
+    /// Where the gateway of --serve takes your own requests. The default is port 8080 of the dashboard's
+    /// host, or a free port if 8080 is in use.
+    #[arg(long, value_name = "ADDRESS", requires = "serve")]
+    pub(crate) listen: Option<String>,
+    /// A directory with recordings to play instead of the built-in ones.
     #[arg(long, value_name = "DIR")]
     pub(crate) recordings: Option<PathBuf>,
     /// Play only recordings whose name contains this text.
     #[arg(long, value_name = "TEXT")]
     pub(crate) only: Option<String>,
-    /// How block keys come about: content, or engine (where the engine's hash can be reproduced).
+    /// Compute block keys from the blocks' content, or reproduce the engine's own hashes.
     #[arg(long, value_name = "PROFILE", default_value = "content", value_parser = ["content", "engine"])]
     pub(crate) profile: String,
-    /// Play them slowly and for ever, and serve the page at this address. A bare port is on loopback.
-    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:8090", conflicts_with_all = ["all_rows", "json"])]
-    pub(crate) serve: Option<String>,
     /// Print every row of the long recording too.
     #[arg(long)]
     pub(crate) all_rows: bool,

@@ -11,10 +11,11 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use common_server::diagnosis::Diagnosis;
 use proto_api::Failure;
-use scorer_analytics::history::{COARSE_S, FINE_S, Figures, HOUR_S, History, STEPS};
+use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
+use super::comparison::ComparisonFigures;
 use super::fleet::{Component, Fleet};
 use super::overview::Overview;
 use crate::cluster::relay::{
@@ -24,7 +25,7 @@ use crate::cluster::{RequestFigures, SaturatedModel};
 use crate::findings::examine;
 
 /// The span of the figures that stand for the present, without the step that has begun.
-const RECENT_S: u64 = 30;
+pub(super) const RECENT_S: u64 = 30;
 
 type HttpError = (StatusCode, String);
 
@@ -61,7 +62,22 @@ struct FindingsParameters {
 #[serde(deny_unknown_fields)]
 struct Parameters {
     model: Option<String>,
+    engine: Option<String>,
     range: Option<Range>,
+}
+
+impl Parameters {
+    fn subject(&self) -> Result<Subject<'_>, HttpError> {
+        match (&self.model, &self.engine) {
+            (None, None) => Ok(Subject::Fleet),
+            (Some(model), None) => Ok(Subject::Model(model)),
+            (None, Some(address)) => Ok(Subject::Engine(address)),
+            (Some(_), Some(_)) => {
+                let message = "the query has both model and engine; give at most one of them";
+                Err((StatusCode::BAD_REQUEST, message.to_owned()))
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -70,6 +86,15 @@ enum Range {
     TenMinutes,
     #[serde(rename = "1h")]
     Hour,
+}
+
+impl Range {
+    fn resolution(self, subject: Subject<'_>) -> Resolution {
+        match self {
+            Self::TenMinutes => subject.resolutions()[0],
+            Self::Hour => Resolution::COARSE,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -87,6 +112,8 @@ struct OverviewAnswer {
     saturated: Vec<SaturatedModel>,
     /// The process that was asked has passed the question on to a scorer.
     is_relayed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    demo: Option<ComparisonFigures>,
     #[serde(flatten)]
     scope: Scope,
     #[serde(flatten)]
@@ -175,6 +202,7 @@ async fn get_overview(
     asking: Option<Extension<AskingProcess>>,
     no_scorer: Option<Extension<NoScorer>>,
 ) -> Result<Json<OverviewAnswer>, HttpError> {
+    let subject = parameters.subject()?;
     overview.looked_at.notify_one();
 
     let asking = asking.as_deref();
@@ -186,10 +214,15 @@ async fn get_overview(
 
     // The first seconds after a start say nothing about the engines.
     let uptime = overview.counter.started_at.elapsed();
-    if uptime.as_secs() >= FINE_S && asking.is_none() {
+    if uptime.as_secs() >= SAMPLE_S && asking.is_none() {
         fleet.note(uptime.as_secs(), &overview.counter.history);
     }
-    let traffic = traffic_figures(&overview.counter.history.lock(), uptime, &parameters);
+    let traffic = traffic_figures(
+        &overview.counter.history.lock(),
+        uptime,
+        subject,
+        parameters.range,
+    );
 
     let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
         state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
@@ -199,7 +232,7 @@ async fn get_overview(
 
     Ok(Json(OverviewAnswer {
         findings: examine(&evidence),
-        under_way: fleet.requests(parameters.model.as_deref()),
+        under_way: fleet.requests(subject),
         engines: fleet.engines,
         has_pool: evidence.pool.is_some(),
         peers: fleet.peers,
@@ -208,32 +241,39 @@ async fn get_overview(
         processes: ListedProcess::all(&processes),
         saturated: evidence.backlog.saturated.iter().cloned().collect(),
         is_relayed: asking.is_some(),
+        demo: overview
+            .comparison
+            .get()
+            .map(|comparison| comparison.figures()),
         scope: Scope::of(no_scorer.as_deref()),
         traffic,
     }))
 }
 
-fn traffic_figures(history: &History, uptime: Duration, parameters: &Parameters) -> TrafficFigures {
+fn traffic_figures(
+    history: &History,
+    uptime: Duration,
+    subject: Subject<'_>,
+    range: Option<Range>,
+) -> TrafficFigures {
     let now = uptime.as_secs();
-    let model = parameters.model.as_deref();
 
     // Decisions are counted at once, but engines' counters only at the end of a fine step.
     let (source, end) = if history.has_decisions(now) {
         ("decisions", uptime.as_secs_f64())
     } else {
-        ("engines", (now - now % FINE_S) as f64)
+        ("engines", (now - now % SAMPLE_S) as f64)
     };
 
-    let range = match parameters.range {
+    let range = match range {
+        _ if !subject.resolutions().contains(&Resolution::COARSE) => Range::TenMinutes,
         Some(range) => range,
-        None if now > FINE_S * STEPS => Range::Hour,
+        None if now > Resolution::FINE.span_s => Range::Hour,
         None => Range::TenMinutes,
     };
-    let step_s = match range {
-        Range::TenMinutes => FINE_S,
-        Range::Hour => COARSE_S,
-    };
-    let from = now.saturating_sub((step_s * STEPS).min(HOUR_S));
+    let resolution = range.resolution(subject);
+    let step_s = resolution.step_s;
+    let from = now.saturating_sub(resolution.span_s);
 
     // A step is shown once half of it has passed, because its rates are mostly chance before that.
     let mut steps = Vec::new();
@@ -241,23 +281,26 @@ fn traffic_figures(history: &History, uptime: Duration, parameters: &Parameters)
     let mut step_end = 0.0;
     while (step_start + step_s / 2) as f64 <= end {
         step_end = end.min((step_start + step_s) as f64);
-        steps.push(history.sum(model, step_s, step_start, step_end));
+        steps.push(history.sum(subject, resolution, step_start, step_end));
         step_start += step_s;
     }
 
-    let recent = |model| history.sum(model, FINE_S, now.saturating_sub(RECENT_S), end);
-    let total = |model| history.sum(model, step_s, from, end);
+    let recent = |subject| {
+        let finest = Range::TenMinutes.resolution(subject);
+        history.sum(subject, finest, now.saturating_sub(RECENT_S), end)
+    };
+    let total = |subject| history.sum(subject, range.resolution(subject), from, end);
     let models = history.models().map(|name| ModelFigures {
         name: name.to_owned(),
-        now: recent(Some(name)),
-        total: total(Some(name)),
+        now: recent(Subject::Model(name)),
+        total: total(Subject::Model(name)),
     });
 
     TrafficFigures {
         source,
         range,
-        now: recent(model),
-        total: total(model),
+        now: recent(subject),
+        total: total(subject),
         steps,
         age_seconds: uptime.as_secs_f64() - step_end,
         models: models.collect(),

@@ -40,6 +40,9 @@ export function duration(seconds) {
   return `${count(seconds / unit < 10 ? seconds / unit : Math.round(seconds / unit))} ${name}`;
 }
 
+/** @param {number | undefined} value @param {(value: number) => string} unit */
+export const written = (value, unit) => (value === undefined ? '–' : unit(value));
+
 /** Local time, without the names of zones, which a new page would have to load first. @param {number} ms Unix time */
 export const clock = (ms) => new Date(ms - 60_000 * new Date(ms).getTimezoneOffset()).toISOString().slice(11, 19);
 
@@ -57,6 +60,9 @@ export function address(view, parameters = {}) {
   const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)));
   return `#${view}${query && `?${query}`}`;
 }
+
+/** The address of an engine's view. @param {string} engine */
+export const engineView = (engine) => address('engine', { address: engine });
 
 /** The present address with other parameters. @param {Record<string, string>} changes */
 export const changed = (changes) => address(place().view || 'overview', { ...Object.fromEntries(place().wanted), ...changes });
@@ -92,16 +98,27 @@ export function redraw(parent, ...children) {
   });
 }
 
+/** @typedef {[string, Node | string | null | undefined | false]} Fact A name, and a value that may be missing. */
+
+/** Fills a `<dl>` with the facts that have a value. @param {Element} list @param {Fact[]} facts */
+export function showFacts(list, facts) {
+  redraw(list, ...facts.flatMap(([name, value]) => (value ? [box('dt', '', name), box('dd', '', value)] : [])));
+}
+
+/** @param {(string | number | null | undefined | false)[]} parts */
+export const joined = (...parts) => parts.filter(Boolean).join(', ');
+
 // A chart over time with both axes. Everything is placed in percent, so it needs no measuring.
 
 /**
  * @typedef {object} Line
  * @property {(number | undefined)[]} values One for each step; a gap where there is none.
- * @property {string} look `area`, or `thin` for a second line.
- * @typedef {{from: number, to: number, times: number[]}} Span In Unix milliseconds; `times` are the steps'.
+ * @property {string} look `area`, or `thin` or `baseline` for a second line.
+ * @typedef {{from: number, to: number, times: number[]}} Span In Unix milliseconds; `times` are the steps' ends.
+ * @typedef {{time: number, label: string}} Mark A vertical line.
  */
 
-const TICKS_S = [15, 30, 60, 120, 300, 600, 900];
+const TICKS_S = [5, 15, 30, 60, 120, 300, 600, 900];
 
 /** @param {string} tag @param {Record<string, string>} attributes @param {Node[]} children */
 function svg(tag, attributes, ...children) {
@@ -120,9 +137,9 @@ function roundUp(value) {
 /**
  * @param {Line[]} lines @param {Span} span @param {(value: number) => string} unit
  * @param {number} least The vertical axis reaches at least this far.
- * @param {number | undefined} pointed The step that is marked.
+ * @param {Mark[]} marks
  */
-export function chart(lines, { from, to, times }, unit, least, pointed) {
+export function chart(lines, { from, to, times }, unit, least, marks) {
   if (lines[0].values.every((value) => value === undefined)) return box('div', 'plot empty', 'no data');
   const top = roundUp(Math.max(least, ...lines.flatMap((line) => line.values.map((value) => value ?? 0))));
   const across = (/** @type {number} */ ms) => Math.max(0, (ms - from) / (to - from));
@@ -130,11 +147,16 @@ export function chart(lines, { from, to, times }, unit, least, pointed) {
     let [line, area] = ['', ''];
     values.forEach((value, at) => {
       if (value === undefined) return;
-      const x = (100 * across(times[at])).toFixed(2);
-      const point = `${x} ${(100 - (100 * value) / top).toFixed(2)}`;
-      const begins = values[at - 1] === undefined;
-      line += begins ? `M${point}h0` : `L${point}`;
-      area += `${begins ? `M${x} 100` : ''}L${point}${values[at + 1] === undefined ? 'V100Z' : ''}`;
+      const [start, end] = [times[at - 1] ?? from, times[at]].map((ms) => (100 * across(ms)).toFixed(2));
+      const y = (100 - (100 * value) / top).toFixed(2);
+
+      // After a gap the line begins with its step, so that a single value is more than a dot.
+      if (values[at - 1] === undefined) {
+        line += `M${start} ${y}`;
+        area += `M${start} 100V${y}`;
+      }
+      line += `L${end} ${y}`;
+      area += `L${end} ${y}${values[at + 1] === undefined ? 'V100Z' : ''}`;
     });
     return look === 'area' ? [svg('path', { class: look, d: area }), svg('path', { d: line })] : [svg('path', { class: look, d: line })];
   });
@@ -144,8 +166,8 @@ export function chart(lines, { from, to, times }, unit, least, pointed) {
     if (across(ms) > 0.04 && across(ms) < 0.94) labels.push(sized(box('time', '', clock(ms).slice(0, tick < 60_000 ? 8 : 5)), { x: across(ms) }));
   }
   const levels = [0, 0.5, 1].map((share) => sized(box('span', '', share ? unit(share * top) : '0'), { y: share }));
-  const mark = pointed === undefined ? [] : [sized(box('i', ''), { x: across(times[pointed]) })];
-  const plot = box('div', 'plot', ...levels, svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' }, ...paths), ...labels, ...mark);
+  const marked = marks.map(({ time, label }) => sized(box('i', '', label), { x: across(time) }));
+  const plot = box('div', 'plot', ...levels, svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' }, ...paths), ...labels, ...marked);
   plot.ariaHidden = 'true';
   return plot;
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use parking_lot::Mutex;
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use router_admin::EndpointListing;
-use scorer_analytics::history::{EngineCount, History, RequestCount};
+use scorer_analytics::history::{EngineCount, History, RequestCount, Subject};
 use serde::Serialize;
 
 use crate::cluster::RequestFigures;
@@ -15,6 +16,7 @@ use crate::findings::{Evidence, address_of};
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Component {
     name: String,
+    address: String,
     state: String,
     models: Vec<String>,
     /// The states that different pickers see.
@@ -23,9 +25,10 @@ pub(super) struct Component {
 }
 
 impl Component {
-    pub(super) fn new(name: &str, state: &str) -> Self {
+    pub(super) fn new(address: &str, state: &str) -> Self {
         Self {
-            name: name.to_owned(),
+            name: address.to_owned(),
+            address: address.to_owned(),
             state: state.to_owned(),
             models: Vec::new(),
             disagreement: None,
@@ -41,9 +44,10 @@ impl Component {
         };
 
         Self {
+            name: endpoint.qualified_name(),
             models: endpoint.base_models.clone(),
             disagreement: endpoint.disagreement.clone(),
-            ..Self::new(&endpoint.qualified_name(), state)
+            ..Self::new(&endpoint.address.to_string(), state)
         }
     }
 }
@@ -77,45 +81,76 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// The figures of a base model, or with `None` those of the fleet. Only pickers know them.
-    pub(super) fn requests(&self, model: Option<&str>) -> Option<RequestFigures> {
-        self.evidence.pool.as_ref()?;
-        Some(self.evidence.backlog.figures(&self.pooled, model))
+    /// The requests under way. Only pickers know them.
+    pub(super) fn requests(&self, subject: Subject<'_>) -> Option<RequestFigures> {
+        let pool = self.evidence.pool.as_ref()?;
+        let backlog = &self.evidence.backlog;
+
+        match subject {
+            Subject::Fleet => Some(backlog.figures(&self.pooled, None)),
+            Subject::Model(model) => Some(backlog.figures(&self.pooled, Some(model))),
+            Subject::Engine(address) => {
+                let address = address.parse().ok()?;
+                let engine = pool
+                    .endpoints
+                    .iter()
+                    .find(|engine| engine.address == address)?;
+                requests_in(engine)
+            }
+        }
     }
 
-    /// Notes the engines and the requests under way, in all and for each model.
-    pub(super) fn note(&self, second: u64, history: &parking_lot::Mutex<History>) {
-        let mut counts = BTreeMap::from([(None, EngineCount::default())]);
+    /// Notes the engines and the requests under way, for every subject.
+    pub(super) fn note(&self, second: u64, history: &Mutex<History>) {
+        // Requests take the history's lock too, so it is not held while figures are added up.
+        let note_requests = |subject: Subject<'_>, figures: Option<RequestFigures>| {
+            if let Some(figures) = figures {
+                let count = RequestCount {
+                    waiting: figures.waiting_at_pickers + figures.waiting_in_engines,
+                    running: figures.running,
+                };
+                history.lock().note_requests(second, subject, count);
+            }
+        };
+
+        for (subject, engines) in self.engine_counts() {
+            history.lock().note_engines(second, subject, engines);
+            note_requests(subject, self.requests(subject));
+        }
+        for engine in self.evidence.pool.iter().flat_map(|pool| &pool.endpoints) {
+            let address = engine.address.to_string();
+            note_requests(Subject::Engine(&address), requests_in(engine));
+        }
+    }
+
+    /// The engines of the fleet and of each model, without drained ones.
+    fn engine_counts(&self) -> BTreeMap<Subject<'_>, EngineCount> {
+        let mut counts = BTreeMap::from([(Subject::Fleet, EngineCount::default())]);
         for engine in self
             .engines
             .iter()
             .filter(|engine| engine.state != "draining")
         {
             let is_up = matches!(engine.state.as_str(), "up" | "indexed");
-            let models = engine.models.iter().map(|model| Some(model.as_str()));
-            for model in models.chain([None]) {
-                let count = counts.entry(model).or_default();
+            let models = engine.models.iter().map(|model| Subject::Model(model));
+            for subject in models.chain([Subject::Fleet]) {
+                let count = counts.entry(subject).or_default();
                 count.all += 1;
                 if is_up {
                     count.up += 1;
                 }
             }
         }
-
-        for (model, engines) in counts {
-            let requests = self.requests(model).map(|figures| RequestCount {
-                waiting: figures.waiting_at_pickers + figures.waiting_in_engines,
-                running: figures.running,
-            });
-
-            // Requests take this lock too, so it is not held while the figures are added up.
-            let mut history = history.lock();
-            history.note_engines(second, model, engines);
-            if let Some(requests) = requests {
-                history.note_requests(second, model, requests);
-            }
-        }
+        counts
     }
+}
+
+fn requests_in(engine: &EndpointListing) -> Option<RequestFigures> {
+    engine.load.as_ref().map(|load| RequestFigures {
+        waiting_in_engines: load.waiting.into(),
+        running: load.running.into(),
+        ..RequestFigures::default()
+    })
 }
 
 /// The index's endpoints that no picker speaks for. Nobody probes them, so none is `up`.
@@ -224,6 +259,9 @@ mod tests {
             .map(|engine| (&*engine.name, &*engine.state))
             .collect();
         assert_eq!(engines, [("e", "up"), ("10.1.0.1:8000", "indexed")]);
-        assert_eq!(fleet.requests(None).unwrap().waiting_in_engines, 2);
+        for subject in [Subject::Fleet, Subject::Engine("10.0.0.1:8000")] {
+            assert_eq!(fleet.requests(subject).unwrap().waiting_in_engines, 2);
+        }
+        assert!(fleet.requests(Subject::Engine("10.1.0.1:8000")).is_none());
     }
 }

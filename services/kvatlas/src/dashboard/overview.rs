@@ -16,12 +16,13 @@ use proto_api::v1::Decision;
 use proto_api::{DecisionCounter, Failure};
 use router_admin::PoolListing;
 use router_monitor::{EngineId, Served};
-use scorer_analytics::history::{EngineCounters, FINE_S, History};
+use scorer_analytics::history::{EngineCounters, History, SAMPLE_S};
 use scorer_server::{Scorer, index_listing, index_stats};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
+use super::comparison::Comparison;
 use super::fleet::{Component, Fleet};
 use crate::cluster::relay::AskingProcess;
 use crate::cluster::{
@@ -49,6 +50,8 @@ pub(crate) struct Overview {
     pub(crate) scorer: OnceLock<Arc<Scorer>>,
     pub(crate) ingestor: OnceLock<Monitor>,
     pub(crate) pool: OnceLock<PoolParts>,
+    /// Set by `kvatlas demo --serve`.
+    pub(crate) comparison: OnceLock<Arc<Comparison>>,
 
     others: OtherProcesses,
     disagreements: Disagreements,
@@ -87,6 +90,7 @@ impl Overview {
             scorer: OnceLock::new(),
             ingestor: OnceLock::new(),
             pool: OnceLock::new(),
+            comparison: OnceLock::new(),
             others: OtherProcesses::default(),
             disagreements: Disagreements::default(),
             store_nodes: Mutex::default(),
@@ -248,7 +252,7 @@ impl Overview {
     /// gauge. A scrape therefore examines nothing. Never returns.
     pub(super) async fn record_history(self: Arc<Self>) {
         let started_at = self.counter.started_at;
-        let step = Duration::from_secs(FINE_S);
+        let step = Duration::from_secs(SAMPLE_S);
         let mut tick = interval_at(started_at + step, step);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
@@ -256,7 +260,7 @@ impl Overview {
         loop {
             tick.tick().await;
             let last_second = started_at.elapsed().as_secs() - 1;
-            self.counter.history.lock().forget_idle_models(last_second);
+            self.counter.history.lock().forget_idle(last_second);
 
             if let Some(pool) = self.pool.get() {
                 counters = self.note_counters(last_second, pool, &counters);
@@ -302,8 +306,9 @@ impl Overview {
             let models = engine.models();
             let base_model = models.as_ref().and_then(|list| list.base_models().next());
             let model_name = base_model.map_or("", |model| &model.id);
+            let address = engine.id.address.to_string();
             let mut history = self.counter.history.lock();
-            history.add_served(second, model_name, gained, prefill_rate);
+            history.add_served(second, &address, model_name, gained, prefill_rate);
         }
         current
     }

@@ -1,4 +1,5 @@
-import { address, changed, place, rankOf, toneOf } from './draw.js';
+import { address, changed, engineView, place, rankOf, toneOf } from './draw.js';
+import { showEngine, showEngineFacts } from './engine.js';
 import { showOverview } from './overview.js';
 import { ago, bar, count, find, make, MEDIA, plain, some, Table } from './table.js';
 import { showTrouble, showVerdict } from './trouble.js';
@@ -51,6 +52,7 @@ async function get(path) {
 // Endpoints: what the index knows of them, and what pickers send them.
 
 const nameOf = (row) => `${row.cluster && row.cluster !== 'default' ? `${row.cluster}/` : ''}${row.address}${row.rank ? `#${row.rank}` : ''}`;
+const addressOf = (row) => row.pooled?.address ?? row.address;
 const stateOf = (row) => row.pooled?.state ?? states.get(row.address);
 const modelOf = (row) => row.model || row.pooled?.models[0];
 const secondsSince = (row) => (row.last_event_us ? Date.now() / 1e3 - row.last_event_us / 1e6 : undefined);
@@ -65,7 +67,7 @@ let states = new Map();
 const onlyHere = new Map();
 
 const fleet = new Table(find('#endpoints .rows'), [
-  { name: 'endpoint', of: nameOf },
+  { name: 'endpoint', of: nameOf, link: (row) => engineView(addressOf(row)) },
   { name: 'state', of: (row) => stateOf(row) && `${rankOf(stateOf(row))} ${nameOf(row)}`, text: (row) => stateOf(row) ?? '', look: 'state', paint: (cell, row) => (cell.className = `state ${toneOf(stateOf(row))}`) },
   { name: 'blocks', of: blocksOf, look: 'bar', paint: (cell, row) => bar(cell, row.blocks, largest) },
   { name: 'trust', of: (row) => row.trust, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: events were lost; estimated: known from requests only' },
@@ -75,7 +77,7 @@ const fleet = new Table(find('#endpoints .rows'), [
   { name: 'in flight', of: (row) => row.pooled?.requests, hint: 'requests that pickers have sent and that are not finished' },
   load('waiting', 'waiting', 'requests, as the engine says'),
   load('running', 'running', 'requests, as the engine says'),
-  { name: 'KV use', of: (row) => row.pooled?.load?.kv_usage, text: (row) => (row.pooled?.load ? `${Math.round(100 * row.pooled.load.kv_usage)} %` : '') },
+  { name: 'KV cache usage', of: (row) => row.pooled?.load?.kv_usage, text: (row) => (row.pooled?.load ? `${Math.round(100 * row.pooled.load.kv_usage)} %` : '') },
   { name: 'model', of: modelOf },
   { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
   { name: 'pool', of: (row) => (hasSeveralPools ? row.pooled?.pool : undefined) },
@@ -116,6 +118,11 @@ async function showEndpoints(overview) {
   filter();
 }
 
+async function followEngine(overview) {
+  await showEndpoints(overview);
+  showEngineFacts(endpoints.filter((row) => addressOf(row) === place().wanted.get('address')));
+}
+
 function filter() {
   const wanted = (place().wanted.get('q') ?? '').toLowerCase();
   const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''}`.toLowerCase().includes(wanted));
@@ -154,10 +161,10 @@ async function followRequests() {
     if (place().wanted.get('id') === id) explain(id, found?.decisions[0] ?? known);
   }
   // If the list changed under the pointer or the focus, a click would open the wrong request.
-  const isInList = matchMedia('(hover)').matches && find('#requests tbody').matches(':hover') || find('#requests tbody').matches(':has(:focus-visible)');
+  const isInList = matchMedia('(hover)').matches && find(`#${shown()} tbody`)?.matches(':hover') || find(`#${shown()} tbody`)?.matches(':has(:focus-visible)');
   find('#paused').hidden = !isInList;
   const query = decisionsQuery();
-  const isPaused = isInList || (id !== null && find('#requests tbody tr'));
+  const isPaused = isInList || (id !== null && find(`#${shown()} tbody tr`));
   if (isPaused && query === listedQuery) return;
   const latest = await get(`v1/decisions?${query}`);
   if (query !== decisionsQuery()) return;
@@ -222,7 +229,7 @@ async function ask(event) {
   event.preventDefault();
   const { model, prompt } = event.target.elements;
   const said = find('#ask .said');
-  said.textContent = 'asking';
+  said.textContent = 'looking up';
   const [field, input, ...warnings] = inputOf(prompt.value);
   let rows = [];
   try {
@@ -264,6 +271,7 @@ async function followSavings(overview) {
 const views = {
   overview: [[followSavings, 5]],
   endpoints: [[showEndpoints, 3], [showSharing, 30]],
+  engine: [[followEngine, 3], [followRequests, 2]],
   requests: [[followRequests, 2]],
   sharing: [[showSharing, 30]],
   ask: [[showModels, 60]],
@@ -281,6 +289,7 @@ function afterFirstPaint() {
 async function followOverview() {
   const [hash, { wanted }] = [location.hash, place()];
   const query = new URLSearchParams([...wanted].filter(([name, value]) => name === 'model' || (name === 'range' && /^(10m|1h)$/.test(value))));
+  if (shown() === 'engine') query.set('engine', wanted.get('address') ?? '');
   const overview = await get(`v1/overview?${query}`);
   if (!overview) throw new Error('v1/overview answers 404');
   isLarge = overview.engines.length > LARGE_FLEET;
@@ -288,8 +297,10 @@ async function followOverview() {
   // Only a scorer's own port takes prompts.
   find('nav a[href="#ask"]').hidden ||= overview.is_relayed;
   document.body.classList.remove('stale');
+  find('#simulated').hidden = !overview.demo;
   showTrouble(overview);
   if (shown() === 'overview' && hash === location.hash) showOverview(overview);
+  if (shown() === 'engine' && hash === location.hash) showEngine(overview);
   if (isFirst) requestAnimationFrame(() => setTimeout(afterFirstPaint));
   isFirst = false;
   return overview;
@@ -314,7 +325,7 @@ function go() {
   if (place().view === 'decisions') return location.replace(address('requests'));
   const view = shown();
   for (const section of document.querySelectorAll('main > section')) section.hidden = section.id !== view;
-  for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === `#${view}` ? 'page' : null;
+  for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === (view === 'engine' ? '#endpoints' : `#${view}`) ? 'page' : null;
   for (const field of document.querySelectorAll(`#${view} .tools [name]`)) field.value = place().wanted.get(field.name) ?? '';
   if (!place().wanted.has('id')) find('#why').close();
   if (view === 'requests') filterRequests();

@@ -1,7 +1,7 @@
 // @ts-check
 // Requests, one row each, and why one of them went where it went.
 
-import { address, box, changed, clock, duration, link, percent, place, redraw, sized } from './draw.js';
+import { address, box, changed, clock, duration, engineView, joined, link, percent, place, redraw, showFacts, sized } from './draw.js';
 import { count, find, plain, Table } from './table.js';
 
 /**
@@ -27,10 +27,10 @@ import { count, find, plain, Table } from './table.js';
 
 /** @type {Record<string, string>} */
 const REASONS = {
-  prefix: 'it has more of the prompt than another',
-  load: 'it costs the least; nobody has more of the prompt',
-  spill: 'another has more of the prompt, but costs more',
-  only: 'there is no other',
+  prefix: 'it has more of the prompt cached than another engine',
+  load: 'it has the lowest cost, and no engine has more of the prompt cached',
+  spill: 'another engine has more of the prompt cached, but a higher cost',
+  only: 'there is no other candidate',
 };
 
 /** The fields that say whose request it was. The server filters by them. */
@@ -69,32 +69,36 @@ function shareOf(row) {
 /** @param {Candidate} row */
 const costOf = (row) => row.wait + row.compute + row.decode + row.displace;
 
+/** The list of requests with a further filter. @param {Record<string, string>} filter */
+const filtered = (filter) => (place().view === 'requests' ? changed(filter) : address('requests', filter));
+
 /** @param {typeof REQUESTER[number]} name @returns {Column<Decision>} */
-const requesterColumn = (name) => ({ name, of: (row) => row[name], link: (row) => changed({ [name]: row[name] ?? '' }) });
+const requesterColumn = (name) => ({ name, of: (row) => row[name], link: (row) => filtered({ [name]: row[name] ?? '' }) });
 
 /** @type {Column<Decision>[]} */
 const columns = [
   { name: 'request', of: (row) => row.request_id || '(no id)', look: 'id', link: (row) => changed({ id: row.request_id || String(row.decided_at_ms) }) },
   { name: 'status', of: (row) => statusOf(row).text, look: 'state', paint: (cell, row) => (cell.className = `state ${statusOf(row).tone}`) },
   {
-    name: 'duration', of: (row) => row.result?.duration_us, text: (row) => time(row.result?.duration_us), look: 'span', hint: 'the darker part is the time to the first token',
+    name: 'duration', of: (row) => row.result?.duration_us, text: (row) => time(row.result?.duration_us), look: 'span', hint: 'the darker part is the time to first token',
     paint: (cell, { result }) => sized(cell, { first: (result?.first_token_us ?? 0) / longest, whole: (result?.duration_us ?? 0) / longest }),
   },
-  { name: 'first token', of: (row) => row.result?.first_token_us, text: (row) => time(row.result?.first_token_us), look: 'number' },
+  { name: 'TTFT', hint: 'time to first token', of: (row) => row.result?.first_token_us, text: (row) => time(row.result?.first_token_us), look: 'number' },
   { name: 'time', of: (row) => row.decided_at_ms, text: (row) => clock(row.decided_at_ms), look: 'number' },
   { name: 'prompt', of: (row) => promptOf(row) || undefined, hint: 'tokens', look: 'number' },
   {
-    name: 'from caches', of: shareOf, look: 'span saving', hint: 'as the engine reports it, or else as predicted; ~ marks an estimate',
+    name: 'cache hit', of: shareOf, look: 'span saving', hint: 'as the engine reports it, or else as predicted; ~ marks an estimate',
     text: (row) => (shareOf(row) === undefined ? '' : `${(row.tokens?.estimated ?? !row.exact) ? '~' : ''}${percent(shareOf(row) ?? 0)}`),
     paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
   },
-  { name: 'engine', of: engineOf },
+  { name: 'engine', of: engineOf, link: (row) => engineView(engineOf(row)) },
   { name: 'reason', of: (row) => row.reason },
   { name: 'model', of: (row) => row.model },
   ...REQUESTER.map(requesterColumn),
   { name: 'picker', of: (row) => row.picker },
 ];
 const requests = new Table(find('#requests .rows'), columns, 4);
+const requestsOfEngine = new Table(find('#engine .rows'), columns.map((column) => ({ ...column })), 4);
 
 /** @param {'wait' | 'compute' | 'decode' | 'displace'} name @param {string} hint @returns {Column<Candidate>} */
 const seconds = (name, hint) => ({ name, hint, of: (row) => row[name], text: (row) => row[name].toFixed(3) });
@@ -105,7 +109,7 @@ const costs = [
   { name: 'cost', of: costOf, text: (row) => `${costOf(row).toFixed(3)} s`, hint: 'what the request costs its user and the others there' },
   seconds('wait', 'seconds for earlier prompts, room in the cache and the adapter'),
   seconds('compute', 'seconds for what is not cached there'),
-  seconds('decode', 'seconds by which the larger batch slows answers'),
+  seconds('decode', 'seconds by which the larger batch slows responses'),
   seconds('displace', 'seconds for prefixes that lose their room'),
   { name: 'in flight', of: (row) => row.requests, hint: 'requests of the picker that are not finished' },
   { name: 'waiting', of: (row) => row.waiting, hint: 'requests, as the engine says' },
@@ -115,8 +119,9 @@ const candidates = new Table(find('#why .rows'), costs, 2, true);
 
 /** The query of `GET /v1/decisions` for the filters in the page's address. */
 export function decisionsQuery() {
-  const { wanted } = place();
+  const { view, wanted } = place();
   const query = new URLSearchParams({ limit: wanted.has('q') || wanted.has('status') ? '1000' : '200' });
+  if (view === 'engine') query.set('engine', wanted.get('address') ?? '');
   for (const name of REQUESTER) {
     const value = wanted.get(name)?.trim();
     if (value) query.set(name, value);
@@ -127,7 +132,7 @@ export function decisionsQuery() {
 /** @param {Decision[]} decisions The newest first. */
 export function showRequests(decisions = latest) {
   latest = decisions;
-  const { wanted } = place();
+  const { view, wanted } = place();
   const words = (wanted.get('q') ?? '').toLowerCase().split(/\s+/);
   const rows = latest.filter((row) => {
     const { kind, text } = statusOf(row);
@@ -136,11 +141,16 @@ export function showRequests(decisions = latest) {
     return kind === (wanted.get('status') ?? kind) && words.every((word) => all.includes(word));
   });
   longest = Math.max(1, ...rows.map((row) => row.result?.duration_us ?? 0));
+  if (view === 'engine') {
+    requestsOfEngine.show(rows);
+    return redraw(find('#engine-requests .faint'), rows.length ? '' : 'none');
+  }
+
   requests.show(rows);
   const compared = rows.filter(({ result }) => typeof result?.predicted_tokens === 'number' && result.cached_tokens !== null);
   const right = compared.filter(({ result }) => result?.predicted_tokens === result?.cached_tokens);
   const exact = compared.length ? ` · cached tokens exactly as predicted in ${count(right.length)} of ${count(compared.length)}` : '';
-  const none = REQUESTER.some((name) => wanted.has(name)) ? 'No recent request has this key, tenant and conversation.' : 'No picker has reported a request here.';
+  const none = REQUESTER.some((name) => wanted.has(name)) ? 'No recent request has this API key, tenant and conversation.' : 'No picker has reported a request here.';
   redraw(find('#requests .tools .faint'), latest.length ? `${count(rows.length)} of the latest ${count(latest.length)}${exact}` : none);
 }
 
@@ -150,24 +160,22 @@ export const listed = (id) => latest.find((row) => (row.request_id || String(row
 /** @param {string} id @param {Decision | undefined} row */
 export function explain(id, row) {
   redraw(find('#why h2'), `Request ${plain(id, 300)}`);
-  redraw(find('#why dl'), ...facts(row).flatMap(([name, value]) => (value ? [box('dt', '', name), box('dd', '', value)] : [])));
+  showFacts(find('#why dl'), facts(row));
   find('#why .rows').hidden = !row?.endpoints.length;
   candidates.show(row?.endpoints ?? []);
   if (!find('#why').open) find('#why').showModal();
 }
 
-/** @param {Decision | undefined} row @returns {[string, Node | string | null | undefined | false][]} */
+/** @param {Decision | undefined} row @returns {import('./draw.js').Fact[]} */
 function facts(row) {
   if (!row) return [['Not found', 'It is more than ten minutes old, or its picker does not report to this process.']];
   const { result, causes, endpoints: [choice] } = row;
   const { tone, text } = statusOf(row);
-  /** @param {(string | number | null | undefined | false)[]} parts */
-  const joined = (...parts) => parts.filter(Boolean).join(', ');
   /** @param {typeof REQUESTER[number]} name */
   const filterLink = (name) => row[name] && link(address('requests', { [name]: row[name] }), row[name]);
   return [
     ['Status', box('span', `state ${tone}`, text)],
-    ['Key', filterLink('key')],
+    ['API key', filterLink('key')],
     ['Tenant', filterLink('tenant')],
     ['Conversation', filterLink('conversation')],
     ['Time', joined(clock(row.decided_at_ms), row.queue_us && `${time(row.queue_us)} in the queue`, choice && `decided in ${time(row.decision_us)}`,
@@ -179,7 +187,7 @@ function facts(row) {
     ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(row.source)}`],
     ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} ${row.exact ? 'predicted' : 'estimated'} to be cached`,
       typeof result?.cached_tokens === 'number' && `${count(result.cached_tokens)} reported`, row.fallback && `tokens not compared: ${plain(row.fallback)}`)],
-    ['Computed', causes && joined(causes.new && `${count(causes.new)} new`, causes.held_elsewhere && `${count(causes.held_elsewhere)} held elsewhere`,
+    ['Cache misses', causes && joined(causes.new && `${count(causes.new)} new`, causes.held_elsewhere && `${count(causes.held_elsewhere)} held elsewhere`,
       causes.evicted && `${count(causes.evicted)} evicted${causes.unused_ms ? ` (last used ${duration(causes.unused_ms / 1e3)} before)` : ''}`,
       causes.changed && `${count(causes.changed)} changed by the client${causes.changed_at ? ` at ${plain(causes.changed_at)}` : ''}`,
       causes.rewritten && `${count(causes.rewritten)} rewritten by the chat template`, causes.not_cacheable && `${count(causes.not_cacheable)} not cacheable`,

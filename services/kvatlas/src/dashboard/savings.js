@@ -46,7 +46,7 @@ function eventRows({ computed_tokens: all, held_elsewhere_tokens: held, evicted_
   const causes = [
     { label: 'held by another engine', tokens: held, detail: null, remedy: remedy ?? '' },
     { label: 'evicted', tokens: evicted, detail: before === null ? null : `about ${duration(before)} before`, remedy: note ?? 'More cache would keep them.' },
-    { label: 'new or changed', tokens: all - held - evicted, detail: null, remedy: 'Events do not tell these apart; requests through KVAtlas do.' },
+    { label: 'new or changed', tokens: all - held - evicted, detail: null, remedy: 'KV events cannot distinguish the two. Route the requests through KVAtlas to see which it is.' },
   ].filter((it) => it.tokens > 0);
   return causes.sort((a, b) => b.tokens - a.tokens).map((it) => causeRow({ ...it, example: null, share: it.tokens / all }));
 }
@@ -58,7 +58,7 @@ export function showSavings(savings) {
   const events = sums?.events?.computed_tokens ? sums.events : undefined;
   const causes = sums?.causes.length ? sums.causes.map(causeRow) : events ? eventRows(events, sums?.more_cache_note) : [];
   find('#causes').hidden = causes.length === 0;
-  redraw(find('#causes h2'), 'Why tokens were computed', model && box('span', 'faint', ' with the model’s adapters and aliases'));
+  redraw(find('#causes h2'), 'Causes of cache misses', model && box('span', 'faint', ' with the model’s adapters and aliases'));
   redraw(find('#causes ol'), ...causes);
 
   const today = sums?.hit_rate ?? null;
@@ -69,9 +69,9 @@ export function showSavings(savings) {
   });
   const hasRates = !note && typeof sums?.more_cache[0]?.hit_rate === 'number';
   find('#capacity').hidden = causes.length === 0 || !sums?.more_cache.length;
-  redraw(find('#capacity h2 + p'), !note && (hasRates ? 'estimated share of prompt tokens from caches' : 'estimated share of the computed tokens that it would save'));
+  redraw(find('#capacity h2 + p'), !note && (hasRates ? 'estimated cache hit rate' : 'estimated share of the computed tokens that it would save'));
   redraw(find('#capacity ol'), hasRates && today !== null && row('today', today, percent(today)), ...larger);
-  const held = sums?.causes.length && events ? `By the engines’ events, ${percent(events.share)} of ${short(events.computed_tokens)} computed tokens were held by another engine.` : '';
+  const held = sums?.causes.length && events ? `By the engines’ KV events, ${percent(events.share)} of ${short(events.computed_tokens)} computed tokens were held by another engine.` : '';
   redraw(find('#causes > p'), plain([...sums?.caveats ?? [], held].join(' ').trim(), 900));
   redraw(find('#capacity ol + p'), note && plain(note, 300));
 }

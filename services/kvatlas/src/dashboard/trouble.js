@@ -1,7 +1,7 @@
 // @ts-check
 // The verdict on the fleet, and doctor's findings below it.
 
-import { box, counted, duration, link, percent, redraw, toneOf } from './draw.js';
+import { box, counted, duration, link, percent, place, redraw, toneOf } from './draw.js';
 import { count, find, plain, some } from './table.js';
 
 /**
@@ -57,7 +57,7 @@ function clusterChecks({ engines, peers, processes }) {
 /** @param {Overview} overview */
 function showScope({ own_part_only: reason }) {
   find('#scope').hidden = !reason;
-  redraw(find('#scope'), reason ? `This page has only the part of this process, because ${plain(reason, 400)}.` : '');
+  redraw(find('#scope'), reason ? `The dashboard shows only the part of this process, because ${plain(reason, 400)}.` : '');
 }
 
 /** @param {Overview} overview */
@@ -70,7 +70,8 @@ export function showTrouble(overview) {
     .map((voters) => ({ all: voters.length, up: voters.filter((node) => !/^(silent|foreign)$/.test(node.state)).length }));
   const lost = quorums.find((it) => it.all > 0 && 2 * it.up <= it.all);
   const verb = overview.has_pool ? 'up' : 'in the index';
-  const failing = Math.min(1, now.failed / Math.max(1, now.requests));
+  // In an engine's view the figures are that engine's, and say nothing about the fleet.
+  const failing = place().view === 'engine' ? 0 : Math.min(1, now.failed / Math.max(1, now.requests));
   const isServed = (/** @type {string} */ model) => enginesOf(overview, model).up > 0;
   const unserved = [...new Set(overview.engines.flatMap((it) => (/^(up|indexed|draining)$/.test(it.state) ? [] : it.models)))].filter((it) => !isServed(it));
   /** @type {Check[]} */
@@ -89,9 +90,11 @@ export function showTrouble(overview) {
   const isBad = errors.length > 0 || troubles.some(([, tone]) => tone === 'bad');
   const tone = isBad ? 'bad' : troubles.length || findings.length ? 'warn' : 'good';
   const kinds = alike(findings);
-  const fine = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
+  const drained = overview.engines.length - all;
+  const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
+  const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} drained` : working;
   const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
-  const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether they answer, and none reports here.';
+  const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether the engines work, and none reports to this process.';
   const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (kinds.length ? `${fine}.` : calm);
   showVerdict(tone, said.join('. '), aside);
   // Warnings are often the consequences of an error.
@@ -126,7 +129,7 @@ function alike(findings) {
 }
 
 /** @param {Finding[]} findings */
-function article(findings) {
+export function article(findings) {
   const [{ level, seen, expected, advice }] = findings;
   const subjects = findings.map((one) => (one.seen === seen ? one.subject : `${one.subject} (${one.seen})`).replace(/^(endpoint |default\/)/, ''));
   const right = findings.every((one) => one.expected === expected) ? ` · expected: ${plain(expected, 500)}` : '';

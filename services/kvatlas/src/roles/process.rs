@@ -49,11 +49,7 @@ pub(crate) async fn run(
         tracing::warn!("{note}");
     }
 
-    raise_file_limit();
-    #[cfg(target_os = "linux")]
-    if matches!(role, Role::Gateway) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
-        refuse_huge_pages();
-    }
+    tune_system(role);
 
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
@@ -63,6 +59,15 @@ pub(crate) async fn run(
     let served = tokio::spawn(serving).await.context("roles")?;
     telemetry.shutdown().await;
     Ok(exit_code(served))
+}
+
+/// Sets the operating system's limits and options for this process.
+pub(crate) fn tune_system(role: Role) {
+    raise_file_limit();
+    #[cfg(target_os = "linux")]
+    if matches!(role, Role::Gateway) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        refuse_huge_pages();
+    }
 }
 
 /// Most systems default to 1,024 open files, which 500 streams use up.

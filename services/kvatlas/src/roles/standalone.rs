@@ -48,7 +48,7 @@ pub(crate) struct Addresses {
     /// The picker's ext_proc and gRPC health addresses, if there is a picker.
     epp: Option<(String, String)>,
     /// Where clients reach the gateway, if there is one.
-    listen: Option<String>,
+    pub(crate) listen: Option<String>,
 }
 
 /// How requests reach the picker, if endpoints are configured.

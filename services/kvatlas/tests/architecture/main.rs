@@ -4,6 +4,7 @@
 //! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
 //! settings anew after a wanted change.
 
+mod manual;
 mod rules;
 mod settings;
 mod sources;
@@ -271,6 +272,7 @@ fn the_architecture_page_names_files_that_exist() {
         "indexer/",
         "scorer/",
         "router/",
+        "simulator/",
         "services/",
         "loadtest/",
     ];

@@ -129,6 +129,33 @@ fn requests_are_counted_and_each_has_a_row_and_a_link() {
 }
 
 #[test]
+fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
+    let working = engine();
+    let dead = format!("127.0.0.1:{}", free_port());
+    let gateway = gateway(&[&format!("{working}=first"), &dead]);
+    for id in ["one", "two"] {
+        assert_eq!(send(&gateway, id, CHAT), 200);
+    }
+
+    let browser = Browser::open(&format!("{}/#endpoints?q=first", gateway.at("http")));
+    browser.click("#endpoints td a");
+    browser.shows("#engine h2", &format!("first {working} up"));
+    browser.shows("#engine dl", "0 requests in flight");
+    browser.shows("#engine .panel:nth-child(3)", "2 in the last");
+    browser.shows("#engine tbody", "one\t200");
+    browser.click("#engine td a");
+    browser.shows("#why h2", "Request two");
+
+    browser.run(&format!("location.hash = '#engine?address={dead}'"));
+    browser.shows("#engine .findings", &dead);
+    browser.shows("#engine .panel:nth-child(3)", "0 in the last");
+    browser.shows("#engine-requests h2", "none");
+
+    browser.run("location.hash = '#engine?address=<b>'");
+    browser.shows("#engine h2", "<b> unknown");
+}
+
+#[test]
 fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
     let (engine, scorer) = (engine(), format!("127.0.0.1:{}", free_port()));
     let free = [

@@ -1,10 +1,12 @@
-//! The README's first command: equal everywhere, and red where it must be.
+//! `kvatlas demo`: every prediction equals vLLM's figure, and `--serve` routes better than round robin.
 
 use std::fs;
-use std::process::Child;
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
+use crate::browser::Browser;
 use crate::replicated::role::{curl, free_port};
 use crate::running::{kvatlas, recordings, run, text, wait_for};
 
@@ -78,29 +80,77 @@ impl Drop for Killed {
     }
 }
 
+fn json_at(url: &str) -> Option<Value> {
+    curl(url, &[]).1.parse().ok()
+}
+
 #[test]
-fn the_served_demo_fills_the_overview() {
-    let (port, folder) = (free_port().to_string(), recordings());
-    let address = format!("127.0.0.1:{port}");
-    let mut demo = kvatlas(&["demo", "--only", "xxhash", "--serve", &port]);
-    let mut demo = Killed(
-        demo.stdout(std::process::Stdio::piped())
-            .arg("--recordings")
-            .arg(folder)
-            .spawn()
-            .expect("kvatlas"),
-    );
-    let mut printed = std::io::BufReader::new(demo.0.stdout.as_mut().expect("a pipe"));
-    let mut line = String::new();
-    std::io::BufRead::read_line(&mut printed, &mut line).expect("a line");
-    assert!(line.contains(&format!("Open http://{address} ")), "{line}");
-    let overview = wait_for("cached tokens", || {
-        let (_, text) = curl(&format!("http://{address}/v1/overview"), &[]);
-        let overview: Value = text.parse().ok()?;
-        let has = |count: &Value| count.as_u64() > Some(0);
-        let is_filled =
-            has(&overview["total"]["cached_tokens"]) && has(&overview["index"]["blocks"]);
-        (is_filled && overview["engines"][0]["state"] == "up").then_some(overview)
+fn the_served_demo_routes_beside_round_robin_through_a_crash_and_a_drain() {
+    let port = free_port().to_string();
+    let dashboard = format!("http://127.0.0.1:{port}");
+    let elsewhere = tempfile::tempdir().expect("a folder");
+
+    // `--only` has no effect, but is released.
+    let mut command = kvatlas(&[
+        "demo", "--only", "xxhash", "--serve", &port, "--listen", "0",
+    ]);
+    command.current_dir(elsewhere.path()).stdout(Stdio::null());
+    let _demo = Killed(command.spawn().expect("kvatlas"));
+
+    let comparison = wait_for("40 compared requests", || {
+        let comparison = json_at(&format!("{dashboard}/v1/overview"))?["demo"].take();
+        (comparison["now"]["kvatlas"]["requests"].as_u64()? >= 40).then_some(comparison)
     });
-    assert_eq!(overview["models"][0]["name"], "Qwen3-32B");
+    let hit_rate = |router: &str| {
+        comparison["now"][router]["hit_rate"]
+            .as_f64()
+            .expect("a rate")
+    };
+    assert!(
+        hit_rate("kvatlas") > hit_rate("round_robin") + 0.2,
+        "{comparison}"
+    );
+
+    let script = comparison["curl"].as_str().expect("a command");
+    wait_for("a cache hit for the user's own request", || {
+        let output = Command::new("sh")
+            .args(["-c", script])
+            .output()
+            .expect("sh");
+        let response: Value = text(&output.stdout).parse().ok()?;
+        let cached = &response["usage"]["prompt_tokens_details"]["cached_tokens"];
+        (cached.as_u64()? > 500).then_some(())
+    });
+
+    let browser = Browser::open(&dashboard);
+    browser.shows("h1", "simulated engines");
+    browser.shows("#comparison .baseline", "round robin");
+    browser.shows("#comparison .incidents", "engine-2 crashed");
+    browser.shows("#comparison .incidents", "engine-5 was drained");
+
+    // The history keeps the moment at which the gateway had noticed the crash.
+    wait_for("a failed and a drained engine", || {
+        let overview = json_at(&format!("{dashboard}/v1/overview"))?;
+        let mut counts = overview["steps"]
+            .as_array()?
+            .iter()
+            .map(|step| &step["engines"]);
+        counts
+            .any(|engines| engines["up"] == 4 && engines["all"] == 5)
+            .then_some(())
+    });
+}
+
+#[test]
+fn the_served_demo_names_the_flag_for_a_port_that_is_in_use() {
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("an address").to_string();
+
+    let output = run(&["demo", "--serve", &address]);
+    let said = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(
+        said.contains("--serve") && said.contains(&address),
+        "{said}"
+    );
 }

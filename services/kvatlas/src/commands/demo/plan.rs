@@ -39,7 +39,6 @@ pub(super) fn scenarios(args: &DemoArgs, folder: &Path) -> Result<Vec<Scenario>>
             model,
             recording,
             by_engine_hash,
-            is_live: false,
         });
     }
     Ok(scenarios)
@@ -47,12 +46,7 @@ pub(super) fn scenarios(args: &DemoArgs, folder: &Path) -> Result<Vec<Scenario>>
 
 /// A configuration with free ports and one model section per model name.
 pub(super) fn config(scenarios: &[Scenario], folder: &Path) -> Config {
-    let mut config = Config::default();
-    config.ingest.bind = vec![BindSettings::new("tcp://127.0.0.1:0")];
-    config.scorer.grpc = ListenAddress::loopback(0);
-    config.scorer.http = ListenAddress::loopback(0);
-    config.telemetry.log_level = "warn".to_owned();
-
+    let mut config = on_free_ports();
     for scenario in scenarios {
         if config
             .models
@@ -62,6 +56,16 @@ pub(super) fn config(scenarios: &[Scenario], folder: &Path) -> Config {
             config.models.push(model(scenario, folder));
         }
     }
+    config
+}
+
+/// The defaults, with free ports on loopback and a quiet log.
+pub(super) fn on_free_ports() -> Config {
+    let mut config = Config::default();
+    config.ingest.bind = vec![BindSettings::new("tcp://127.0.0.1:0")];
+    config.scorer.grpc = ListenAddress::loopback(0);
+    config.scorer.http = ListenAddress::loopback(0);
+    config.telemetry.log_level = "warn".to_owned();
     config
 }
 

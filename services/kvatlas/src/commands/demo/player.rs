@@ -1,6 +1,6 @@
 //! Plays one recording: publishes the messages that precede each request, then scores the request.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -45,7 +45,7 @@ pub(super) struct Player<'a> {
     scenario: &'a Scenario,
     engine: RecordedEngine,
     /// Messages that have been played.
-    pub(super) published: usize,
+    published: usize,
     grpc_url: String,
     scorer: ScorerClient<AuthorizedChannel>,
     index: IndexClient<AuthorizedChannel>,
@@ -79,14 +79,14 @@ impl<'a> Player<'a> {
     }
 
     /// Publishes the messages that were made before `time`, and waits until the index has them.
-    pub(super) async fn publish_until(&mut self, time: f64) -> Result<()> {
+    async fn publish_until(&mut self, time: f64) -> Result<()> {
         let messages = &self.scenario.recording.published[self.published..];
         let due = messages
             .iter()
             .take_while(|message| message.made_at < time)
             .count();
         for message in &messages[..due] {
-            self.engine.publish(message, self.scenario.is_live).await?;
+            self.engine.publish(message).await?;
         }
         self.published += due;
 
@@ -231,16 +231,10 @@ impl RecordedEngine {
         })
     }
 
-    async fn publish(&mut self, message: &Published, is_live: bool) -> Result<()> {
-        let mut payload = message.payload.to_vec();
-        // The payload is a short MessagePack array whose first item is the time, as a 64-bit float.
-        if is_live && let Some([_, 0xcb, time @ ..]) = payload.get_mut(..10) {
-            time.copy_from_slice(&UNIX_EPOCH.elapsed()?.as_secs_f64().to_be_bytes());
-        }
-
+    async fn publish(&mut self, message: &Published) -> Result<()> {
         let mut frames = ZmqMessage::from(self.topic.clone());
         frames.push_back(message.sequence_frame.clone());
-        frames.push_back(payload.into());
+        frames.push_back(message.payload.clone());
         self.socket
             .send(frames)
             .await

@@ -22,8 +22,6 @@ pub(super) struct RecordedRequest {
     /// When it was sent, in seconds since the Unix epoch.
     #[serde(rename = "t_send")]
     pub(super) sent_at: f64,
-    #[serde(default, rename = "t_done")]
-    pub(super) done_at: f64,
 }
 
 /// Which interface a request was sent to.

@@ -1,130 +1,173 @@
-//! `kvatlas demo --serve`: plays all recordings slowly, side by side and again and again.
+//! `kvatlas demo --serve`: the same simulated chats under KVAtlas and under round robin.
 //!
-//! Each recorded server is an engine of a pool, with a port that lists its model. Its requests go
-//! through `Pick`, and end after the recorded time with the recorded usage.
+//! ```text
+//!          ┌─▶ gateway ─────▶ simulated engines ─▶ KV events, to the gateway
+//!  users ──┤
+//!          └─▶ round robin ─▶ as many simulated engines
+//! ```
+//!
+//! The gateway is the real one with its default policy. Both fleets begin with the same caches, get each
+//! request at the same moment, and have the same [`incidents`].
 
+mod chat_client;
+mod conversation;
+mod fleets;
+mod incidents;
+mod users;
+
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::routing::get;
-use axum::{Json, Router};
 use common_server::config::ListenAddress;
-use futures::future::try_join_all;
-use proto_api::v1::pick_report::Event;
-use proto_api::v1::pick_request::Input;
-use proto_api::v1::picker_client::PickerClient;
-use proto_api::v1::{PickReport, PickReportRequest, PickRequest};
-use serde_json::json;
-use tokio::time::sleep;
+use common_server::drain::cancel_on_signal;
 
-use super::Scenario;
-use super::player::Player;
-use super::recording::ADAPTER;
-use super::request::{RecordedRequest, RequestKind};
-use crate::commands::client::AuthorizedChannel;
-use crate::config::Config;
-use crate::config::cli::AskArgs;
-use crate::roles::standalone::Addresses;
+use self::fleets::Fleets;
+use self::users::Users;
+use super::{RunningStandalone, plan, recording};
+use crate::commands::progress::Progress;
+use crate::config::cli::DemoArgs;
+use crate::config::{Config, ModelSection, Role};
+use crate::dashboard::comparison::Comparison;
+use crate::roles::standalone::FrontEnd;
+use crate::roles::{Process, tune_system};
 
-/// Between two requests of one engine.
-const PAUSE: Duration = Duration::from_secs(2);
+/// The model that the simulated engines serve.
+const MODEL: &str = "demo";
 
-/// Gives each scenario a port on this machine, and puts it into the pool.
-pub(super) async fn start_engines(
-    scenarios: &mut Vec<Scenario>,
-    config: &mut Config,
-) -> Result<()> {
-    config.epp.grpc = ListenAddress::loopback(0);
-    config.epp.health = ListenAddress::loopback(0);
-    config.epp.serve.drain_delay = Duration::ZERO;
+/// Runs until a signal arrives. The dashboard is at `address`.
+pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
+    warn_of_unused_flags(args);
+    tune_system(Role::Gateway);
 
-    // Engines of one model with different block sizes would be a finding.
-    let block_size = scenarios
-        .first()
-        .map(|first| first.recording.meta.block_size);
-    scenarios.retain(|scenario| Some(scenario.recording.meta.block_size) == block_size);
+    let process = Process::new();
+    let overview = Arc::clone(&process.overview);
+    cancel_on_signal(process.draining.clone())?;
 
-    for scenario in scenarios {
-        let listener = ListenAddress::loopback(0).bind().await?;
-        scenario.address = listener.local_addr()?.to_string();
-        scenario.is_live = true;
-        config.epp.endpoints.push(scenario.address.clone());
+    // The engines and the gateway use the recordings' tokenizer.
+    let recordings = recording::unpack()?;
+    let model_files = recordings.path().join("model");
+    let mut config = gateway_config(args, address, &model_files).await?;
 
-        let models = Json(json!({ "data": [{ "id": scenario.model }] }));
-        let routes = Router::new().fallback_service(get(move || async move { models }));
-        tokio::spawn(axum::serve(listener, routes).into_future());
+    let progress = Progress::of("starting the simulated engines".to_owned());
+    let fleets = Fleets::start(&model_files).await?;
+    let users = Users::with_cached_histories(&fleets).await?;
+    config.epp.endpoints = fleets.gateway_endpoints();
+    let gateway = RunningStandalone::start(&config, process, FrontEnd::Gateway).await?;
+    drop(progress);
+
+    let base_url = gateway
+        .addresses
+        .listen
+        .as_deref()
+        .context("the demo has no gateway")?;
+    let base_url = local_url(base_url);
+    let pool = overview.pool.get().context("the demo has no pool")?;
+
+    let curl = curl_command(&base_url);
+    let comparison = overview
+        .comparison
+        .get_or_init(|| Arc::new(Comparison::new(curl.clone())));
+    print_welcome(&local_url(&gateway.addresses.http_url), &curl);
+
+    tokio::select! {
+        () = gateway.draining.cancelled() => {}
+        () = users.chat(&base_url, &fleets, comparison) => {}
+        () = incidents::repeat(&fleets, &pool.admin, comparison) => {}
     }
-    Ok(())
+    gateway.stop().await
 }
 
-/// Returns only if something fails.
-pub(super) async fn play(standalone: &Addresses, scenarios: &[Scenario]) -> Result<()> {
-    // The engines start one after another, so that their requests are spread over the pause.
-    let engines = (0..).zip(scenarios).map(|(index, scenario)| async move {
-        sleep(PAUSE * index / scenarios.len() as u32).await;
-        repeat(standalone, scenario).await
+#[expect(clippy::print_stderr, reason = "a warning for the user")]
+fn warn_of_unused_flags(args: &DemoArgs) {
+    if args.recordings.is_some() || args.only.is_some() || args.profile != "content" {
+        eprintln!(
+            "kvatlas: --recordings, --only and --profile have no effect with --serve, which plays no recordings"
+        );
+    }
+}
+
+/// A configuration that lacks only the endpoints.
+async fn gateway_config(args: &DemoArgs, dashboard: &str, model_files: &Path) -> Result<Config> {
+    let mut config = plan::on_free_ports();
+    config.models.push(ModelSection {
+        name: MODEL.to_owned(),
+        source: Some(model_files.display().to_string()),
+        ..ModelSection::default()
     });
-    try_join_all(engines).await.map(drop)
+
+    // No load balancer has to notice the end, and no response is worth waiting for.
+    config.gateway.drain_delay = Duration::ZERO;
+    config.gateway.drain_timeout = Duration::from_secs(1);
+
+    config.scorer.http = free_address("--serve", dashboard).await?;
+    config.gateway.http = match &args.listen {
+        Some(address) => free_address("--listen", address).await?,
+        None => beside(&config.scorer.http, config.gateway.http.port()).await?,
+    };
+    Ok(config)
 }
 
-/// Each round looks like a restart of the engine.
-async fn repeat(standalone: &Addresses, scenario: &Scenario) -> Result<()> {
-    let connection = AskArgs::default().connect(&standalone.grpc_url).await?;
-    let mut picker = PickerClient::new(connection);
-    let mut player = Player::start(standalone, scenario).await?;
-
-    loop {
-        for (number, request) in (1..).zip(&scenario.recording.requests) {
-            player.publish_until(request.sent_at).await?;
-            sleep(PAUSE).await;
-            route(&mut picker, scenario, number, request).await?;
-        }
-
-        player.publish_until(f64::INFINITY).await?;
-        sleep(PAUSE).await;
-        player.published = 0;
-    }
-}
-
-/// Picks the scenario's engine for a chat or completion, and reports the request's recorded end.
-async fn route(
-    picker: &mut PickerClient<AuthorizedChannel>,
-    scenario: &Scenario,
-    number: u32,
-    request: &RecordedRequest,
-) -> Result<()> {
-    if request.model() == ADAPTER {
-        return Ok(());
-    }
-    let body = serde_json::to_vec(&request.body)?.into();
-    let input = match request.kind {
-        RequestKind::Chat => Input::Chat(body),
-        RequestKind::Completion => Input::Completion(body),
-        RequestKind::Media | RequestKind::Reset => return Ok(()),
+/// Reads the value of `flag`, and checks that the address can be bound. A bare port is on loopback.
+async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
+    let address = match text.trim().parse() {
+        Ok(port) => ListenAddress::loopback(port),
+        Err(_) => serde_json::from_value(text.into()).context(flag)?,
     };
 
-    let pick = PickRequest {
-        request_id: format!("{}-{number}", scenario.recording.tag),
-        model: scenario.model.clone(),
-        input: Some(input),
-        candidates: vec![scenario.address.clone()],
-        ..Default::default()
-    };
-    let ticket = picker.pick(pick).await.context("Pick")?.into_inner().ticket;
-
-    let duration = Duration::try_from_secs_f64(request.done_at - request.sent_at);
-    sleep(duration.unwrap_or_default()).await;
-
-    let reports = vec![PickReport {
-        ticket,
-        event: Event::Done.into(),
-        prompt_tokens: Some(request.token_ids.len() as u32),
-        cached_tokens: Some(request.cached_tokens.unwrap_or(0) as u32),
-        ..Default::default()
-    }];
-    picker
-        .report(PickReportRequest { reports })
+    address
+        .bind()
         .await
-        .context("Report")?;
-    Ok(())
+        .with_context(|| format!("give {flag} another address"))?;
+    Ok(address)
+}
+
+/// The dashboard's host with `port`, or with any port if that one is in use.
+async fn beside(dashboard: &ListenAddress, port: u16) -> Result<ListenAddress> {
+    // While the dashboard's port is held here, `port` cannot be the same one.
+    let _dashboard = dashboard.bind().await?;
+
+    let wanted = dashboard.with_port(port);
+    Ok(match wanted.bind().await {
+        Ok(_) => wanted,
+        Err(_) => dashboard.with_port(0),
+    })
+}
+
+/// Browsers do not open the address that stands for every interface.
+fn local_url(url: &str) -> String {
+    url.replace("//[::]:", "//127.0.0.1:")
+        .replace("//0.0.0.0:", "//127.0.0.1:")
+}
+
+/// The prompt has to fill several blocks, because only whole blocks are cached.
+fn curl_command(base_url: &str) -> String {
+    format!(
+        r#"curl {base_url}/completions -H 'content-type: application/json' -H 'x-request-id: mine' \
+  -d '{{"model": "{MODEL}", "max_tokens": 8, "prompt": "'"$(seq -s ' ' 300)"'"}}'"#
+    )
+}
+
+#[expect(
+    clippy::print_stdout,
+    reason = "the instructions are this command's output"
+)]
+fn print_welcome(dashboard_url: &str, curl: &str) {
+    let users = users::COUNT;
+    let engines = fleets::ENGINES;
+    println!(
+        "\
+Open {dashboard_url} in a browser. Ctrl-C ends the demo.
+
+KVAtlas is routing the chats of {users} simulated users to {engines} simulated vLLM engines.
+The dashboard compares it with round robin, which sends the same requests to {engines} other engines.
+
+Send a request of your own twice. The second response counts most of the prompt as cached_tokens:
+
+{curl}
+
+Then see why it went to its engine: {dashboard_url}/#requests?id=mine
+"
+    );
 }

@@ -1,0 +1,177 @@
+//! The sums of the requests in a span of time.
+
+use proto_api::v1::{Decision, DecisionResult};
+use serde::Serialize;
+
+use super::EngineCounters;
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Traffic {
+    pub(super) requests: u64,
+    /// Status 429 or 5xx, or an answer that its engine broke off.
+    pub(super) failed: u64,
+    /// Other 4xx.
+    pub(super) rejected: u64,
+    pub(super) prompt_tokens: u64,
+    pub(super) cached_tokens: u64,
+    /// The part of `prompt_tokens` of which no engine said how much it reused.
+    pub(super) unreported_tokens: u64,
+    /// The part of `unreported_tokens` whose cached tokens are an estimate.
+    pub(super) estimated_tokens: u64,
+    pub(super) saved_seconds: f64,
+    pub(super) first_token: Latency,
+    /// Whole answers that were not streamed.
+    pub(super) answer: Latency,
+}
+
+impl Traffic {
+    /// `prefill_rate` is in tokens per second.
+    pub(super) fn of_counters(served: EngineCounters, prefill_rate: f64) -> Self {
+        Self {
+            requests: served.requests as u64,
+            prompt_tokens: served.prompt_tokens as u64,
+            cached_tokens: served.cached_tokens as u64,
+            saved_seconds: served.cached_tokens / prefill_rate,
+            first_token: Latency {
+                count: served.requests as u64,
+                seconds: served.first_token_seconds,
+                buckets: Vec::new(),
+            },
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn count(&mut self, decision: &Decision, is_new: bool) {
+        if is_new {
+            self.requests += 1;
+        }
+
+        let Some(result) = &decision.result else {
+            return;
+        };
+        self.count_tokens(decision);
+
+        match result.status {
+            Some(429 | 500..) => self.failed += 1,
+            Some(400..) => self.rejected += 1,
+            _ if result.refusal.is_some() => self.failed += 1,
+            Some(200) => self.count_latency(result),
+            _ => {}
+        }
+    }
+
+    fn count_tokens(&mut self, decision: &Decision) {
+        // A request whose cached tokens nobody knows is no miss.
+        let Some(tokens) = decision.count_tokens() else {
+            return;
+        };
+        let Some(cached) = tokens.cached else {
+            return;
+        };
+
+        self.prompt_tokens += u64::from(tokens.prompt);
+        self.cached_tokens += u64::from(cached);
+        if !tokens.reported {
+            self.unreported_tokens += u64::from(tokens.prompt);
+        }
+        if tokens.estimated {
+            self.estimated_tokens += u64::from(tokens.prompt);
+        }
+
+        let token_seconds = f64::from(decision.token_seconds);
+        if token_seconds.is_normal() {
+            self.saved_seconds += f64::from(cached) * token_seconds;
+        }
+    }
+
+    fn count_latency(&mut self, result: &DecisionResult) {
+        match (result.first_token_us, result.duration_us) {
+            (Some(micros), _) => self.first_token.count(micros),
+            (None, Some(micros)) if result.complete => self.answer.count(micros),
+            _ => {}
+        }
+    }
+
+    pub(super) fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.failed += other.failed;
+        self.rejected += other.rejected;
+        self.prompt_tokens += other.prompt_tokens;
+        self.cached_tokens += other.cached_tokens;
+        self.unreported_tokens += other.unreported_tokens;
+        self.estimated_tokens += other.estimated_tokens;
+        self.saved_seconds += other.saved_seconds;
+        self.first_token.add(&other.first_token);
+        self.answer.add(&other.answer);
+    }
+}
+
+/// A histogram of durations.
+#[derive(Debug, Default)]
+pub(super) struct Latency {
+    count: u64,
+    /// The sum of all durations.
+    seconds: f64,
+    /// Bucket `n` begins at 2^(n/4) times [`Self::SHORTEST_S`]. Empty if only the sum is known.
+    buckets: Vec<u32>,
+}
+
+impl Latency {
+    const SHORTEST_S: f64 = 0.004;
+    /// The last one begins at 221 s.
+    const BUCKETS: usize = 64;
+
+    fn count(&mut self, micros: u64) {
+        let seconds = micros as f64 / 1e6;
+        let bucket = (4.0 * (seconds / Self::SHORTEST_S).log2()) as usize;
+        self.buckets.resize(Self::BUCKETS, 0);
+        self.buckets[bucket.min(Self::BUCKETS - 1)] += 1;
+
+        self.count += 1;
+        self.seconds += seconds;
+    }
+
+    fn add(&mut self, other: &Self) {
+        let buckets = self.buckets.len().max(other.buckets.len());
+        self.buckets.resize(buckets, 0);
+        for (sum, count) in self.buckets.iter_mut().zip(&other.buckets) {
+            *sum += count;
+        }
+
+        self.count += other.count;
+        self.seconds += other.seconds;
+    }
+
+    pub(super) fn quantile(&self, share: f64) -> Option<f32> {
+        // Engines' counters add to the count and to no bucket.
+        let in_buckets: f64 = self.buckets.iter().copied().map(f64::from).sum();
+
+        let mut left = share * in_buckets;
+        for (bucket, count) in (0..).zip(self.buckets.iter().copied().map(f64::from)) {
+            if count >= left && count > 0.0 {
+                let position = f64::from(bucket) + left / count;
+                return Some((Self::SHORTEST_S * (position / 4.0).exp2()) as f32);
+            }
+            left -= count;
+        }
+        None
+    }
+}
+
+impl Serialize for Latency {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Seconds {
+            mean: f32,
+            p50: Option<f32>,
+            p95: Option<f32>,
+        }
+
+        let seconds = (self.count > 0).then(|| Seconds {
+            mean: (self.seconds / self.count as f64) as f32,
+            p50: self.quantile(0.5),
+            p95: self.quantile(0.95),
+        });
+        seconds.serialize(serializer)
+    }
+}

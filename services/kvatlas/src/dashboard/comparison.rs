@@ -1,0 +1,205 @@
+//! The demo's comparison: the same requests under KVAtlas and under round robin, as clients measure them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::api::RECENT_S;
+
+/// How far back the charts reach, in seconds.
+const SPAN_S: u64 = 120;
+
+/// A chart has a point for each second, which covers this many seconds. One second has too few requests.
+const SMOOTHING_S: u64 = 5;
+
+pub(crate) struct Comparison {
+    started_at: Instant,
+    /// A shell command that sends a request through the demo's gateway.
+    curl: String,
+    requests: Mutex<Timeline<Pair<Measurement>>>,
+    incidents: Mutex<Timeline<String>>,
+}
+
+/// A value for each of the two routers.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Pair<T> {
+    pub(crate) kvatlas: T,
+    pub(crate) round_robin: T,
+}
+
+/// What a client has seen of one request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Measurement {
+    pub(crate) prompt_tokens: u64,
+    pub(crate) cached_tokens: u64,
+    pub(crate) ttft: Duration,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ComparisonFigures {
+    curl: String,
+    now: Pair<Option<RouterFigures>>,
+    /// One for each second, oldest first.
+    steps: Vec<Pair<Option<RouterFigures>>>,
+    incidents: Vec<PastIncident>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+struct RouterFigures {
+    requests: usize,
+    hit_rate: f64,
+    mean_ttft_seconds: f64,
+}
+
+#[derive(Debug, Serialize)]
+struct PastIncident {
+    text: String,
+    age_seconds: u64,
+}
+
+impl Comparison {
+    pub(crate) fn new(curl: String) -> Self {
+        Self {
+            started_at: Instant::now(),
+            curl,
+            requests: Mutex::new(Timeline(VecDeque::new())),
+            incidents: Mutex::new(Timeline(VecDeque::new())),
+        }
+    }
+
+    pub(crate) fn add_request(&self, request: Pair<Measurement>) {
+        self.requests.lock().add(self.second(), request);
+    }
+
+    pub(crate) fn add_incident(&self, text: String) {
+        self.incidents.lock().add(self.second(), text);
+    }
+
+    pub(super) fn figures(&self) -> ComparisonFigures {
+        let now = self.second();
+
+        let incidents = self.incidents.lock();
+        let incidents = incidents
+            .window(now, SPAN_S)
+            .map(|(second, text)| PastIncident {
+                text: text.clone(),
+                age_seconds: now - second,
+            });
+
+        let requests = self.requests.lock();
+        let sum = |last, seconds| {
+            let window = || requests.window(last, seconds).map(|(_, request)| request);
+            Pair {
+                kvatlas: RouterFigures::of(window().map(|request| request.kvatlas)),
+                round_robin: RouterFigures::of(window().map(|request| request.round_robin)),
+            }
+        };
+        let seconds = now.saturating_sub(SPAN_S)..=now;
+
+        ComparisonFigures {
+            curl: self.curl.clone(),
+            now: sum(now, RECENT_S),
+            steps: seconds.map(|second| sum(second, SMOOTHING_S)).collect(),
+            incidents: incidents.collect(),
+        }
+    }
+
+    fn second(&self) -> u64 {
+        self.started_at.elapsed().as_secs()
+    }
+}
+
+impl RouterFigures {
+    /// `None` without requests.
+    fn of(requests: impl Iterator<Item = Measurement>) -> Option<Self> {
+        let requests: Vec<_> = requests.collect();
+        if requests.is_empty() {
+            return None;
+        }
+
+        let prompt_tokens: u64 = requests.iter().map(|request| request.prompt_tokens).sum();
+        let cached_tokens: u64 = requests.iter().map(|request| request.cached_tokens).sum();
+        let waited: Duration = requests.iter().map(|request| request.ttft).sum();
+
+        Some(Self {
+            requests: requests.len(),
+            hit_rate: cached_tokens as f64 / prompt_tokens as f64,
+            mean_ttft_seconds: waited.as_secs_f64() / requests.len() as f64,
+        })
+    }
+}
+
+/// The values that the charts still show, each with its second, oldest first.
+struct Timeline<T>(VecDeque<(u64, T)>);
+
+impl<T> Timeline<T> {
+    fn add(&mut self, now: u64, value: T) {
+        let expired = self
+            .0
+            .partition_point(|(second, _)| second + SPAN_S + SMOOTHING_S <= now);
+        self.0.drain(..expired);
+        self.0.push_back((now, value));
+    }
+
+    /// The values of the `seconds` that end with second `last`.
+    fn window(&self, last: u64, seconds: u64) -> impl Iterator<Item = &(u64, T)> {
+        let start = self
+            .0
+            .partition_point(|(second, _)| second + seconds <= last);
+        let end = self.0.partition_point(|(second, _)| *second <= last);
+        self.0.range(start..end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    fn request(cached_tokens: u64, ttft_s: u64) -> Pair<Measurement> {
+        let miss = Measurement {
+            prompt_tokens: 100,
+            cached_tokens: 0,
+            ttft: Duration::from_secs(ttft_s),
+        };
+        Pair {
+            kvatlas: Measurement {
+                cached_tokens,
+                ..miss
+            },
+            round_robin: miss,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn figures_begin_with_the_first_second_and_expire() {
+        let comparison = Comparison::new(String::new());
+        comparison.add_incident("engine-1 crashed".to_owned());
+        for (cached_tokens, ttft_s) in [(0, 9), (90, 1), (60, 2)] {
+            comparison.add_request(request(cached_tokens, ttft_s));
+        }
+
+        let figures = comparison.figures();
+        let expected = |hit_rate| RouterFigures {
+            requests: 3,
+            hit_rate,
+            mean_ttft_seconds: 4.0,
+        };
+        assert_eq!(figures.steps[0].kvatlas, Some(expected(0.5)));
+        assert_eq!(figures.now.round_robin, Some(expected(0.0)));
+
+        advance(Duration::from_secs(RECENT_S)).await;
+        let figures = comparison.figures();
+        assert_eq!(figures.now.kvatlas, None);
+        assert_eq!(figures.incidents[0].age_seconds, RECENT_S);
+
+        advance(Duration::from_secs(SPAN_S)).await;
+        comparison.add_request(request(0, 1));
+        assert_eq!(comparison.requests.lock().0.len(), 1);
+        assert!(comparison.figures().incidents.is_empty());
+    }
+}

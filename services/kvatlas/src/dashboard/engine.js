@@ -1,0 +1,77 @@
+// @ts-check
+// One engine's view: its state, findings, cache and figures. `requests.js` adds its latest requests.
+
+import { box, counted, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
+import { enginePanels, showPanels, sourceNote } from './panels.js';
+import { ago, count, find, MEDIA, plain, some } from './table.js';
+import { article } from './trouble.js';
+
+/**
+ * @import { Fact } from './draw.js'
+ * @import { Finding, Overview } from './overview.js'
+ *
+ * An entry of `GET /v1/pools`, and one of `GET /v1/endpoints` with it; `openapi.yaml` describes both.
+ * @typedef {{kind: string, version: string | null, role?: string, models: string[], requests: number, conversations: number,
+ *   load: {kv_usage: number} | null, disagreement?: string, peer?: {region: string | null}}} PooledEngine
+ * @typedef {{pooled?: PooledEngine, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>}} Rank
+ */
+
+/** @param {Overview} overview With the figures of this engine. */
+export function showEngine(overview) {
+  const address = place().wanted.get('address') ?? '';
+  const engine = [...overview.engines, ...overview.peers].find((member) => member.address === address);
+  const name = engine?.name ?? address;
+
+  const state = engine ? box('span', `state ${toneOf(engine.state)}`, plain(engine.state)) : box('span', 'state idle', 'unknown, or no longer in the pool');
+  redraw(find('#engine h2'), plain(name), name !== address && box('span', 'faint', ` ${plain(address)}`), ' ', state);
+
+  const findings = overview.findings.filter((finding) => isAbout(finding, [name, address]));
+  redraw(find('#engine .findings'), ...findings.map((finding) => article([finding])));
+
+  redraw(find('#engine .source'), sourceNote(overview));
+  showPanels(find('#engine .panels'), overview, enginePanels(overview));
+  find('#engine-requests').hidden = !overview.index;
+}
+
+/** A subject is such as `endpoint NAME`, or `CLUSTER/ADDRESS#RANK`. @param {Finding} finding @param {string[]} names */
+function isAbout({ subject }, names) {
+  const words = subject.split(/[\s#,()]+/);
+  return names.some((name) => words.some((word) => word === name || word.endsWith(`/${name}`)));
+}
+
+/** @param {Rank[]} ranks The engine's rows in the list of engines. */
+export function showEngineFacts(ranks) {
+  const pooled = ranks[0]?.pooled;
+  /** @type {Fact[]} */
+  const facts = pooled ? poolFacts(pooled) : [['Models', plain(ranks[0]?.model)]];
+
+  if (ranks.length && !pooled?.peer) facts.push(...cacheFacts(ranks));
+  showFacts(find('#engine dl'), facts);
+}
+
+/** @param {PooledEngine} engine @returns {Fact[]} */
+function poolFacts({ kind, version, role, models, requests, conversations, load, disagreement, peer }) {
+  return [
+    ['Kind', plain(peer ? joined('peer cluster', peer.region) : joined(`${kind} ${version ?? ''}`.trim(), role))],
+    ['Models', some(models)],
+    ['Load', `${counted(requests, 'request')} in flight, ${counted(conversations, 'active conversation')}`],
+    ['KV cache usage', load ? `${percent(load.kv_usage)}, by running requests` : 'unknown, because no metrics were read'],
+    ['Pickers disagree', plain(disagreement, 300)],
+  ];
+}
+
+/** The sums of all data-parallel ranks. @param {Rank[]} ranks @returns {Fact[]} */
+function cacheFacts(ranks) {
+  const tiers = MEDIA.map((tier) => {
+    const blocks = ranks.reduce((sum, rank) => sum + (rank.blocks?.[tier] ?? 0), 0);
+    return blocks && `${count(blocks)} on ${tier.replace(/^.pu$/, (name) => name.toUpperCase())}`;
+  });
+  const trust = joined(...new Set(ranks.map((rank) => rank.trust)));
+  const lastEventUs = Math.max(...ranks.map((rank) => rank.last_event_us ?? 0));
+
+  return [
+    ['Cached blocks', joined(...tiers) || 'none known'],
+    ['KV events', lastEventUs ? `trust ${trust}, the latest ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago` : 'none received'],
+    ['Data-parallel ranks', ranks.length > 1 && count(ranks.length)],
+  ];
+}

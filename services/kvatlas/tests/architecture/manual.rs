@@ -1,0 +1,229 @@
+//! The manual: its links lead somewhere, its configurations are valid, and the field's terms find its pages.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::assert_none;
+use crate::sources::{Source, files};
+use crate::workspace::root;
+
+/// What people search for, and the page under `docs/` that must have it in a heading or its first paragraph.
+const TERMS: &[(&str, &str)] = &[
+    ("prefix caching", "concepts/cache-index.md"),
+    ("cache-aware", "concepts/routing.md"),
+    ("KV-aware", "concepts/routing.md"),
+    ("session affinity", "concepts/routing.md"),
+    ("sticky", "concepts/routing.md"),
+    ("high availability", "guides/deploy/high-availability.md"),
+    ("multi-cluster", "guides/deploy/multi-cluster.md"),
+    ("multi-region", "guides/deploy/multi-cluster.md"),
+    ("data residency", "guides/deploy/multi-cluster.md"),
+    ("multi-tenant", "guides/deploy/multi-tenancy.md"),
+    ("rate limit", "guides/deploy/multi-tenancy.md"),
+    ("autoscaling", "guides/deploy/autoscaling.md"),
+    ("HPA", "guides/deploy/autoscaling.md"),
+    ("KEDA", "guides/deploy/autoscaling.md"),
+    ("mTLS", "guides/deploy/security.md"),
+    (
+        "disaggregated prefill",
+        "guides/engines/disaggregated-prefill.md",
+    ),
+    ("P/D", "guides/engines/disaggregated-prefill.md"),
+    ("KV offloading", "guides/engines/kv-offloading.md"),
+    ("LoRA", "guides/engines/manage.md"),
+    ("Prometheus", "guides/operate/monitoring.md"),
+    ("OpenTelemetry", "guides/operate/monitoring.md"),
+    ("troubleshooting", "guides/operate/troubleshooting.md"),
+    ("TTFT", "guides/operate/troubleshooting.md"),
+    ("migration", "guides/migrate/llm-d.md"),
+    ("llm-d", "get-started/comparison.md"),
+    ("Dynamo", "get-started/comparison.md"),
+    ("Helm", "get-started/kubernetes.md"),
+    ("KServe", "get-started/kubernetes.md"),
+    ("LeaderWorkerSet", "get-started/kubernetes.md"),
+    ("OpenAI-compatible", "reference/api/gateway.md"),
+    ("multimodal", "reference/engines/prompts.md"),
+];
+
+/// Files under `deploy/`, and the page under `docs/` that shows each without its first comment.
+const SHOWN_FILES: &[(&str, &str)] = &[
+    ("config/one-machine.yaml", "get-started/quickstart.md"),
+    (
+        "config/high-availability.yaml",
+        "guides/deploy/high-availability.md",
+    ),
+    (
+        "config/multi-cluster.yaml",
+        "guides/deploy/multi-cluster.md",
+    ),
+    (
+        "chart/examples/autoscaling/keda.yaml",
+        "guides/deploy/autoscaling.md",
+    ),
+    (
+        "chart/examples/autoscaling/hpa.yaml",
+        "guides/deploy/autoscaling.md",
+    ),
+    (
+        "chart/examples/autoscaling/prometheus-adapter.yaml",
+        "guides/deploy/autoscaling.md",
+    ),
+];
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The lines outside of code blocks.
+fn prose(page: &str) -> impl Iterator<Item = &str> {
+    page.split("```").step_by(2).flat_map(str::lines)
+}
+
+fn headings(page: &str) -> impl Iterator<Item = &str> {
+    let marked = prose(page).filter(|line| line.starts_with('#'));
+    marked.map(|line| line.trim_start_matches(['#', ' ']))
+}
+
+/// As GitHub makes it.
+fn anchor_of(heading: &str) -> String {
+    let mut anchor = heading.to_lowercase().replace(' ', "-");
+    anchor.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
+    anchor
+}
+
+/// The targets of a page's links within the repository.
+fn links(page: &str) -> impl Iterator<Item = &str> {
+    prose(page)
+        .flat_map(|line| line.split("](").skip(1))
+        .filter_map(|rest| Some(rest.split_once(')')?.0))
+        .filter(|target| !target.contains("://"))
+}
+
+/// The file to which a link in the file `from` leads, if the file and the anchor exist.
+fn resolve(from: &str, link: &str) -> Option<PathBuf> {
+    let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let mut file = root().join(from);
+    if !path.is_empty() {
+        file.set_file_name(path);
+    }
+
+    if !anchor.is_empty() {
+        let page = fs::read_to_string(&file).ok()?;
+        headings(&page).find(|heading| anchor_of(heading) == anchor)?;
+    }
+    file.canonicalize().ok()
+}
+
+#[test]
+fn links_between_pages_lead_somewhere() {
+    let mut faults = Vec::new();
+    for Source { path, text } in files(&root(), &[".md"]) {
+        let broken = links(&text).filter(|link| resolve(&path, link).is_none());
+        faults.extend(broken.map(|link| format!("{path}: {link}")));
+    }
+    assert_none("broken links", &faults);
+}
+
+#[test]
+fn pages_that_messages_and_comments_name_exist() {
+    let endings = [
+        ".rs", ".proto", ".py", ".sh", ".toml", ".yaml", ".tpl", ".txt",
+    ];
+    let ends_path = |letter: char| !letter.is_alphanumeric() && !"/.#-_".contains(letter);
+
+    let mut faults = Vec::new();
+    for Source { path, text } in files(&root(), &endings) {
+        let broken = text
+            .match_indices("docs/")
+            .filter_map(|(start, _)| text[start..].split(ends_path).next())
+            .map(|link| link.trim_end_matches('.'))
+            .filter(|link| link.contains(".md") && resolve("README.md", link).is_none());
+        faults.extend(broken.map(|link| format!("{path}: {link}")));
+    }
+    assert_none("pages that are named, but not there", &faults);
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let index = "docs/README.md";
+    let text = read(index);
+    let listed: Vec<_> = links(&text).map(|link| resolve(index, link)).collect();
+
+    let faults: Vec<_> = files(&root(), &[".md"])
+        .into_iter()
+        .map(|page| page.path)
+        .filter(|path| path.starts_with("docs/") && path != index)
+        .filter(|path| !listed.contains(&resolve(path, "")))
+        .collect();
+    assert_none("pages that the index lacks", &faults);
+}
+
+#[test]
+fn the_usual_terms_find_their_pages() {
+    let mut faults = Vec::new();
+    for (term, path) in TERMS {
+        let page = read(&format!("docs/{path}")).to_lowercase();
+        let first_paragraph = page.split("\n\n").nth(1);
+
+        let mut prominent = headings(&page).chain(first_paragraph);
+        if !prominent.any(|text| text.contains(&term.to_lowercase())) {
+            faults.push(format!("{path}: {term}"));
+        }
+    }
+    assert_none(
+        "terms in neither a heading nor the first paragraph",
+        &faults,
+    );
+}
+
+#[test]
+fn guides_show_the_example_files_as_they_are() {
+    // A code block in a list is indented.
+    let unindented = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+
+    for (file, page) in SHOWN_FILES {
+        let example = read(&format!("deploy/{file}"));
+        let lines = example.split_inclusive('\n');
+        let content: String = lines.skip_while(|line| line.starts_with('#')).collect();
+
+        let shown = unindented(&read(&format!("docs/{page}")));
+        assert!(
+            shown.contains(&unindented(content.trim())),
+            "{page} differs from {file}"
+        );
+    }
+}
+
+/// The first comment of each file has the commands that use it.
+#[test]
+fn the_example_configurations_are_valid_for_their_roles() {
+    for entry in fs::read_dir(root().join("deploy/config")).unwrap() {
+        let file = entry.unwrap().path();
+        let text = fs::read_to_string(&file).unwrap();
+        let roles: Vec<_> = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("#   kvatlas ")?.split(' ').next())
+            .collect();
+
+        assert!(!roles.is_empty(), "{} names no command", file.display());
+        for role in roles {
+            check_configuration(&file, role);
+        }
+    }
+}
+
+fn check_configuration(file: &Path, role: &str) {
+    let output = Command::new(env!("CARGO_BIN_EXE_kvatlas"))
+        .env_clear()
+        .args(["config", "check", "--no-files", "--role", role])
+        .args(["--set", "store.node_id=1", "--config"])
+        .arg(file)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{} as {role}: {output:?}",
+        file.display()
+    );
+}
