@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvatlas
-description: Sends each LLM request to the engine that already holds its prefix
+description: A KV-cache-aware router for LLM inference engines such as vLLM and SGLang
 type: application
 version: 0.1.0
 appVersion: 0.1.0

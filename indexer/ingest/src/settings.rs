@@ -20,55 +20,56 @@ pub use sockets::{BindSettings, ConnectSettings};
 pub struct IngestSettings {
     pub bind: Vec<BindSettings>,
     pub connect: Vec<ConnectSettings>,
-    /// The replay port of engines that connect to KVAtlas; the rank is added. Without it lost
-    /// messages stay lost, and the engine is `suspect`.
+    /// The replay port of engines that connect to KVAtlas. Rank N uses this port plus N. If unset,
+    /// lost messages cannot be recovered, and a loss makes the engine's trust `suspect`.
     pub replay_port: Option<u16>,
-    /// Refuse messages whose topic names another IP address than their source address. ZeroMQ does
-    /// not authenticate peers. Must stay off behind address translation.
+    /// Reject a message if the IP address in its topic differs from its source address. This limits
+    /// spoofing, because senders of events are not authenticated. Leave it off behind NAT.
     pub require_source_address: bool,
-    /// Leaves out the events that the first release cannot read. Needed only for an
-    /// [upgrade](store.md#restart-and-upgrade) from that release on Redis.
+    /// Omit the events that the first release of KVAtlas cannot read. Needed only while
+    /// [upgrading](../guides/operate/upgrading.md) from that release on Redis.
     pub older_readers: bool,
-    /// Subscribe only to topics that begin with this.
+    /// Subscribe only to topics with this prefix.
     pub topic_prefix: String,
-    /// A publisher is forgotten, with all its blocks, when no ingestor has had a connection to it
-    /// for this long.
+    /// How long an engine may be disconnected from all ingestors before its blocks are removed from
+    /// the index.
     #[serde(with = "human_duration")]
     pub forget_after: Duration,
     pub medium_lifetimes: MediumLifetimes,
-    /// The largest message; a peer that announces more is disconnected.
+    /// The maximum size of an event message. A sender that exceeds it is disconnected.
     #[serde(with = "byte_size")]
     pub message_bytes: usize,
-    /// Connections of one bound socket.
+    /// The maximum number of connections to each socket in `ingest.bind`.
     pub connections: usize,
-    /// The maximum number of publishers; messages of further publishers are refused.
+    /// The maximum number of publishers (one for each data-parallel rank of each engine). Messages
+    /// from further publishers are rejected.
     pub publishers: usize,
-    /// Messages that may wait to be processed. When the queue is full, sockets are not read.
+    /// The maximum number of messages waiting to be processed. While the queue is full, the
+    /// ingestor stops reading its sockets.
     pub queue_messages: usize,
-    /// The same in bytes. Unfinished large messages have a budget of the same size, and so have
-    /// replays. Default: 1/32 of the memory.
+    /// The maximum total size of messages waiting to be processed. Partly received messages and
+    /// replays each have a separate budget of the same size. Default: 1/32 of memory.
     pub queue_bytes: Option<ByteSize>,
-    /// Memory to track the blocks that `medium_lifetimes` ends, 64 bytes each. Every engine and
-    /// medium has an equal share, beyond which its oldest blocks end early. Default: 1/8 of the
-    /// memory.
+    /// The memory for tracking the blocks that `medium_lifetimes` expires, at 64 bytes per block.
+    /// Each cache tier of each engine gets an equal share. When a share is full, its oldest blocks
+    /// expire early. Default: 1/8 of memory.
     pub offloaded_bytes: Option<ByteSize>,
     /// How long a message may wait to be batched with others.
     #[serde(with = "human_duration")]
     pub batch_delay: Duration,
-    /// How long a replay socket may be silent before the replay is given up.
+    /// How long a replay socket may send nothing before the replay is abandoned.
     ///
     /// An attempt that delivers less than 100 messages or 1 MiB a second gets this much time in
     /// total, and no attempt gets more than ten times as much. If the first attempt gets no answer
     /// at all, live messages stop waiting for replays.
     #[serde(with = "human_duration")]
     pub replay_timeout: Duration,
-    /// Where `kvatlas ingestor` serves metrics, health and operators' requests. A standalone serves
-    /// them on `scorer.http`.
+    /// The listen address of `kvatlas ingestor` for metrics, health checks and operator commands.
+    /// `kvatlas standalone` uses `scorer.http` instead.
     pub http: ListenAddress,
-    /// Without effect: ingestors [divide a pool's engines](events.md#several-ingestors) through
-    /// their store.
+    /// Has no effect.
     pub peers: Vec<String>,
-    /// Without effect.
+    /// Has no effect.
     pub peer_name: Option<String>,
     /// The cluster of all endpoints.
     #[serde(skip)]
@@ -211,15 +212,15 @@ impl IngestSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MediumLifetimes {
-    /// How long a block in host memory counts if its engine never reports its
-    /// [removal](events.md#what-engines-do-not-say). Each announcement of the block restarts the
-    /// time. `0s`: until the engine restarts.
+    /// How long a block in the CPU tier stays in the index if its engine [never reports
+    /// evictions](engines/kv-events.md). Each event that stores the block restarts the timer. `0s`
+    /// keeps the block until the engine restarts.
     #[serde(with = "human_duration")]
     pub cpu: Duration,
-    /// The same on a local disk.
+    /// Like `cpu`, for blocks on a local disk.
     #[serde(with = "human_duration")]
     pub disk: Duration,
-    /// The same in remote storage.
+    /// Like `cpu`, for blocks in remote storage.
     #[serde(with = "human_duration")]
     pub remote: Duration,
 }

@@ -70,22 +70,26 @@ impl MemberPattern {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftTuning {
-    /// Silence after which a leader counts as lost. Until then nodes vote for no other candidate.
-    /// All of `store.raft` must be the same on all nodes.
+    /// How long a leader may be silent before it counts as lost. Until then, nodes vote for no
+    /// other candidate. All `store.raft` settings must be the same on all nodes.
     #[serde(with = "human_duration")]
     pub election_timeout_min: Duration,
-    /// The latest time at which a node stands for election, counted from the leader's last message.
+    /// The longest time that a node waits after the leader's last message before it starts an
+    /// election.
     #[serde(with = "human_duration")]
     pub election_timeout_max: Duration,
-    /// How often an idle leader sends a heartbeat; at most a third of `election_timeout_min`.
+    /// How often an idle leader sends a heartbeat. It must be at most a third of
+    /// `election_timeout_min`.
     #[serde(with = "human_duration")]
     pub heartbeat_interval: Duration,
-    /// The log is replaced by a snapshot when it is larger than this, and larger than the snapshot.
+    /// The Raft log is compacted into a snapshot when it is larger than both this size and the
+    /// current snapshot.
     pub log_bytes: ByteSize,
-    /// How long an append may take. After that its outcome is unknown, and the ingestor repeats it.
+    /// The timeout of a write to the store. The ingestor retries a write that times out.
     #[serde(with = "human_duration")]
     pub append_timeout: Duration,
-    /// A node that has been behind the leader or cut off from it for this long ends its watches.
+    /// How long a node may lag behind the leader, or be cut off from it, before the node stops
+    /// streaming changes to scorers.
     #[serde(with = "human_duration")]
     pub contact_max: Duration,
 }

@@ -27,22 +27,21 @@ pub enum Backend {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreSource {
-    /// One scorer can follow [several stores](operations.md#several-clusters), instead of section
-    /// `store`. This store's endpoints are listed under this cluster. Required where there are
-    /// several.
+    /// The cluster name under which this store's endpoints are listed. It is required if the scorer
+    /// [follows several stores](multi-cluster.md). `scorer.stores` replaces the `store` section.
     pub cluster: Option<String>,
-    /// `raft` or `redis`. Required.
+    /// This store's backend, `raft` or `redis`. Required.
     pub backend: Backend,
-    /// As `store.addresses`. Default: `[]`.
+    /// Like `store.addresses`, for this store. Default: `[]`.
     #[serde(deserialize_with = "host_port::list")]
     pub addresses: Vec<String>,
     /// The same keys as `store.redis`. Default: as `store.redis`.
     pub redis: RedisSource,
     /// The same keys as `store.tls`. Default: as `store.tls`.
     pub tls: StoreTls,
-    /// On Redis: as `store.blocks` of the ingestors there. Default: as `store.blocks`.
+    /// For a Redis store, the `store.blocks` of that store's ingestors. Default: as `store.blocks`.
     pub blocks: Option<NonZeroUsize>,
-    /// On Redis: as `store.keep_format`.
+    /// Like `store.keep_format`, for a Redis store.
     pub keep_format: bool,
 }
 

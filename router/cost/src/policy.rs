@@ -7,66 +7,67 @@ use crate::candidate::{Load, share};
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// Tokens of prompts that an engine computes in a second, until the first tokens of streamed
-    /// answers have shown it; 14,000 for Qwen3-32B on two H100.
-    /// [Picking](picking.md#each-number) explains all of `epp.policy`.
+    /// An engine's prefill speed in tokens per second, used until KVAtlas has measured it from the
+    /// TTFT of streamed responses. For Qwen3-32B on two H100s, use 14,000.
     ///
     /// The default is between Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as
     /// published benchmarks have them.
     pub prefill_rate: u32,
-    /// Tokens that an engine [fetches](transfers.md) from another in a second: the network's bytes per
-    /// second, divided by the KV cache's bytes per token.
+    /// The speed of a [P2P KV transfer](engines/kv-transfer.md) in tokens per second. Divide the
+    /// network's bytes per second by the KV cache's bytes per token.
     ///
     /// The default is for 100 Gbit/s and the 256 KiB of Qwen3-32B.
     pub fetch_rate: u32,
-    /// Tokens that the CPU tier of an engine holds; 0: as many as the engine reports (vLLM 0.35 does),
-    /// or else as its KV cache. Conversations move more freely while the tiers have room for their
-    /// copies.
+    /// The capacity of an engine's CPU tier in tokens. `0` uses the capacity that the engine
+    /// reports (vLLM 0.35 does), or else the size of its KV cache. The picker moves conversations
+    /// between engines more readily while the tiers have room for the copies.
     pub tier_tokens: u32,
-    /// The least tokens to compute for a request that waits at an engine and that this picker did not
-    /// send.
+    /// The minimum number of prefill tokens assumed for a request in an engine's queue that this
+    /// picker did not send.
     pub waiting_tokens: u32,
-    /// Tokens of a usual reply, as long as no engine reports the length of its replies.
+    /// The assumed length of a response in tokens, used while no engine reports its response
+    /// lengths.
     pub reply_tokens: u32,
-    /// Microseconds of an engine's step with a single short sequence. Used to compare engines that run
-    /// different numbers of requests, and where no engine reports its speed.
+    /// The duration of a decode step with one short sequence, in microseconds. It is used to
+    /// compare engines that run different numbers of requests, and when no engine reports its
+    /// speed.
     pub step_us: u32,
-    /// Microseconds by which a running sequence with 7,000 tokens of context makes each step of its
-    /// engine longer; 300 for Qwen3-32B on two H100.
+    /// The time that one running sequence with 7,000 tokens of context adds to each decode step, in
+    /// microseconds. For Qwen3-32B on two H100s, use 300.
     pub sequence_delay_us: u32,
-    /// Milliseconds that an engine takes to bring a LoRA adapter to the GPU. Raise it if adapters are
-    /// large or come from a disk.
+    /// The time that an engine needs to load a LoRA adapter onto the GPU, in milliseconds. Raise it
+    /// if adapters are large or are read from disk.
     pub adapter_load_ms: u32,
-    /// The weight of a second of other requests' time, relative to a second of the request's own.
-    /// A higher value gives less time between tokens, and later first tokens.
+    /// The weight of the delay that a request causes to other requests, relative to its own delay.
+    /// A higher value lowers inter-token latency and raises TTFT.
     ///
     /// The default was the best in simulated fleets, from chats to agents.
     pub others_share: f64,
-    /// Requests are spread over endpoints whose costs differ by less than this share of the
-    /// prompt's compute time. A higher value gives a more even spread and a less exact choice.
+    /// Engines count as tied if their costs differ by less than this fraction of the prompt's
+    /// prefill time. Requests are spread over tied engines, so a higher value balances more evenly
+    /// but chooses less precisely.
     pub near_tie: f64,
-    /// An endpoint with more waiting requests is saturated.
+    /// An engine counts as saturated if more than this number of requests wait in its queue.
     ///
     /// This default and the next are those of the Gateway API Inference Extension.
     pub saturated_waiting: u32,
-    /// An endpoint with more of its KV cache in use is saturated.
+    /// An engine counts as saturated if more than this fraction of its KV cache is in use.
     pub saturated_kv_usage: f64,
 
     // The remaining fields belong to `compat`. A new setting goes above this line.
-    /// `0`: endpoints are picked by load alone. Other values are accepted, and do nothing. A
-    /// warning names every `epp.policy` setting without effect.
+    /// `0` routes by load alone. Other values have no effect.
     pub prefix_weight: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub queue_weight: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub running_weight: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub kv_weight: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub saved_factor: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub slack_tokens: Option<f64>,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub running_tokens: Option<f64>,
 }
 

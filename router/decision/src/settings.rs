@@ -26,101 +26,104 @@ pub use serve::ServeSettings;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PickerSettings {
-    /// Endpoint picker: where ext_proc listens.
+    /// The endpoint picker's listen address for Envoy's ext_proc protocol.
     pub grpc: ListenAddress,
-    /// Where gRPC health checks are answered, without TLS.
+    /// The listen address for gRPC health checks, without TLS.
     pub health: ListenAddress,
-    /// Where `kvatlas epp` serves metrics and health. A standalone serves them on `scorer.http`.
+    /// The listen address of `kvatlas epp` for metrics and health checks. `kvatlas standalone` uses
+    /// `scorer.http` instead.
     pub http: ListenAddress,
-    /// Where a picker that has no scorer in its process serves [`Pick`](pick.md) over gRPC. None: only
-    /// over HTTP.
+    /// The gRPC listen address of the [Pick API](api/pick.md) in a process without its own scorer.
+    /// If unset, such a process serves the API only over HTTP.
     pub pick_grpc: Option<ListenAddress>,
-    /// Scorers as `host:port`, or `https://host:port` where they use TLS. A name stands for all its
-    /// addresses. Every role [reports to them](operations.md#one-view-of-the-cluster). A standalone
-    /// uses its own scorer. None: requests are routed by load.
+    /// The scorers to use, as `host:port`, or `https://host:port` for TLS. All addresses of a host
+    /// name are used. Every role also [reports its status](../concepts/replication.md) to these
+    /// scorers. `kvatlas standalone` uses its own scorer. Without any scorer, requests are routed
+    /// by load.
     #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
-    /// Manifest files, folders of them ([picker.md](picker.md#manifests)), and files with one
-    /// endpoint on each line; read again when they change.
+    /// [Manifest files](endpoint-picker.md), directories of manifests, or files with one endpoint
+    /// per line. Reloaded on change.
     pub manifests: Vec<PathBuf>,
-    /// Endpoints beside those of manifests ([engines.md](engines.md#add-and-drain-engines)): `host:port`,
-    /// `http://host:port` or `https://host:port/prefix`, each also with `=name`; `announced`: every
-    /// engine that publishes its events to this process; `candidates`: the engines that
-    /// [schedulers name](pick.md#candidates).
+    /// [Engines to route to](../guides/engines/manage.md), in addition to those in manifests. Write
+    /// `host:port`, `http://host:port` or `https://host:port/prefix`, optionally followed by
+    /// `=name`. The value `announced` adds every engine that publishes KV events to this process.
+    /// The value `candidates` adds the engines that schedulers pass to the [Pick API](api/pick.md).
     pub endpoints: Vec<String>,
-    /// Endpoints that [compute prompts](apart.md) for others. SGLang's bootstrap port may follow an
-    /// address: `http://host:30000 8998`.
+    /// The prefill engines for [disaggregated prefill](../guides/engines/disaggregated-prefill.md).
+    /// SGLang's bootstrap port may follow an address: `http://host:30000 8998`.
     pub prefill_endpoints: Vec<String>,
-    /// Endpoints that answer with the KV cache of those.
+    /// The decode engines for disaggregated prefill.
     pub decode_endpoints: Vec<String>,
-    /// Networks (`10.0.0.0/8`) whose engines may announce another address than the one they connect
-    /// from. Both addresses must be in them.
+    /// Networks, such as `10.0.0.0/8`, in which an engine may announce an address other than the
+    /// one it connects from. Both addresses must be in these networks.
     pub announced_networks: Vec<IpNet>,
     /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
-    /// the local machine. Scorers and store nodes without `access.clients`
-    /// [take drains](operations.md#rights-for-drains) only from these networks too.
+    /// the local machine. Without `access.clients`, scorers and store nodes apply the same
+    /// [restriction to drains](../guides/deploy/security.md).
     pub operator_networks: Vec<IpNet>,
-    /// Whether pool and endpoints come from Kubernetes. This is implied where a pool is named and
-    /// neither manifests nor endpoints are given.
+    /// Discover the pool and its endpoints through the Kubernetes API. This is implied if a pool is
+    /// named and neither manifests nor endpoints are given.
     pub kubernetes: bool,
-    /// How endpoints are picked if neither a policy nor the pool's annotation sets a strategy:
-    /// `tracking`, `estimated` or `load`.
+    /// The [routing strategy](routing.md): `tracking`, `estimated` or `load`. A traffic policy or
+    /// the pool's annotation takes precedence.
     pub strategy: StrategyKind,
     pub pool: PoolSettings,
-    /// [Further InferencePools](picker.md#several-pools) beside `epp.pool.name`, each with the address
-    /// at which ext_proc listens for it: `{llama: 9012, gemma: 9013}`.
+    /// [Additional InferencePools](endpoint-picker.md) to serve, each with its own ext_proc listen
+    /// address: `{llama: 9012, gemma: 9013}`.
     pub pools: BTreeMap<String, ListenAddress>,
-    /// The cluster of the pool's endpoints in the index. Needed only where scorers know several
-    /// clusters whose addresses overlap.
+    /// The cluster name under which the index lists this pool's endpoints. It is needed only if the
+    /// scorers follow several clusters with overlapping addresses.
     pub cluster: Option<String>,
-    /// The [region](large-fleets.md#regions) of this cluster. None: its engines get no request that
-    /// is confined to regions.
+    /// The [region](multi-cluster.md) of this cluster. If unset, the cluster's engines get no
+    /// requests that are restricted to regions.
     pub region: Option<String>,
     pub peers: Vec<PeerSettings>,
-    /// Endpoints named to the gateway: the first choice, then fallbacks. Only gateways with
-    /// `override_host` can use more than one.
+    /// The number of endpoints that the picker returns to Envoy, counting the first choice and its
+    /// fallbacks. Only gateways with `override_host` can use more than one.
     pub choices: usize,
-    /// How long scorers may take, within `epp.serve.decision_timeout`; then the request is routed
-    /// by load.
+    /// How long the picker waits for a scorer before it routes the request by load.
+    /// `epp.serve.decision_timeout` caps this time.
     #[serde(with = "human_duration")]
     pub scorer_timeout: Duration,
-    /// Added to that for each MiB of a request's body, because long prompts take longer to
-    /// tokenise.
+    /// Extra time added to `scorer_timeout` for each MiB of the request body, because long prompts
+    /// take longer to tokenize.
     #[serde(with = "human_duration")]
     pub scorer_timeout_per_mib: Duration,
-    /// Scorers' answers with older data are not used.
+    /// The picker ignores a scorer's response if the scorer's index is older than this.
     #[serde(with = "human_duration")]
     pub scorer_age_max: Duration,
-    /// The share of requests that may also go to a second scorer, because the first takes longer
-    /// than 19 of 20 answers do. 0: none.
+    /// The maximum fraction of queries that are also sent to a second scorer when the first exceeds
+    /// the P95 latency. `0` disables hedging.
     pub hedge_share: f64,
-    /// How long an endpoint counts as holding a prompt that it was sent, while its events have not
-    /// confirmed that; at most `1m`.
+    /// How long the picker assumes that an engine has cached a prompt routed to it, until KV events
+    /// confirm that. The maximum is `1m`.
     #[serde(with = "human_duration")]
     pub speculation: Duration,
     /// How long an endpoint must be absent from the pool before its blocks are removed from the
     /// index.
     #[serde(with = "human_duration")]
     pub departure_grace: Duration,
-    /// Prompts with at least this many tokens to compute go through [prefill
-    /// endpoints](picker.md#prefill-and-decode-apart), where the pool has any. `0`: never.
+    /// The minimum number of uncached tokens for which a request uses [disaggregated
+    /// prefill](../guides/engines/disaggregated-prefill.md), if the pool has prefill engines. `0`
+    /// means never.
     pub prefill_threshold: u32,
-    /// Every prompt goes through a prefill endpoint, as SGLang behind llm-d's sidecar needs it.
+    /// Send every prompt through a prefill engine. SGLang behind llm-d's sidecar requires this.
     pub always_prefill: bool,
-    /// Pass clients' [headers that steer engines](gateway.md#what-clients-can-tell-engines), such as
-    /// `x-prefiller-host-port`. For clients that are routers themselves.
+    /// Forward [client headers that control engines](api/gateway.md), such as
+    /// `x-prefiller-host-port`. Enable it if the clients are routers themselves.
     pub trust_clients: bool,
-    /// Refuse requests with a field that makes an engine connect to another host, such as
+    /// Reject requests with a field that makes an engine connect to another host, such as
     /// `kv_transfer_params`.
     pub refuse_connecting_fields: bool,
-    /// Tell vLLM and SGLang each request's [priority](picking.md#priority), in place of
-    /// the client's own. The engines must run with priority scheduling.
+    /// Send each request's [priority](../concepts/flow-control.md) to vLLM and SGLang, replacing
+    /// any priority that the client set. The engines must run with priority scheduling.
     pub pass_priority: bool,
     pub fetch: FetchSettings,
     pub flow_control: FlowControlSettings,
     pub policy: Policy,
-    /// The [kind](engines.md#what-works-with-which) of all engines, for those that hide it. None:
-    /// each one's is learnt.
+    /// The [kind of all engines](engines/support.md), for engines that KVAtlas cannot identify. If
+    /// unset, each engine's kind is detected.
     pub engine_kind: Option<EngineKind>,
     pub scrape: MonitorSettings,
     pub serve: ServeSettings,
@@ -157,21 +160,22 @@ pub enum StrategyKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolSettings {
-    /// The InferencePool; none: the only one that the manifests have. Required in Kubernetes,
-    /// unless there is a `selector`.
+    /// The name of the InferencePool. It is optional if the manifests contain only one. In
+    /// Kubernetes, either this or `selector` is required.
     pub name: Option<String>,
-    /// Its namespace; none: any in manifests, the process's own in Kubernetes.
+    /// The pool's namespace. If unset, any namespace matches in manifests, and the process's own
+    /// namespace is used in Kubernetes.
     pub namespace: Option<String>,
-    /// Its API group in Kubernetes: `inference.networking.k8s.io` or
+    /// The InferencePool's API group in Kubernetes: `inference.networking.k8s.io` or
     /// `inference.networking.x-k8s.io`. Default: either.
     pub group: Option<PoolGroup>,
-    /// The labels of the engines' pods in Kubernetes, such as `{app: vllm}`. Then only pods are read,
-    /// and the cluster needs no InferencePool.
+    /// A label selector for the engines' pods, such as `{app: vllm}`. KVAtlas then reads only pods,
+    /// and needs no InferencePool.
     pub selector: BTreeMap<String, String>,
-    /// The ports at which the pods of `selector` take requests. Default: `[8000]`.
+    /// The ports on which the pods that `selector` matches serve requests. Default: `[8000]`.
     pub ports: Vec<u16>,
-    /// Annotate the engines' pods, so that a scale-down removes [the one that loses
-    /// least](autoscaling.md#which-pod-goes). Needs the verb `patch` on pods.
+    /// Set a [deletion cost](autoscaling.md) on the engines' pods, so that a scale-down removes the
+    /// pod with the least valuable cache. It needs the RBAC verb `patch` on pods.
     pub deletion_cost: bool,
 }
 

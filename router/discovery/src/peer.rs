@@ -31,15 +31,16 @@ const NAME_BYTES_MAX: usize = 63;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerSettings {
-    /// The name of [another cluster](large-fleets.md#peers) that takes requests from here. The entry
-    /// that is named as `cluster` is skipped, so all clusters can share one list. Required.
+    /// The name of a [peer cluster](../guides/deploy/multi-cluster.md) to which requests may be
+    /// routed. An entry whose name equals `cluster` is skipped, so all clusters can share one list.
+    /// Required.
     pub name: String,
-    /// Its gateway, such as `https://eu.example.com`. Required.
+    /// The URL of the peer cluster's gateway, such as `https://eu.example.com`. Required.
     pub url: String,
-    /// Its region. None: the one that its gateway reports.
+    /// The peer cluster's region. If unset, the region that its gateway reports is used.
     #[serde(default)]
     pub region: Option<String>,
-    /// A file with the API key that its gateway requires; read again when it changes.
+    /// A file with the API key that the peer cluster's gateway requires. Reloaded on change.
     #[serde(default)]
     pub key_file: Option<PathBuf>,
 }

@@ -10,41 +10,45 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewaySettings {
-    /// Where `kvatlas gateway` serves clients ([gateway.md](gateway.md)). Engines and how they are
-    /// picked are set in `epp`.
+    /// The listen address of the [OpenAI-compatible API](api/gateway.md).
     pub http: ListenAddress,
-    /// The folder of `tls.crt` and `tls.key`, read again when they change; none: no TLS.
+    /// The directory with `tls.crt` and `tls.key` for `gateway.http`. If unset, the gateway serves
+    /// plain HTTP. Reloaded on change.
     pub certificates: Option<PathBuf>,
-    /// A file with the API keys that clients must have, one per line; read again when it changes.
-    /// None: clients need no key.
+    /// A file with the clients' [API keys](../guides/deploy/multi-tenancy.md), one per line. If
+    /// unset, clients need no API key. Reloaded on change.
     pub keys: Option<PathBuf>,
-    /// A file with the API key that engines require; read again when it changes. None: the client's
-    /// key is forwarded, unless `gateway.keys` is set.
+    /// A file with the API key that engines require. If neither this nor `gateway.keys` is set, the
+    /// client's API key is forwarded. Reloaded on change.
     pub engine_key: Option<PathBuf>,
-    /// A file with SGLang's `--admin-api-key`; read again when it changes. It is sent with the
-    /// [commands of `kvatlas pool`](engines.md#administer-engines), by a picker too, and with
-    /// administration that has the header `x-kvatlas-engines`.
+    /// A file with SGLang's `--admin-api-key`. Gateways and pickers send it with the [engine
+    /// commands of `kvatlas pool`](../guides/engines/manage.md). Gateways also send it with
+    /// administration requests that have the `x-kvatlas-engines` header. Reloaded on change.
     pub engine_admin_key: Option<PathBuf>,
-    /// Removed from the beginning of paths, such as `/llm`.
+    /// A prefix to strip from request paths, such as `/llm`.
     pub path_prefix: String,
-    /// Also forward the engines' administration routes: weights, caches, adapters, profiling.
+    /// Also forward requests to the engines' administration routes (weights, caches, adapters and
+    /// profiling).
     pub administration: bool,
-    /// Send requests to [prefill endpoints](apart.md) from here, without llm-d's sidecar. Implied by
-    /// `epp.prefill_endpoints`.
+    /// Let the gateway coordinate [disaggregated
+    /// prefill](../guides/engines/disaggregated-prefill.md) itself, without llm-d's sidecar.
+    /// `epp.prefill_endpoints` implies this.
     pub hand_over: bool,
-    /// The longest body of a request; longer ones get 413.
+    /// The maximum size of a request body. Larger requests get status 413.
     #[serde(rename = "body_bytes", with = "byte_size")]
     pub body_bytes_max: usize,
-    /// All bodies that have not been answered; further requests get 503.
+    /// The maximum total size of request bodies that wait for a response. Further requests get
+    /// status 503.
     #[serde(rename = "buffered_bytes", with = "byte_size")]
     pub buffered_bytes_max: usize,
-    /// Requests at a time; more get 503.
+    /// The maximum number of concurrent requests. Further requests get status 503.
     #[serde(rename = "requests")]
     pub requests_max: usize,
-    /// How long a connection to an engine may take; then another engine is tried.
+    /// How long the gateway tries to connect to an engine before it tries another engine.
     #[serde(with = "human_duration")]
     pub connect_timeout: Duration,
-    /// How long an engine may send nothing. Whole answers have no limit.
+    /// How long an engine may send no data for a request. The total duration of a response is not
+    /// limited.
     #[serde(with = "human_duration")]
     pub silence_timeout: Duration,
     /// `epp.serve.decision_timeout`.
@@ -56,10 +60,10 @@ pub struct GatewaySettings {
     /// An event stream gets a keep-alive comment after this much silence. Users cannot set it.
     #[serde(skip)]
     pub comment_interval: Duration,
-    /// How long a stopping gateway takes requests after `/health` has failed.
+    /// How long the gateway keeps accepting requests at shutdown after `/health` starts to fail.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
-    /// How long answers may take to finish after `gateway.drain_delay`.
+    /// How long in-flight responses may take to finish after `gateway.drain_delay`.
     #[serde(with = "human_duration")]
     pub drain_timeout: Duration,
 }

@@ -11,20 +11,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MonitorSettings {
-    /// The pause between two readings of an engine's metrics.
+    /// The pause between two scrapes of an engine's metrics.
     ///
     /// It has 20% jitter, so that pickers do not scrape in step. Failing endpoints, and those that are
     /// slow to answer, are scraped less often.
     #[serde(with = "human_duration")]
     pub interval: Duration,
-    /// How long a reading may take.
+    /// The timeout of a scrape.
     #[serde(with = "human_duration")]
     pub timeout: Duration,
-    /// Older readings are not used.
+    /// The age after which a metrics sample is ignored.
     #[serde(with = "human_duration")]
     pub stale_after: Duration,
-    /// A file with the API key that engines require for their metrics; read again when it changes.
-    /// It and `gateway.engine_key` stand in for each other when KVAtlas asks an engine.
+    /// A file with the API key that engines require for their metrics. If only one of this setting
+    /// and `gateway.engine_key` is set, KVAtlas uses it for all of its own requests to engines.
+    /// Reloaded on change.
     pub key_file: Option<PathBuf>,
     #[serde(skip)]
     pub key: EngineKey,

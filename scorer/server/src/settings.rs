@@ -15,46 +15,51 @@ use crate::{InstanceNames, SharedTierSettings, Weights};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ScorerSettings {
-    /// Where gRPC listens.
+    /// The scorer's gRPC listen address.
     pub grpc: ListenAddress,
-    /// Where HTTP listens: queries, metrics, health.
+    /// The listen address for HTTP queries, the dashboard, metrics and health checks.
     pub http: ListenAddress,
     pub medium_weights: Weights,
     pub shared_tiers: Vec<SharedTierSettings>,
-    /// Memory for the index. A full index takes no further blocks, and answers have a warning.
-    /// Default: a quarter of the memory.
+    /// The memory limit of the scorer's index. A full index accepts no more blocks, and responses
+    /// then carry a warning. Default: 1/4 of memory.
     pub index_memory: Option<ByteSize>,
-    /// Requests processed at the same time; more are refused with `RESOURCE_EXHAUSTED`.
+    /// The maximum number of concurrent queries. Further queries are rejected with
+    /// `RESOURCE_EXHAUSTED`.
     pub in_flight: usize,
-    /// Prompts tokenised at the same time; more wait. 0: as many as there are cores.
+    /// The maximum number of prompts that are tokenized concurrently. Further prompts wait. `0`
+    /// means one for each CPU core.
     pub tokenizing: usize,
-    /// Accepted, and does nothing.
+    /// Has no effect.
     pub token_cache: Option<ByteSize>,
-    /// Memory for the engine hashes of prompts seen before, where endpoints' keys are the engine's
-    /// own (profile `engine`). 0: every prompt is hashed in full; otherwise 1MiB or more.
+    /// The memory for caching the block hashes of recent prompts, for models with the `engine`
+    /// profile. It must be at least 1MiB, or `0` to disable the cache.
     pub key_cache: ByteSize,
-    /// Open streams, of scores and of changes.
+    /// The maximum number of open gRPC streams, counting streams of scores and of index changes.
     pub streams: usize,
-    /// The longest that a request may take.
+    /// The timeout of a query.
     #[serde(with = "human_duration")]
     pub deadline: Duration,
-    /// The longest text or body of a prompt. Messages may have this size too, and always 8 MiB.
+    /// The maximum size of a prompt's text or request body. A whole query may have this size or 8
+    /// MiB, whichever is larger.
     pub request_bytes: ByteSize,
-    /// Whether a request may bring its own `chat_template`, as engines allow with
-    /// `--trust-request-chat-template`. Only for trusted callers, because a template can exhaust
-    /// the process's memory or crash it ([prompts.md](prompts.md#templates)).
+    /// Allow a request to bring its own [chat template](engines/prompts.md), like vLLM's
+    /// `--trust-request-chat-template`. Enable it only for trusted callers, because a template can
+    /// exhaust the process's memory or crash it.
     pub trust_request_chat_template: bool,
-    /// Whether endpoint pickers may record [routes](api.md#routes) and remove endpoints here.
-    /// Otherwise the stores are only read, and such calls are refused with `FAILED_PRECONDITION`.
+    /// Allow pickers to [record routes](api/score.md) and remove endpoints through this scorer. If
+    /// `false`, the scorer only reads its stores, and rejects such calls with
+    /// `FAILED_PRECONDITION`.
     pub accept_routes: bool,
-    /// How long an estimated route counts after its last use.
+    /// How long an estimated route (a record of where a prompt was sent) stays valid after its last
+    /// use.
     #[serde(with = "human_duration")]
     pub estimated_lifetime: Duration,
-    /// Names of endpoints (`cluster/ip:port`) in answers to `/query` and `/query_by_hash`. Others
-    /// are named by their address.
+    /// Instance names for endpoints (`cluster/ip:port`) in responses of `/query` and
+    /// `/query_by_hash`. Unlisted endpoints are named by their address.
     pub instances: BTreeMap<String, String>,
-    /// How long a stopping `kvatlas scorer` answers after `/readyz` has failed, so that callers go
-    /// elsewhere first.
+    /// How long `kvatlas scorer` keeps serving at shutdown after `/readyz` starts to fail, so that
+    /// callers can switch to another scorer.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
     pub stores: Vec<StoreSource>,
@@ -190,19 +195,18 @@ impl ScorerSettings {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
-    /// Whether engines are asked which tokens a request becomes, where that cannot be computed here
-    /// ([prompts.md](prompts.md#what-engines-are-asked)). Prompts and the key then go to the
-    /// addresses that events name.
+    /// [Ask an engine to tokenize](engines/prompts.md) the requests that KVAtlas cannot tokenize
+    /// itself. Prompts and the engines' API key are then sent to the addresses that KV events name.
     pub prompts: bool,
-    /// Whether engines are asked about requests with pictures, sounds and videos. A query costs an
-    /// engine about as much as preprocessing the request.
+    /// Ask an engine to tokenize multimodal requests (images, audio and video). Each query costs
+    /// the engine about as much as preprocessing the request.
     pub media: bool,
-    /// The share of requests, 0 to 1, whose token ids are compared with an engine's after the
-    /// answer. A difference is a warning in the log and a finding of `kvatlas doctor`.
+    /// The fraction of requests, from 0 to 1, whose token IDs are checked against an engine's in
+    /// the background. A mismatch is logged and reported by `kvatlas doctor`.
     pub compared: f64,
-    /// The port of engines whose events name an address without one.
+    /// The HTTP port of engines whose KV events give an address without a port.
     pub port: u16,
-    /// A file with the key that engines require (`--api-key`); read again when it changes. Default:
+    /// A file with the API key that engines require (`--api-key`). Reloaded on change. Default:
     /// `gateway.engine_key`.
     pub key_file: Option<PathBuf>,
 }

@@ -92,11 +92,12 @@ impl Role {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Config {
-    /// The cluster that the engines run in; part of every endpoint's name.
+    /// The name of the cluster that the engines run in. It is part of every endpoint's name in the
+    /// index.
     pub(crate) cluster: String,
-    /// How long a stopping process waits for open requests.
+    /// How long a process that is shutting down waits for in-flight requests.
     pub(crate) drain_timeout: HumanDuration,
-    /// Whether `/` on the HTTP ports is the [page for operators](operations.md#the-page).
+    /// Serve the [dashboard](dashboard.md) at `/` on the HTTP port.
     pub(crate) dashboard: bool,
     pub(crate) telemetry: TelemetrySettings,
     pub(crate) access: AccessSection,

@@ -10,7 +10,7 @@ use crate::config::Mistakes;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TelemetrySettings {
-    /// `text` or `json`, to standard error.
+    /// The log format, `text` or `json`. Logs go to standard error.
     pub log_format: LogFormat,
     /// The log filter: `error`, `warn` (or `warning`), `info`, `debug`, `trace`, or `info,some_crate=debug`.
     pub log_level: String,
@@ -28,10 +28,10 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OtlpSettings {
-    /// The OTLP gRPC collector that traces go to, as `http://host:4317`; none: that of
-    /// `OTEL_EXPORTER_OTLP_ENDPOINT`, or no traces.
+    /// The OpenTelemetry collector that receives traces over OTLP/gRPC, such as `http://host:4317`.
+    /// If unset, `OTEL_EXPORTER_OTLP_ENDPOINT` is used. Without either, no traces are sent.
     pub endpoint: Option<String>,
-    /// The share of new traces that is recorded; a caller's own decision is followed.
+    /// The fraction of new traces to record. A caller's own sampling decision takes precedence.
     pub sample_ratio: f64,
 }
 

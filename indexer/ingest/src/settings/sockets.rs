@@ -14,15 +14,15 @@ const RANKS_MAX: u32 = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BindSettings {
-    /// A socket that engines connect to.
+    /// The ZeroMQ address on which KVAtlas listens for engines that connect to publish KV events.
     pub address: String,
-    /// Data-parallel ranks. Each has a port of its own, counted up from the address's port.
+    /// The number of data-parallel ranks. Rank N uses the port of `address` plus N.
     #[serde(default = "one")]
     pub ranks: u32,
-    /// The publisher's address for messages with an empty topic: `ip[:port]`.
+    /// The engine's `ip[:port]`, for messages with an empty topic.
     #[serde(default)]
     pub endpoint: Option<String>,
-    /// The model for messages with an empty topic.
+    /// The engine's model, for messages with an empty topic.
     #[serde(default)]
     pub model: Option<String>,
     /// Whether nobody has named this socket.
@@ -34,19 +34,20 @@ pub struct BindSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConnectSettings {
-    /// `tcp://host:port` of an engine's event socket. Without `endpoint`, each address of a host
-    /// name is an engine. Required.
+    /// The `tcp://host:port` of an engine's KV event socket, to which KVAtlas connects. Without
+    /// `endpoint`, each address that the host name resolves to counts as a separate engine.
+    /// Required.
     pub address: String,
-    /// `ip[:port]` that requests are routed to. Default: from the topic.
+    /// The `ip[:port]` at which the engine serves requests. Default: from the topic.
     #[serde(default)]
     pub endpoint: Option<String>,
     /// The model that the engine serves. Default: from the topic.
     #[serde(default)]
     pub model: Option<String>,
-    /// `tcp://ip:port` of the engine's replay socket.
+    /// The `tcp://ip:port` of the engine's replay socket.
     #[serde(default)]
     pub replay: Option<String>,
-    /// Data-parallel ranks, counted as in `ingest.bind`; for replay too.
+    /// The number of data-parallel ranks. Rank N uses the ports of `address` and `replay` plus N.
     #[serde(default = "one")]
     pub ranks: u32,
 }

@@ -21,14 +21,14 @@ pub enum RedisMode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RedisSource {
-    /// `redis`: `host:port`, `redis://host:port[/database]`, or `rediss://` with TLS: the server,
-    /// the Sentinels, or some nodes of a cluster.
+    /// The addresses of the Redis server, of the Sentinels, or of some nodes of a Redis Cluster.
+    /// Write `host:port`, `redis://host:port[/database]`, or `rediss://` for TLS.
     pub urls: Vec<String>,
-    /// `standalone`, `sentinel` or `cluster`.
+    /// The Redis topology: `standalone`, `sentinel` or `cluster`.
     pub mode: RedisMode,
-    /// The name under which Sentinels know the master.
+    /// The master's name in the Sentinel configuration.
     pub master: Option<String>,
-    /// The ACL user; none: Redis's default user.
+    /// The ACL user. If unset, Redis's default user is used.
     pub username: Option<String>,
     /// A file that holds the password.
     pub password_file: Option<PathBuf>,
@@ -36,16 +36,16 @@ pub struct RedisSource {
     pub sentinel_username: Option<String>,
     /// A file that holds the Sentinels' password.
     pub sentinel_password_file: Option<PathBuf>,
-    /// With `rediss://`: the authority of the servers' certificates (PEM file). Default: the
-    /// system's.
+    /// The CA that verifies the servers' certificates with `rediss://`, as a PEM file. Default:
+    /// system CAs.
     pub ca: Option<PathBuf>,
-    /// With `rediss://`: this process's certificate, where servers ask for one.
+    /// The client certificate, for `rediss://` servers that require one.
     pub certificate: Option<PathBuf>,
-    /// Its private key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
-    /// The prefix of all keys; one index per prefix.
+    /// The prefix of all Redis keys. Each prefix holds a separate index.
     pub prefix: String,
-    /// Redis replicas that must have a batch before it is acknowledged.
+    /// The number of Redis replicas that must receive a write before it is acknowledged.
     pub replicas_min: u32,
 }
 

@@ -12,12 +12,12 @@ const FILE_LIMIT: u64 = 1 << 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreTls {
-    /// Mutual TLS on the store's port: this process's certificate (PEM file), for nodes, ingestors
-    /// and scorers alike.
+    /// This process's certificate for mutual TLS (mTLS) on the store's port, as a PEM file. Store
+    /// nodes, ingestors and scorers all need one.
     pub certificate: Option<PathBuf>,
-    /// Its private key.
+    /// The private key of `store.tls.certificate`.
     pub key: Option<PathBuf>,
-    /// The authority that all certificates must come from.
+    /// The CA that must have issued all certificates on the store's port.
     pub ca: Option<PathBuf>,
 }
 

@@ -25,12 +25,14 @@ pub struct MediaItem {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lora {
-    /// The name that requests use as their model. Required.
+    /// The LoRA adapter's name, which requests use as their model. Required.
     pub name: String,
-    /// Its number, for engines whose events carry only that; hashed by vLLM up to 0.11.0.
+    /// The adapter's numeric ID, for engines whose KV events carry only the ID. vLLM up to 0.11.0
+    /// includes it in block hashes.
     #[serde(default)]
     pub id: Option<i64>,
-    /// Its path on the engine, which vLLM 0.31 and later hash but never publish.
+    /// The adapter's path on the engine. vLLM 0.31 and later include the path in block hashes, but
+    /// do not publish it.
     #[serde(default)]
     pub path: Option<String>,
 }

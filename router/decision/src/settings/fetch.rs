@@ -11,13 +11,14 @@ const P2P_PORT: u16 = 5710;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FetchSettings {
-    /// Whether every vLLM of the pool has a `p2p` tier, and so can [fetch a prefix](transfers.md)
-    /// from another.
+    /// Let engines fetch prefixes from each other by [P2P KV
+    /// transfer](../guides/engines/kv-offloading.md). Every vLLM engine in the pool must have a
+    /// `p2p` tier.
     pub enabled: bool,
-    /// Pairs of an HTTP port and the `VLLM_P2P_SIDE_CHANNEL_PORT` of the engines there, where that is
-    /// not 5710: `[[8001, 5720]]`.
+    /// Pairs of an engine's HTTP port and its `VLLM_P2P_SIDE_CHANNEL_PORT`, such as `[[8001,
+    /// 5720]]`. Unlisted engines are assumed to use 5710.
     pub ports: Vec<(u16, u16)>,
-    /// The longest that a drained engine stays a source.
+    /// The maximum time for which a drained engine remains a P2P source.
     #[serde(with = "human_duration")]
     pub drain_time: Duration,
 }

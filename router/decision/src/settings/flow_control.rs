@@ -9,21 +9,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FlowControlSettings {
-    /// Whether requests [wait](picking.md#flow-control) while all endpoints are saturated.
+    /// Enable [flow control](../concepts/flow-control.md), which queues requests while all engines
+    /// are saturated.
     pub enabled: bool,
-    /// Whether new and evicted conversations [wait](picking.md#admission-by-cache) while live ones fill the
-    /// caches. It does not need `enabled`.
+    /// Enable [admission by cache](../concepts/flow-control.md), which queues new and evicted
+    /// conversations while active ones fill the caches. It works without `enabled`.
     pub by_cache: bool,
-    /// Requests of one tenant that this picker has at engines at a time; more wait.
+    /// The maximum number of in-flight requests per tenant at this picker. Further requests are
+    /// queued.
     pub tenant_requests: Option<NonZeroU32>,
-    /// Requests of one tenant that all pickers of the pool have at engines at a time; more wait.
+    /// The maximum number of in-flight requests per tenant across all pickers of the pool. Further
+    /// requests are queued.
     pub cluster_tenant_requests: Option<NonZeroU32>,
-    /// How many requests may wait; more get 429.
+    /// The maximum number of queued requests. Further requests get status 429.
     pub requests: usize,
-    /// How many bytes the bodies of waiting requests may have together; more get 429.
+    /// The maximum total size of queued request bodies. Further requests get status 429.
     #[serde(with = "byte_size")]
     pub bytes: usize,
-    /// How long a request may wait; 429 after that.
+    /// How long a request may be queued before it gets status 429.
     #[serde(with = "human_duration")]
     pub timeout: Duration,
 }

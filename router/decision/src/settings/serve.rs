@@ -11,60 +11,64 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServeSettings {
-    /// TLS on `epp.grpc`.
+    /// Serve TLS on `epp.grpc`.
     pub tls: bool,
-    /// The folder of `tls.crt` and `tls.key`, read again when they change; none: a certificate that
-    /// is made at each start.
+    /// The directory with `tls.crt` and `tls.key` for `epp.grpc`. If unset, a self-signed
+    /// certificate is generated at each start. Reloaded on change.
     pub certificates: Option<PathBuf>,
     /// How often the certificate files are checked for changes.
     #[serde(skip)]
     pub cert_reload_interval: Duration,
-    /// Health checks on `epp.grpc` too.
+    /// Also serve gRPC health checks on `epp.grpc`.
     #[serde(rename = "health_checking")]
     pub health_on_ext_proc: bool,
-    /// The longest body of a request; longer ones get 413.
+    /// The maximum size of a request body. Larger requests get status 413.
     #[serde(rename = "body_bytes", with = "byte_size")]
     pub body_bytes_max: usize,
-    /// All bodies that wait for their decision; further requests get 503.
+    /// The maximum total size of request bodies that wait for a routing decision. Further requests
+    /// get status 503.
     ///
     /// Headers, metadata, messages that are not whole yet, and response bodies that the gateway has
     /// not taken back count too. Bodies can take up to twice as much memory while they grow.
     #[serde(rename = "buffered_bytes", with = "byte_size")]
     pub buffered_bytes_max: usize,
-    /// The longest message of the gateway; above its `per_connection_buffer_limit_bytes`.
+    /// The maximum size of an ext_proc message. Keep it above Envoy's
+    /// `per_connection_buffer_limit_bytes`.
     #[serde(rename = "message_bytes", with = "byte_size")]
     pub message_bytes_max: usize,
     /// Connections at a time, on each port; more are closed at once.
     #[serde(skip)]
     pub connections_max: usize,
-    /// Streams, that is requests, at a time; further requests get 503. Also the open tickets of `Pick`.
+    /// The maximum number of concurrent ext_proc streams (one per request). Further requests get
+    /// status 503. It also limits the open tickets of the Pick API.
     #[serde(rename = "streams")]
     pub streams_max: usize,
     /// Endpoints named per request. Only gateways with `override_host` can use
     /// more than one.
     #[serde(skip)]
     pub destinations_max: usize,
-    /// From a request's last byte to its decision, in our gateway too; 503 after that.
+    /// The maximum time from a request's last byte to its routing decision, also in `kvatlas
+    /// gateway`. A timeout results in status 503.
     #[serde(with = "human_duration")]
     pub decision_timeout: Duration,
     /// How much longer that may take while requests wait for saturated endpoints.
     #[serde(skip)]
     pub queue_timeout: Duration,
-    /// Between two parts of a request's body; 503 after that.
+    /// The maximum pause between two chunks of a request body. A timeout results in status 503.
     #[serde(with = "human_duration")]
     pub body_idle_timeout: Duration,
-    /// From a request's headers to its last byte; 503 after that.
+    /// The maximum time from a request's headers to its last byte. A timeout results in status 503.
     #[serde(with = "human_duration")]
     pub body_timeout: Duration,
-    /// How long a stopping picker takes requests after its health checks have failed, so that
-    /// gateways go elsewhere first.
+    /// How long the picker keeps accepting requests at shutdown after its health checks start to
+    /// fail, so that gateways can switch to another picker.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
     /// How long open streams have to end, from the start of the shutdown.
     #[serde(skip)]
     pub drain_timeout: Duration,
-    /// Whether the test header of GIE's conformance suite may choose endpoints. Never for clients
-    /// that are not trusted.
+    /// Let the test header of the Gateway API Inference Extension's conformance suite choose the
+    /// endpoint. Never enable it for untrusted clients.
     pub test_endpoint_selection: bool,
 }
 

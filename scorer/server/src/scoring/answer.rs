@@ -384,9 +384,9 @@ pub(crate) fn sort(rows: &mut [Row]) {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Weights {
-    /// The weight of a token in the accelerator's memory.
+    /// The weight in a score of a token that is cached in GPU memory.
     pub gpu: f64,
-    /// The weight of a token in host memory.
+    /// The weight of a token in CPU memory.
     pub cpu: f64,
     /// The weight of a token on a local disk.
     pub disk: f64,

@@ -12,24 +12,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
-    /// `true` (`--private`): every port but the clients' [serves only this machine](operations.md#private),
-    /// apart from probes and metrics. The scorers of `epp.scorers` show this process's pool and findings
-    /// to their own callers. `false`: the ports are open on purpose. None: they are open, and a process
-    /// that looks closed warns.
+    /// `true` (`--private`) [restricts all ports to this machine](../guides/deploy/security.md),
+    /// except the client port, probes and metrics. The scorers in `epp.scorers` still show this
+    /// process's pool and findings to their own callers. `false` leaves the ports open. If unset,
+    /// they are open too, but a gateway that requires API keys or listens on loopback logs a
+    /// warning.
     pub(crate) private: Option<bool>,
-    /// This process's certificate (PEM file, with intermediate certificates). If set, the gRPC and
-    /// HTTP ports accept only TLS, and the process presents the certificate to scorers. Read again
-    /// when it changes ([operations.md](operations.md#access)).
+    /// This process's [TLS certificate](../guides/deploy/security.md), as a PEM file that includes
+    /// intermediate certificates. If set, the gRPC and HTTP ports accept only TLS, and the process
+    /// presents the certificate to scorers. Reloaded on change.
     pub(crate) certificate: Option<PathBuf>,
-    /// Its private key.
+    /// The private key of `access.certificate`.
     pub(crate) key: Option<PathBuf>,
-    /// The certificate authority that verifies the certificates of scorers and clients. Default:
-    /// the system's.
+    /// The certificate authority (CA) that verifies the certificates of scorers and clients.
+    /// Default: system CAs.
     pub(crate) ca: Option<PathBuf>,
-    /// A file that lists clients and their rights; read again when it changes. None: every caller
-    /// has all rights.
+    /// A file that lists clients and their permissions. If unset, every caller has all permissions.
+    /// Reloaded on change.
     pub(crate) clients: Option<PathBuf>,
-    /// A file with the token that this process sends to scorers; read again when it changes.
+    /// A file with the bearer token that this process sends to scorers. Reloaded on change.
     pub(crate) token_file: Option<PathBuf>,
 }
 

@@ -37,22 +37,22 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// One map of every KV-cache block in a fleet of inference engines.
+/// The parsed command line.
 #[derive(Debug, Parser)]
 #[command(
     name = "kvatlas",
     version,
     long_version = LONG_VERSION.as_str(),
-    about = "Routes LLM requests to the engine that has their prefix in its KV cache",
-    long_about = "KVAtlas routes each LLM request to the engine that already has its prefix in the \
-                  KV cache. It listens to the engines' KV-cache events, keeps one index of which \
-                  endpoint holds which blocks, and tells for any prompt how many tokens of it each \
-                  endpoint would reuse.",
+    about = "KVAtlas is a KV-cache-aware router for LLM inference engines such as vLLM and SGLang",
+    long_about = "KVAtlas is a KV-cache-aware router for LLM inference engines such as vLLM and SGLang.\n\n\
+                  It builds an index of the engines' prefix caches from their KV events, and routes each\n\
+                  request by cached prefix and load to lower the time to first token (TTFT). It runs as a\n\
+                  gateway, as an endpoint picker behind Envoy, or beside your own scheduler.",
     after_help = "Start here:\n  \
                   kvatlas demo                         real recordings, checked against vLLM's own figures\n  \
-                  kvatlas gateway --endpoint IP:PORT   one address for your engines, on port 8080\n  \
-                  kvatlas standalone                   everything in one process; engines connect to port 5557\n  \
-                  kvatlas doctor                       what is wrong with a running one, and how to mend it"
+                  kvatlas gateway --endpoint IP:PORT   route requests to your engines, on port 8080\n  \
+                  kvatlas standalone                   run without the proxy, for Envoy or your own scheduler\n  \
+                  kvatlas doctor                       diagnose a running deployment"
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -135,94 +135,102 @@ impl Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run all roles in one process on the embedded store.
-    #[command(after_help = "Engines connect to the bound socket:\n  \
+    /// Run the ingestor, store, scorer and endpoint picker in one process, without a proxy.
+    #[command(
+        after_help = "KVAtlas finds the KV event sockets of SGLang and of vLLM 0.31 or later:\n  \
+        kvatlas standalone --endpoint ENGINE_IP:8000\n\
+        Alternatively, an engine can publish its KV events to port 5557:\n  \
         vllm serve M --kv-events-config '{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\n    \
         \"endpoint\":\"tcp://THIS_HOST:5557\",\"topic\":\"kv@ENGINE_IP:8000@M\"}'\n\
-        or are connected to:  --connect tcp://ENGINE_IP:5557,endpoint=ENGINE_IP:8000,model=M,replay=tcp://ENGINE_IP:5558\n\n\
-        Every key of the configuration file is also --set section.key=value, or an environment\n\
-        variable KVATLAS__SECTION__KEY=value. `kvatlas config print` shows them all.")]
-    Standalone(ConfigArgs),
-    /// One address for all your engines: each request goes where its prefix is cached.
-    #[command(
-        after_help = "kvatlas gateway --endpoint 127.0.0.1:8000 --endpoint 127.0.0.1:8001\n\
-        then ask http://localhost:8080/v1 as you would ask an engine. Engines that publish their\n\
-        KV-cache events to port 5557 are matched exactly, others by what they were sent before."
+        Or you can name the engine's sockets yourself:\n  \
+        --connect tcp://ENGINE_IP:5557,endpoint=ENGINE_IP:8000,model=M,replay=tcp://ENGINE_IP:5558\n\n\
+        Any setting can also be given as --set section.key=value, or as an environment\n\
+        variable KVATLAS__SECTION__KEY=value. `kvatlas config print` lists all settings."
     )]
+    Standalone(ConfigArgs),
+    /// Run an OpenAI-compatible gateway that routes requests by KV cache and load.
+    #[command(after_help = "Example:\n  \
+        kvatlas gateway --private --endpoint 127.0.0.1:8000 --endpoint 127.0.0.1:8001\n\n\
+        Clients use http://localhost:8080/v1, and the dashboard is at http://localhost:8090.\n\
+        If an engine publishes KV events, KVAtlas knows exactly what it has cached. Otherwise\n\
+        KVAtlas estimates the cache from the prompts that it has sent to the engine.")]
     Gateway(ConfigArgs),
-    /// Take in the events of engines and append them to a store.
+    /// Run an ingestor, which writes the engines' KV events to a store.
     #[command(
-        after_help = "Any number of ingestors may hear the same engines: the store drops what it has.\n\
-        Engines connect or are connected to as with `kvatlas standalone`."
+        after_help = "Several ingestors may subscribe to the same engine, because the store drops duplicates.\n\
+        `kvatlas standalone --help` shows the ways to connect engines."
     )]
     Ingestor(ConfigArgs),
-    /// Answer from a store's index, which is kept in memory.
+    /// Run a scorer, which looks up how much of a prompt each engine has cached.
     Scorer(ConfigArgs),
-    /// Pick endpoints for a gateway: Envoy's external processing.
+    /// Run an endpoint picker (EPP) for Envoy and the Gateway API Inference Extension.
     #[command(
-        after_help = "Manifests as for other endpoint pickers of the Gateway API Inference Extension:\n  \
+        after_help = "With manifests of the Gateway API Inference Extension:\n  \
         kvatlas epp --manifests pool.yaml --scorer scorer-1:50051 --scorer scorer-2:50051\n\
-        or a fixed list:  kvatlas epp --endpoint 10.0.0.1:8000 --endpoint 10.0.0.2:8000 --scorer scorer:50051"
+        With a fixed list of engines:\n  \
+        kvatlas epp --endpoint 10.0.0.1:8000 --endpoint 10.0.0.2:8000 --scorer scorer:50051"
     )]
     Epp(ConfigArgs),
-    /// Run a node of the replicated store, or change which nodes it has.
+    /// Run a node of the replicated Raft store, or manage the store's nodes.
     #[command(
-        after_help = "A node needs a number of its own and an address that others reach it by:\n  \
+        after_help = "Start each node with a unique ID and the address at which others reach it:\n  \
         kvatlas store --node-id 1 --advertise store-1:7400\n\
-        then, once, at any of the first nodes:\n  \
+        Then create the store once, through any of these nodes:\n  \
         kvatlas store init --at store-1:7400 --node 1=store-1:7400 --node 2=store-2:7400 --node 3=store-3:7400"
     )]
     Store(StoreArgs),
     /// Play recorded vLLM streams into a standalone and compare with vLLM's own cache hits.
     Demo(DemoArgs),
-    /// Ask a running scorer how much of a prompt each endpoint would reuse.
+    /// Show how many tokens of a prompt each engine has cached.
     Score(ScoreArgs),
-    /// List the endpoints that a running scorer knows.
+    /// List the engines in the cache index, with their block counts and trust.
     Endpoints(AskArgs),
-    /// List the endpoints that requests go to; add, drain or remove one; administer their engines.
+    /// List, add, drain, remove or administer the engines that requests are routed to.
     #[command(
-        after_help = "A drained endpoint gets no new requests and finishes those that it has; `add` ends that.\n  \
+        after_help = "Without a subcommand, this lists the engines. A drained engine finishes its in-flight\n\
+        requests and gets no new ones until `add` ends the drain.\n\n\
+        Examples:\n  \
         kvatlas pool add http://engine-3:8000\n  \
         kvatlas pool drain engine-3:8000\n  \
         kvatlas pool load-adapter sql /adapters/sql --model qwen"
     )]
     Pool(PoolArgs),
-    /// Explain why a request went where it went, or list the latest decisions.
+    /// Explain how a request was routed, or list the latest routing decisions.
     #[command(
-        after_help = "The id is that of the header x-request-id, which gateways log and answer with.\n\
-        Exit status: 0 explained, 1 the scorer does not know the request, 2 it cannot be asked."
+        after_help = "The request ID is in the x-request-id response header and in the gateway's log.\n\
+        Exit status: 0 on success, 1 if the request is unknown, 2 if the scorer cannot be queried."
     )]
     Why(WhyArgs),
-    /// Say why tokens were computed, what more cache would give, and what to do.
+    /// Report the cache hit rate, the causes of misses, and what a larger cache would gain.
     #[command(
-        after_help = "Beside another router, `kvatlas standalone --endpoint IP:PORT` only listens to the engines.\n\
-        The report then has the tokens that one engine computed while another held them."
+        after_help = "To evaluate another router, run `kvatlas standalone --endpoint IP:PORT` beside it.\n\
+        The report then counts the tokens that one engine computed while another had them cached."
     )]
     Report(ReportArgs),
-    /// Forget an endpoint that is gone, with all it held.
+    /// Remove a stopped engine and all its blocks from the cache index.
     Forget(ForgetArgs),
-    /// Examine a running KVAtlas: what was seen, what was expected, how to mend it.
+    /// Diagnose a running deployment, and suggest a fix for each problem.
     #[command(
-        after_help = "Exit status: 0 nothing found, 1 warnings or errors found, 2 KVAtlas cannot be reached."
+        after_help = "Exit status: 0 without findings, 1 with warnings or errors, 2 if KVAtlas cannot be reached."
     )]
     Doctor(DoctorArgs),
-    /// Check a configuration, or print it with every default filled in.
+    /// Validate a configuration, or print it with all defaults filled in.
     Config {
         #[command(subcommand)]
         action: ConfigAction,
     },
-    /// Print a script with which a shell completes commands and flags.
-    #[command(after_help = "In ~/.bashrc:  source <(kvatlas completion bash)")]
+    /// Print a shell completion script.
+    #[command(after_help = "Add this to ~/.bashrc:  source <(kvatlas completion bash)")]
     Completion { shell: Shell },
 }
 
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ConfigArgs {
-    /// The YAML file.
+    /// The YAML configuration file.
     #[arg(long, env = "KVATLAS_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// One setting, as section.key=value; the value is read as YAML. May be repeated.
+    /// Override a setting, as section.key=value. The value is parsed as YAML. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) overrides: Vec<String>,
 }
@@ -251,22 +259,22 @@ pub(crate) struct DemoArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigAction {
-    /// Read the configuration and its files, and report every mistake.
+    /// Validate the configuration and the files that it names, and report all errors.
     Check {
         #[command(flatten)]
         source: ConfigArgs,
-        /// Also what this role needs of it.
+        /// Also check the requirements of this role.
         #[arg(long)]
         role: Option<Role>,
-        /// Do not read manifests, keys, clients and ports' certificates: they are on another
-        /// machine.
+        /// Skip manifests, API keys, the list of clients and server certificates, to check a
+        /// configuration for another machine.
         #[arg(long)]
         no_files: bool,
-        /// Print JSON instead of text, also of mistakes.
+        /// Print the result, including errors, as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Print the configuration with every default filled in.
+    /// Print the configuration with all defaults filled in.
     Print {
         #[command(flatten)]
         source: ConfigArgs,

@@ -12,51 +12,54 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct ModelSection {
-    /// The name that requests and topics use. Required.
+    /// The model's name in requests and in KV event topics. Required.
     pub(crate) name: String,
-    /// Other names for it.
+    /// Other names of the same model.
     pub(crate) aliases: Vec<String>,
-    /// Its tokenizer and chat template: a directory (an absolute path, or one that begins with a
-    /// dot), or a name on the hub. None: only token ids and block keys can be scored.
+    /// The location of the tokenizer and chat template. Give a Hugging Face model name, or a
+    /// directory as a path that is absolute or begins with a dot. Without a tokenizer, only token
+    /// IDs and block keys can be scored.
     pub(crate) source: Option<String>,
-    /// The branch, tag or commit of a hub's model (`--revision`, `--tokenizer-revision`). Default:
-    /// `main`.
+    /// The branch, tag or commit on the Hugging Face Hub, like vLLM's `--revision` and
+    /// `--tokenizer-revision`. Default: `main`.
     pub(crate) revision: Option<String>,
-    /// A chat template file to use instead (`--chat-template`). Default: the model's.
+    /// A chat template file, like vLLM's `--chat-template`. Default: the model's own.
     pub(crate) chat_template: Option<PathBuf>,
-    /// Template variables for requests that do not set them (`--default-chat-template-kwargs`).
+    /// Default values of template variables, like vLLM's `--default-chat-template-kwargs`.
     pub(crate) chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
-    /// Whether templates get message content as one text (`string`), as a list of parts (`openai`),
-    /// or in the form that the template expects (`auto`): `--chat-template-content-format`.
-    /// Default: `auto`.
+    /// How the template receives message content, like vLLM's `--chat-template-content-format`. The
+    /// values are `string` (one text), `openai` (a list of parts) and `auto` (detected from the
+    /// template). Default: `auto`.
     #[serde(deserialize_with = "format_unless_auto")]
     pub(crate) content_format: Option<ContentFormat>,
-    /// Whether requests that forbid tool calls leave the tools out of the prompt: vLLM's
+    /// Omit the tools from the prompt if a request forbids tool calls, like vLLM's
     /// `--exclude-tools-when-tool-choice-none`.
     pub(crate) exclude_unused_tools: bool,
-    /// Reasoning efforts by the names that the template knows: vLLM's `--reasoning-effort-map`.
+    /// A map from reasoning efforts in requests to the names that the template knows, like vLLM's
+    /// `--reasoning-effort-map`.
     pub(crate) reasoning_efforts: BTreeMap<String, String>,
-    /// The engines' context in tokens (`--max-model-len`), for requests that truncate to it.
+    /// The engines' context length in tokens (`--max-model-len`). It is needed for requests that
+    /// truncate their prompt to this length.
     pub(crate) max_model_len: Option<usize>,
-    /// The engines that serve it, `vllm` or `sglang`. With a version, as in `vllm 0.23.0`, prompts are
-    /// rendered as that version does, also during an upgrade. Without one [each engine
-    /// says](prompts.md#what-comes-from-the-engines) what it is, or the newest known version is
-    /// assumed. `AllBlocksCleared` empties the GPU's pool of vLLM, and every medium of SGLang.
+    /// The kind of engine that serves the model, `vllm` or `sglang`. Add a version (`vllm 0.23.0`)
+    /// to always render prompts as that version does. Otherwise [each engine's version is
+    /// detected](engines/prompts.md), or the newest known version is assumed. The kind also decides
+    /// whether `AllBlocksCleared` clears the GPU tier (vLLM) or all tiers (SGLang).
     pub(crate) server: Engine,
-    /// Whether the engines announce reused blocks again, as vLLM does for requests with
-    /// `kv_cache_report_mode: full`, and SGLang with FlexKV. One removal then ends a block;
-    /// otherwise each announcement counts as a copy.
+    /// Set this if the engines publish a block again when they reuse it, as vLLM does with
+    /// `kv_cache_report_mode: full` and SGLang does with FlexKV. One removal event then removes the
+    /// block. Otherwise each store event counts as a separate copy.
     pub(crate) reports_reuse: bool,
-    /// Whether only blocks on the GPU are indexed. For offload tiers that do not announce [what
-    /// they drop](events.md#what-engines-do-not-say).
+    /// Index only blocks in GPU memory. Use it with KV offloading tiers that [do not report
+    /// evictions](engines/kv-events.md).
     pub(crate) gpu_only: bool,
-    /// How block keys are made: `content` or `engine` ([block-keys.md](block-keys.md#profiles)).
+    /// How [block keys](api/block-keys.md) are computed: `content` or `engine`.
     pub(crate) profile: Profile,
-    /// Tokens per block, as the engines are configured; other sizes are reported.
+    /// The engines' block size in tokens. An engine with another block size causes a finding.
     pub(crate) block_size: Option<u32>,
-    /// The engines draft with EAGLE, EAGLE-3 or MTP (`--speculative-config`). Needed for vLLM up to
-    /// 0.32, which then computes the last matched block again; the events of later versions say
-    /// what their blocks depend on.
+    /// Set this if the engines use speculative decoding with EAGLE, EAGLE-3 or MTP
+    /// (`--speculative-config`). It is needed only for vLLM up to 0.32, which then recomputes the
+    /// last matched block without saying so in its KV events.
     pub(crate) eagle: bool,
     pub(crate) engine: Option<EngineSection>,
     pub(crate) adapters: Vec<Lora>,
@@ -81,17 +84,17 @@ impl ModelSection {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EngineSection {
-    /// `--prefix-caching-hash-algo`: `sha256_cbor_64bit`, `sha256_cbor`, `xxhash_cbor`, `sha256`,
-    /// `xxhash`, `builtin`. Required.
+    /// The engines' `--prefix-caching-hash-algo`: `sha256_cbor_64bit`, `sha256_cbor`,
+    /// `xxhash_cbor`, `sha256`, `xxhash` or `builtin`. Required.
     pub(crate) algorithm: HashAlgorithm,
-    /// The text of `PYTHONHASHSEED`; none: not set.
+    /// The engines' `PYTHONHASHSEED`, if they set it.
     #[serde(default, deserialize_with = "number_or_text")]
     pub(crate) hash_seed: Option<String>,
     /// The engine's version. Default: newest known.
     #[serde(default)]
     pub(crate) version: Option<EngineVersion>,
-    /// Tokens after a block that the engine hashes with it: 1 with EAGLE, EAGLE-3 or MTP in vLLM
-    /// 0.33 and later.
+    /// The number of tokens after a block that the engine includes in the block's hash. Use 1 with
+    /// EAGLE, EAGLE-3 or MTP in vLLM 0.33 and later.
     #[serde(default)]
     pub(crate) lookahead_tokens: u32,
 }
@@ -144,15 +147,15 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct HubSection {
-    /// The hub, or a mirror of it. Default: `HF_ENDPOINT`, or the hub itself.
+    /// The URL of the Hugging Face Hub or of a mirror. Default: `HF_ENDPOINT`, or the public Hub.
     pub(crate) endpoint: Option<String>,
-    /// The folder of the hub's cache. Default: `HF_HUB_CACHE`, `HF_HOME/hub`, or
+    /// The Hugging Face cache directory. Default: `HF_HUB_CACHE`, `HF_HOME/hub`, or
     /// `~/.cache/huggingface/hub`.
     pub(crate) cache: Option<PathBuf>,
-    /// A file that holds the access token; read for each model. Default: `HF_TOKEN`, or the token
-    /// that `hf auth login` saved.
+    /// A file with the access token. It is read each time a model is loaded. Default: `HF_TOKEN`,
+    /// or the token that `hf auth login` saved.
     pub(crate) token_file: Option<PathBuf>,
-    /// Whether only the cache is used, and never the network.
+    /// Use only the local cache, and download nothing.
     pub(crate) offline: bool,
     /// How long the download of one file may take.
     pub(crate) timeout: HumanDuration,

@@ -20,50 +20,52 @@ pub(crate) const NODE_DATA: &str = "./kvatlas-data";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct StoreSection {
-    /// The store that the roles use: `embedded` (in the process of a standalone or gateway), `raft`
-    /// or `redis`.
+    /// Where the index is stored: `embedded` (inside `kvatlas standalone` or `kvatlas gateway`),
+    /// `raft` or `redis`.
     pub(crate) backend: Backend,
-    /// `raft`: nodes of the store as `host:port`. One that answers is enough to find the leader.
+    /// The `host:port` addresses of the Raft store's nodes. One reachable node is enough to find
+    /// the leader.
     #[serde(deserialize_with = "host_port::list")]
     pub(crate) addresses: Vec<String>,
     pub(crate) redis: RedisSource,
     pub(crate) tls: StoreTls,
-    /// The folder of the index. None: `./kvatlas-data` for `kvatlas store`; a standalone keeps its
-    /// index in memory, and reads it from the engines' replays after a restart.
+    /// The data directory. If unset, `kvatlas store` uses `./kvatlas-data`. An embedded store then
+    /// keeps its index in memory, and rebuilds it from the engines' replay sockets after a restart.
     pub(crate) data: Option<PathBuf>,
-    /// The HTTP port of the standalone or gateway that this one replaces, as `host:port` or
-    /// `https://host:port`. An empty `store.data` is filled with its index, if it answers.
+    /// The HTTP address (`host:port` or `https://host:port`) of the standalone process or gateway
+    /// that this process replaces. If `store.data` is empty and that process responds, its index is
+    /// copied at startup.
     pub(crate) copy_from: Option<String>,
-    /// Recent changes kept for readers that reconnect.
+    /// The memory for recent changes, from which a scorer catches up after it reconnects.
     pub(crate) history: ByteSize,
-    /// Blocks that all endpoints together may hold in the index, 48 bytes each. The highest value
-    /// among the nodes of a store, or the processes on one Redis, [applies to all](store.md#limits).
-    /// A standalone allows more if they fit into a quarter of its memory. Default: 134,217,728.
+    /// The maximum number of blocks in the index, summed over all engines, at 48 bytes each. The
+    /// [highest value applies](store.md) if store nodes, or processes that share a Redis store,
+    /// disagree. An embedded store allows more if they fit into a quarter of its memory. Default:
+    /// 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
-    /// Keeps the store at the format that it has, so that an
-    /// [upgrade](store.md#restart-and-upgrade) can be rolled back. Set it in all upgraded
-    /// processes.
+    /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)
+    /// can be rolled back. Set it in all upgraded processes.
     pub(crate) keep_format: bool,
-    /// `kvatlas store`: the unique number of this node, from 1.
+    /// The unique ID of this store node, 1 or higher.
     pub(crate) node_id: Option<u64>,
-    /// Where a node listens for ingestors, scorers and other nodes (gRPC).
+    /// A store node's gRPC listen address for ingestors, scorers and other nodes.
     pub(crate) listen: ListenAddress,
-    /// `host:port` at which other processes reach the node. Default: from `store.peers` or
-    /// `store.listen`.
+    /// The `host:port` at which other processes reach this store node. Default: from `store.peers`
+    /// or `store.listen`.
     pub(crate) advertise: Option<String>,
-    /// Where a node listens: metrics, health.
+    /// A store node's listen address for metrics and health checks.
     pub(crate) http: ListenAddress,
-    /// The nodes that the store should have, with this one: `{1: store-1:7400, 2: ...}`. A node
-    /// [joins through them](store.md#add-replace-or-remove-a-node), and looks there for nodes that
-    /// have moved. The leader admits the nodes that its own list names. A change in the file needs
-    /// no restart.
+    /// All intended store nodes by ID, including this one: `{1: store-1:7400, 2: ...}`. A node uses
+    /// the list to [join the store](../guides/operate/store.md) and to find nodes whose address has
+    /// changed. The leader admits the nodes in its own list. Reloaded when the configuration file
+    /// changes.
     pub(crate) peers: BTreeMap<String, String>,
-    /// The address of any node, with `{id}` for its number: `store-{id}.store:7400`. The leader also
-    /// admits empty nodes at such addresses, even under a removed number. For names that exist only
-    /// while their node is wanted, as in a StatefulSet.
+    /// A pattern for node addresses, such as `store-{id}.store:7400`. The leader also admits nodes
+    /// without data at matching addresses, even if their ID was removed earlier. Use it only for
+    /// DNS names that disappear with their node, as in a StatefulSet.
     pub(crate) member_pattern: Option<MemberPattern>,
-    /// Whether the lowest-numbered node of `store.peers` creates the cluster once it reaches all
-    /// others and none has data. Otherwise `kvatlas store init` does.
+    /// Create the store automatically. The node with the lowest ID in `store.peers` does so once it
+    /// reaches all other nodes and none has data. If `false`, run `kvatlas store init`.
     pub(crate) bootstrap: bool,
     pub(crate) raft: RaftTuning,
 }

@@ -1,7 +1,8 @@
-//! The tables of `docs/configuration.md` come from the types of the configuration.
+//! The tables of `docs/reference/configuration.md` come from the types of the configuration.
 //!
 //! A row's text is the first paragraph of the field's doc comment. Its default is what
 //! `kvatlas config print` shows, unless that paragraph ends with `Default: ….` or `Required.`
+//! Settings whose paragraph is `Has no effect.` share one line instead of having a row each.
 
 use std::fmt::Write;
 use std::fs;
@@ -13,8 +14,11 @@ use crate::assert_golden;
 use crate::sources::{Source, rust_files};
 use crate::workspace::root;
 
-const PAGE: &str = "docs/configuration.md";
-const TABLE_HEAD: &str = "| key | default | what |\n|---|---|---|\n";
+const PAGE: &str = "docs/reference/configuration.md";
+const TABLE_HEAD: &str = "| Setting | Default | Description |\n|---|---|---|\n";
+const GENERAL_HEADING: &str = "\n## General settings\n";
+const IGNORED_ROW_END: &str = "| Has no effect |\n";
+const IGNORED_LEAD_IN: &str = "but are ignored: ";
 
 /// The least that gives every list an element and every optional section a value.
 const COMPLETE: [&str; 5] = [
@@ -117,7 +121,52 @@ fn rows(prefix: &str, fields: &[Field], values: &Value, sources: &[Source], tabl
     }
 }
 
-/// The table below `## NAME: …` has the rows of section NAME. The first table has all others.
+/// The heading above the table that a row belongs to. Only its beginning, for `## NAME: …`.
+fn heading_of(row: &str, page: &str) -> String {
+    let section = row.split(['`', '.', '[']).nth(1).unwrap();
+    let heading = format!("\n## {section}: ");
+    if page.contains(&heading) {
+        heading
+    } else {
+        GENERAL_HEADING.to_owned()
+    }
+}
+
+/// Replaces the rows of all tables of settings.
+fn with_tables(page: &str, rows: &[&str]) -> String {
+    let mut parts = page.split(TABLE_HEAD);
+    let mut written = parts.next().unwrap().to_owned();
+    let mut rows_written = 0;
+
+    for part in parts {
+        let heading_at = written.rfind("\n## ").unwrap();
+        written.push_str(TABLE_HEAD);
+        for row in rows {
+            if written[heading_at..].starts_with(&heading_of(row, page)) {
+                written.push_str(row);
+                rows_written += 1;
+            }
+        }
+
+        let lines = part.split_inclusive('\n');
+        written.extend(lines.skip_while(|line| line.starts_with('|')));
+    }
+
+    assert_eq!(rows_written, rows.len(), "each section needs one table");
+    written
+}
+
+/// Replaces the line that names the settings without effect.
+fn with_ignored(page: &str, rows: &[&str]) -> String {
+    let (before, rest) = page.split_once(IGNORED_LEAD_IN).unwrap();
+    let (_, after) = rest.split_once('\n').unwrap();
+    let keys: Vec<&str> = rows
+        .iter()
+        .filter_map(|row| row.split(' ').nth(1))
+        .collect();
+    format!("{before}{IGNORED_LEAD_IN}{}.\n{after}", keys.join(", "))
+}
+
 #[test]
 fn the_reference_is_what_the_types_say() {
     let mut sources = rust_files(&root());
@@ -128,27 +177,13 @@ fn the_reference_is_what_the_types_say() {
     let mut all = String::new();
     let fields = fields_of("Config", &sources).unwrap();
     rows("", &fields, &values, &sources, &mut all);
+    let (ignored, effective): (Vec<&str>, Vec<&str>) = all
+        .split_inclusive('\n')
+        .partition(|row| row.ends_with(IGNORED_ROW_END));
+
     let page = fs::read_to_string(root().join(PAGE)).unwrap();
-    let heading_of = |row: &str| {
-        let section = row.split(['`', '.', '[']).nth(1).unwrap();
-        Some(format!("\n## {section}: ")).filter(|heading| page.contains(heading))
-    };
-    let mut parts = page.split(TABLE_HEAD);
-    let mut written = parts.next().unwrap().to_owned();
-    for part in parts {
-        let last = written.rfind("\n## ").map(|at| written[at..].to_owned());
-        let is_here = |row: &&str| match (heading_of(row), &last) {
-            (Some(heading), Some(last)) => last.starts_with(&heading),
-            (heading, last) => heading.is_none() && last.is_none(),
-        };
-        written += TABLE_HEAD;
-        written.extend(all.split_inclusive('\n').filter(is_here));
-        written.extend(
-            part.split_inclusive('\n')
-                .skip_while(|line| line.starts_with('|')),
-        );
-    }
-    assert_golden(PAGE, &written);
+    let page = with_tables(&page, &effective);
+    assert_golden(PAGE, &with_ignored(&page, &ignored));
 }
 
 /// Keys, their order and their defaults are released.

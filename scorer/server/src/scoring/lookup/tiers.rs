@@ -20,10 +20,11 @@ use crate::scoring::{CandidateSet, Row, Warnings, serves};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SharedTierSettings {
-    /// The medium of a [tier that engines share](transfers.md#a-shared-folder), as their events name
-    /// it: `disk` or `remote`. Required.
+    /// A [cache tier that engines share](../guides/engines/kv-offloading.md), as their KV events
+    /// name it: `disk` or `remote`. Required.
     pub medium: String,
-    /// The engines that share it, as `[cluster/]ip[:port]`. None: all of a store.
+    /// The engines that share the tier, as `[cluster/]ip[:port]`. An empty list means all engines
+    /// of a store.
     #[serde(default)]
     pub endpoints: Vec<String>,
 }

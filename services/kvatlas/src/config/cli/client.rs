@@ -11,19 +11,19 @@ use super::EngineAction;
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AskArgs {
-    /// The HTTP address of the process to ask; default: port 8090 of this machine.
-    /// Any process answers `doctor`, `why`, `report` and `pool`. `forget` needs an ingestor (port
-    /// 7501) or a standalone.
+    /// The HTTP address of a running KVAtlas process. `doctor`, `why`, `report` and `pool` work
+    /// with any process. `forget` needs an ingestor (port 7501) or `kvatlas standalone`. Default:
+    /// port 8090 of this machine.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
     pub(crate) http: Option<String>,
-    /// The scorer's gRPC address; default: the one that --http tells, or port 50051 of this machine.
+    /// The scorer's gRPC address. Default: discovered through --http, or port 50051 of this
+    /// machine.
     #[arg(long, global = true, env = "KVATLAS_SERVER", value_name = "URL", value_parser = url)]
     pub(crate) server: Option<String>,
-    /// The authority of the certificates at https:// addresses (PEM file); default: those that
-    /// the system trusts.
+    /// The CA certificate (PEM file) that verifies https:// addresses. Default: the system's CAs.
     #[arg(long, global = true, env = "KVATLAS_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// A file with the token to send.
+    /// A file with the bearer token to authenticate with.
     #[arg(long, global = true, env = "KVATLAS_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// Print JSON instead of text.
@@ -35,7 +35,7 @@ pub(crate) struct AskArgs {
 pub(crate) struct ScoreArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// The model that the request would name (a LoRA adapter's name is fine); default: the body's.
+    /// The name of the model or LoRA adapter. Default: the model in the request body.
     #[arg(long, required_unless_present_any = ["chat", "responses", "messages"])]
     pub(crate) model: Option<String>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct ScoreArgs {
     /// The request's cache salt.
     #[arg(long, env = "KVATLAS_CACHE_SALT", hide_env_values = true)]
     pub(crate) cache_salt: Option<String>,
-    /// Only these endpoints, as IP:PORT or CLUSTER/IP:PORT. May be repeated.
+    /// Score only this endpoint, given as IP:PORT or CLUSTER/IP:PORT. May be repeated.
     #[arg(long, value_name = "ENDPOINT", value_parser = endpoint, value_delimiter = ',')]
     pub(crate) candidate: Vec<String>,
 }
@@ -51,19 +51,19 @@ pub(crate) struct ScoreArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct ScoreInput {
-    /// A completion prompt.
+    /// The text of a completion prompt.
     #[arg(long, value_name = "TEXT")]
     pub(crate) prompt: Option<String>,
-    /// An OpenAI chat completion body, as JSON; - reads standard input.
+    /// A JSON file with an OpenAI Chat Completions request, or - for standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) chat: Option<PathBuf>,
-    /// An OpenAI responses body, as JSON; - reads standard input.
+    /// A JSON file with an OpenAI Responses request, or - for standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) responses: Option<PathBuf>,
-    /// An Anthropic messages body, as JSON; - reads standard input.
+    /// A JSON file with an Anthropic Messages request, or - for standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) messages: Option<PathBuf>,
-    /// Token ids.
+    /// The prompt as token IDs.
     #[arg(long, value_name = "ID,ID,...", value_parser = token, value_delimiter = ',', num_args = 1..)]
     pub(crate) tokens: Vec<u32>,
 }
@@ -78,20 +78,28 @@ pub(crate) struct PoolArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolAction {
-    /// End an endpoint's drain, or add it here: IP:PORT, HOST:PORT or a URL, each also with =NAME.
-    Add { endpoint: String },
-    /// Stop all pickers of its pool sending an endpoint new requests; says how many it still has.
-    Drain {
+    /// Add an engine to this gateway or picker, or end the engine's drain.
+    Add {
+        /// IP:PORT, HOST:PORT or a URL, optionally followed by =NAME.
         endpoint: String,
-        /// Drain it only at the gateway or picker that is asked, until that process ends.
+    },
+    /// Stop all pickers from sending new requests to an engine, and show its in-flight requests.
+    Drain {
+        /// The engine's name, address or URL, as `kvatlas pool` lists it.
+        endpoint: String,
+        /// Drain the engine only at the gateway or picker that --http names, until that process
+        /// exits.
         #[arg(long)]
         this_picker: bool,
-        /// End when its requests have ended and no engine is told to fetch from it any more.
+        /// Wait until the engine has no in-flight requests and is not needed as a P2P source.
         #[arg(long)]
         wait: bool,
     },
-    /// Take out an endpoint that was added here or by a flag.
-    Remove { endpoint: String },
+    /// Remove an engine that was added with `pool add` or with a flag.
+    Remove {
+        /// The engine's name, address or URL, as `kvatlas pool` lists it.
+        endpoint: String,
+    },
     #[command(flatten)]
     Engines(EngineAction),
 }
@@ -100,15 +108,16 @@ pub(crate) enum PoolAction {
 pub(crate) struct WhyArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// The request's id; none: the latest requests are listed.
+    /// The request ID. If omitted, the latest requests are listed.
     pub(crate) request_id: Option<String>,
-    /// Only requests whose API key has this name.
+    /// List only requests whose API key has this name.
     #[arg(long, value_name = "NAME")]
     pub(crate) key: Option<String>,
-    /// Only requests of this tenant.
+    /// List only requests of this tenant.
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Only requests of this conversation: the client's id for it, or the label that `why` shows.
+    /// List only requests of this conversation, given as the client's conversation ID or as the
+    /// label that `why` shows.
     #[arg(long, value_name = "ID")]
     pub(crate) conversation: Option<String>,
 }
@@ -117,7 +126,7 @@ pub(crate) struct WhyArgs {
 pub(crate) struct ReportArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// How far the report goes back, 1 to 60.
+    /// The number of minutes that the report covers, from 1 to 60.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u8).range(1..=60))]
     pub(crate) minutes: u8,
 }
@@ -126,10 +135,10 @@ pub(crate) struct ReportArgs {
 pub(crate) struct ForgetArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// The endpoint, as CLUSTER/IP:PORT or as `kvatlas endpoints` prints it, or its URL.
+    /// The endpoint, as CLUSTER/IP:PORT (see `kvatlas endpoints`) or as a URL.
     #[arg(value_parser = endpoint)]
     pub(crate) endpoint: String,
-    /// Only this data-parallel rank.
+    /// Remove only this data-parallel rank.
     #[arg(long)]
     pub(crate) rank: Option<u32>,
 }
@@ -138,8 +147,8 @@ pub(crate) struct ForgetArgs {
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// The HTTP address of an ingestor, if the ingestors do not report to the scorers. Repeat it for
-    /// each of them.
+    /// The HTTP address of an ingestor. Needed once for each ingestor if the ingestors do not
+    /// report to the scorers.
     #[arg(
         long,
         env = "KVATLAS_INGESTORS",
@@ -148,7 +157,7 @@ pub(crate) struct DoctorArgs {
         value_delimiter = ','
     )]
     pub(crate) ingestor: Vec<String>,
-    /// The HTTP address of another process that does not report to the scorers, such as a store's
+    /// The HTTP address of another process that does not report to the scorers, such as a store
     /// node (port 7401). May be repeated.
     #[arg(
         long,
@@ -158,16 +167,16 @@ pub(crate) struct DoctorArgs {
         value_delimiter = ','
     )]
     pub(crate) process: Vec<String>,
-    /// A running engine's OpenAI URL: compare templates and tokenizers with it.
+    /// Check that KVAtlas tokenizes prompts the same way as the engine at this URL.
     #[arg(long, value_name = "URL", value_parser = url)]
     pub(crate) engine: Option<String>,
-    /// A file with that engine's API key. Without it, the variable KVATLAS_ENGINE_KEY is used.
+    /// A file with the API key for --engine. Default: the environment variable KVATLAS_ENGINE_KEY.
     #[arg(long, value_name = "FILE", requires = "engine")]
     pub(crate) engine_key_file: Option<PathBuf>,
-    /// The model to compare on that engine.
+    /// The model to check with --engine.
     #[arg(long, requires = "engine")]
     pub(crate) model: Option<String>,
-    /// Report publishers that have been silent for longer than this many seconds; default: 300.
+    /// Report engines that no ingestor has had contact with for this many seconds. Default: 300.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) silent_after: Option<u64>,
 }

@@ -7,35 +7,40 @@ use serde_json::Value;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EngineAction {
-    /// Load a LoRA adapter on engines, from a path that they can read.
+    /// Load a LoRA adapter on the engines.
     LoadAdapter {
+        /// The adapter's name, which requests use as their model.
         name: String,
+        /// The path from which the engines read the adapter.
         path: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Unload a LoRA adapter from engines.
+    /// Unload a LoRA adapter from the engines.
     UnloadAdapter {
+        /// The adapter's name.
         name: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Pause engines. Their running requests are aborted.
+    /// Pause the engines and abort their running requests.
     Pause(Target),
-    /// Load the model's weights on engines, from a path that they can read.
+    /// Load new model weights on the engines.
     LoadWeights {
+        /// The path from which the engines read the weights.
         path: String,
         #[command(flatten)]
         target: Target,
     },
     /// Resume paused engines.
     Resume(Target),
-    /// Empty engines' prefix caches.
+    /// Clear the engines' prefix caches.
     Reset(Target),
-    /// Send engines a POST to any path, such as '/pause?mode=keep'.
+    /// Send a POST request to any path of the engines.
     Post {
+        /// The URL path, such as '/pause?mode=keep'.
         path: String,
-        /// JSON; default: {}.
+        /// The JSON request body. Default: {}.
         #[arg(value_parser = |text: &str| text.parse::<Value>())]
         body: Option<Value>,
         #[command(flatten)]
@@ -45,13 +50,13 @@ pub(crate) enum EngineAction {
 
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// Only the engines that have this model; default: all.
+    /// Select only the engines that serve this model. Default: all engines.
     #[arg(long, conflicts_with = "engine")]
     model: Option<String>,
-    /// Only this engine: its name, address or URL.
+    /// Select only the engine with this name, address or URL.
     #[arg(long, value_name = "ENDPOINT")]
     engine: Option<String>,
-    /// How long an engine may take.
+    /// How long to wait for each engine, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = Administration::default_timeout_s())]
     timeout: u32,
 }

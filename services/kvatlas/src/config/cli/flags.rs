@@ -38,8 +38,8 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "access.private",
         arity: Switch,
-        help: "Every port but the clients' serves only this machine, apart from probes and metrics; \
-               engines elsewhere that connect to us need --bind too",
+        help: "Restrict all ports to this machine, except the client port, probes and metrics. Add \
+               --bind if remote engines connect to KVAtlas to publish KV events",
     },
     Flag {
         commands: "standalone gateway ingestor",
@@ -47,7 +47,7 @@ const FLAGS: &[Flag] = &[
         value_name: "tcp://ADDR:PORT",
         setting: "ingest.bind",
         arity: List(bind),
-        help: "Bind a subscriber that engines connect to",
+        help: "Listen address for engines that connect to KVAtlas to publish KV events",
     },
     Flag {
         commands: "standalone gateway ingestor",
@@ -55,7 +55,7 @@ const FLAGS: &[Flag] = &[
         value_name: "TARGET",
         setting: "ingest.connect",
         arity: List(connect),
-        help: "Connect to an engine: \
+        help: "Subscribe to an engine's KV events: \
                tcp://IP:PORT[,endpoint=IP:PORT][,model=M][,replay=tcp://IP:PORT][,ranks=N]",
     },
     Flag {
@@ -64,7 +64,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "ingest.replay_port",
         arity: One(number),
-        help: "Port of the replay sockets of engines that connect to us",
+        help: "The replay port of engines that connect to KVAtlas, for recovering lost KV events",
     },
     Flag {
         commands: "standalone gateway scorer",
@@ -72,7 +72,8 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME=SOURCE",
         setting: "models",
         arity: List(model),
-        help: "A model's tokenizer: NAME=DIRECTORY, NAME=HUB_NAME, or HUB_NAME alone",
+        help: "A model's tokenizer, from a directory or the Hugging Face Hub: NAME=DIRECTORY, \
+               NAME=HUB_NAME or HUB_NAME",
     },
     Flag {
         commands: "standalone gateway scorer",
@@ -80,7 +81,7 @@ const FLAGS: &[Flag] = &[
         value_name: "disk|remote",
         setting: "scorer.shared_tiers",
         arity: List(tier),
-        help: "All engines read the blocks that any of them has written to this medium",
+        help: "A cache tier that all engines share, so that each can read the others' blocks",
     },
     Flag {
         commands: "ingestor scorer",
@@ -88,7 +89,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "store.addresses",
         arity: List(text),
-        help: "A node of the store; store.backend is then raft",
+        help: "The address of a store node. Selects the Raft backend",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -96,7 +97,7 @@ const FLAGS: &[Flag] = &[
         value_name: "FILE|DIR",
         setting: "epp.manifests",
         arity: List(path),
-        help: "Manifests: a file, or a folder of them; or a file with one endpoint on each line",
+        help: "A manifest file, a directory of manifests, or a file with one endpoint per line",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -104,9 +105,9 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.endpoints",
         arity: List(text),
-        help: "An endpoint beside those of manifests: IP:PORT, HOST:PORT or a URL, each also with \
-               =NAME; `announced`: every engine that publishes its events here; `candidates`: the engines \
-               that schedulers name to Pick",
+        help: "An engine, as IP:PORT, HOST:PORT or a URL, optionally followed by =NAME. \
+               `announced` adds every engine that publishes KV events to this process. \
+               `candidates` adds the engines that schedulers pass to the Pick API",
     },
     Flag {
         commands: "gateway",
@@ -114,7 +115,8 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.prefill_endpoints",
         arity: List(text),
-        help: "An engine that computes prompts for those of --decode; SGLang's bootstrap port may follow",
+        help: "A prefill engine for disaggregated prefill (P/D), optionally followed by SGLang's \
+               bootstrap port",
     },
     Flag {
         commands: "gateway",
@@ -122,7 +124,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.decode_endpoints",
         arity: List(text),
-        help: "An engine that answers with the KV cache of those of --prefill",
+        help: "A decode engine for disaggregated prefill",
     },
     Flag {
         commands: "standalone gateway epp scorer",
@@ -130,7 +132,8 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME=URL",
         setting: "epp.peers",
         arity: List(peer),
-        help: "The gateway of another cluster: NAME=URL[,region=REGION][,key_file=FILE]",
+        help: "The gateway of a peer cluster, for multi-cluster routing: \
+               NAME=URL[,region=REGION][,key_file=FILE]",
     },
     Flag {
         commands: "standalone gateway epp",
@@ -146,7 +149,8 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.fetch.enabled",
         arity: Switch,
-        help: "The engines have vLLM's p2p tier: tell them where to fetch a prefix",
+        help: "Let engines fetch prefixes from each other by P2P KV transfer. Needs vLLM's p2p \
+               tier",
     },
     Flag {
         commands: "standalone gateway epp",
@@ -154,7 +158,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.flow_control.by_cache",
         arity: Switch,
-        help: "New conversations wait while live ones fill the engines' caches",
+        help: "Queue new conversations while active ones fill the engines' KV caches",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -162,7 +166,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME",
         setting: "epp.pool.name",
         arity: One(text),
-        help: "The InferencePool",
+        help: "The name of the InferencePool",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -170,7 +174,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME",
         setting: "epp.pool.namespace",
         arity: One(text),
-        help: "Its namespace",
+        help: "The namespace of the pool",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -178,7 +182,7 @@ const FLAGS: &[Flag] = &[
         value_name: "GROUP",
         setting: "epp.pool.group",
         arity: One(text),
-        help: "Its API group",
+        help: "The API group of the InferencePool",
     },
     Flag {
         commands: "standalone gateway epp ingestor",
@@ -186,8 +190,8 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.kubernetes",
         arity: Switch,
-        help: "The pool and its endpoints from Kubernetes; so they are too where a pool is named, and \
-               neither manifests nor endpoints are given",
+        help: "Discover engines through the Kubernetes API. Implied by --pool-name without \
+               --manifests or --endpoint",
     },
     Flag {
         commands: "standalone epp",
@@ -195,7 +199,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.grpc",
         arity: One(text),
-        help: "ext_proc listen address",
+        help: "Listen address for Envoy's ext_proc protocol",
     },
     Flag {
         commands: "standalone epp",
@@ -203,7 +207,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.grpc",
         arity: One(port),
-        help: "The same on every interface",
+        help: "Like --ext-proc, on all interfaces",
     },
     Flag {
         commands: "standalone epp",
@@ -211,7 +215,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.health",
         arity: One(text),
-        help: "gRPC health listen address",
+        help: "Listen address for gRPC health checks",
     },
     Flag {
         commands: "standalone epp",
@@ -219,7 +223,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.health",
         arity: One(port),
-        help: "The same on every interface",
+        help: "Like --health, on all interfaces",
     },
     Flag {
         commands: "standalone epp",
@@ -227,7 +231,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.serve.tls",
         arity: Switch,
-        help: "TLS on the ext_proc port",
+        help: "Serve TLS on the ext_proc port",
     },
     Flag {
         commands: "standalone epp",
@@ -235,7 +239,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "epp.serve.certificates",
         arity: One(path_or_none),
-        help: "The folder of tls.crt and tls.key",
+        help: "The directory with tls.crt and tls.key for the ext_proc port",
     },
     Flag {
         commands: "standalone epp",
@@ -243,7 +247,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.serve.health_checking",
         arity: Switch,
-        help: "Health checks on the ext_proc port too",
+        help: "Also serve health checks on the ext_proc port",
     },
     Flag {
         commands: "epp",
@@ -251,7 +255,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
-        help: "A scorer; a name stands for every address that it leads to",
+        help: "The address of a scorer. All addresses of a host name are used",
     },
     Flag {
         commands: "epp",
@@ -259,7 +263,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.http",
         arity: One(text),
-        help: "HTTP listen address: metrics, health",
+        help: "Listen address for the dashboard, metrics and health checks",
     },
     Flag {
         commands: "epp",
@@ -267,7 +271,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.http",
         arity: One(port),
-        help: "The same on every interface",
+        help: "Like --http, on all interfaces",
     },
     Flag {
         commands: "epp",
@@ -275,7 +279,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DURATION",
         setting: "drain_timeout",
         arity: One(text),
-        help: "How long open streams may take to end, such as 30s",
+        help: "How long to wait for in-flight requests at shutdown, such as 30s",
     },
     Flag {
         commands: "gateway",
@@ -283,7 +287,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "gateway.http",
         arity: One(text),
-        help: "Where clients ask; default: port 8080",
+        help: "Listen address of the OpenAI-compatible API. Default: port 8080",
     },
     Flag {
         commands: "gateway",
@@ -291,7 +295,7 @@ const FLAGS: &[Flag] = &[
         value_name: "FILE",
         setting: "gateway.keys",
         arity: One(path),
-        help: "API keys that clients must have, one per line",
+        help: "A file with the clients' API keys, one per line",
     },
     Flag {
         commands: "gateway",
@@ -299,7 +303,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
-        help: "Ask this scorer, and run none here",
+        help: "Use this scorer instead of keeping an index in the gateway",
     },
     Flag {
         commands: "ingestor scorer store",
@@ -307,7 +311,8 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
-        help: "Report to this scorer, so that the page and the commands know every process",
+        help: "Report to this scorer, so that the dashboard and `kvatlas doctor` include this \
+               process",
     },
     Flag {
         commands: "standalone gateway",
@@ -315,7 +320,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "store.data",
         arity: One(path),
-        help: "Keep the index on disk, in this folder; default: memory only",
+        help: "Persist the index in this directory. Default: memory only",
     },
     Flag {
         commands: "standalone gateway scorer",
@@ -331,7 +336,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "scorer.http",
         arity: One(text),
-        help: "HTTP listen address: queries, metrics, health",
+        help: "Listen address for the dashboard, HTTP queries, metrics and health checks",
     },
     Flag {
         commands: "ingestor",
@@ -339,7 +344,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "ingest.http",
         arity: One(text),
-        help: "HTTP listen address: metrics, health, operators",
+        help: "Listen address for metrics, health checks and operator commands",
     },
     Flag {
         commands: "standalone gateway epp ingestor scorer store",
@@ -347,7 +352,7 @@ const FLAGS: &[Flag] = &[
         value_name: "LEVEL",
         setting: "telemetry.log_level",
         arity: One(text),
-        help: "error, warn, info, debug or trace",
+        help: "The log level: error, warn, info, debug or trace",
     },
     Flag {
         commands: "store",
@@ -355,7 +360,7 @@ const FLAGS: &[Flag] = &[
         value_name: "N",
         setting: "store.node_id",
         arity: One(number),
-        help: "The number of this node: no other node may have it",
+        help: "The unique ID of this node, 1 or higher",
     },
     Flag {
         commands: "store",
@@ -363,7 +368,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "store.advertise",
         arity: One(address),
-        help: "What others reach it by",
+        help: "The address at which other processes reach this node",
     },
     Flag {
         commands: "store",
@@ -379,7 +384,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "store.http",
         arity: One(text),
-        help: "HTTP listen address: metrics, health",
+        help: "Listen address for metrics and health checks",
     },
     Flag {
         commands: "store",
@@ -387,7 +392,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "store.data",
         arity: One(path),
-        help: "The folder of its data; default: ./kvatlas-data",
+        help: "The data directory. Default: ./kvatlas-data",
     },
 ];
 

@@ -19,7 +19,7 @@ pub(crate) struct StoreArgs {
 /// Where the store is asked, and how.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AdminArgs {
-    /// A node of the store. It may be any: the leader is found through it.
+    /// The address of any store node. The command finds the leader through it.
     #[arg(long, env = "KVATLAS_STORE", value_name = "HOST:PORT")]
     pub(crate) at: Vec<String>,
     /// Only store.tls and store.addresses of it are read.
@@ -32,18 +32,18 @@ pub(crate) struct AdminArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreAction {
-    /// Make a new store of nodes that have no data. Once, and never again.
+    /// Create a new store from running nodes that have no data. Run this only once.
     Init {
         #[command(flatten)]
         admin: AdminArgs,
-        /// A node of the first cluster; default: only the one that is asked. May be
-        /// repeated.
+        /// An initial node of the store. May be repeated. Default: only the node that --at names.
         #[arg(long, value_name = "ID=HOST:PORT", value_parser = node)]
         node: Vec<(u64, String)>,
     },
-    /// Add a running node without data as a learner: it gets everything, and has
-    /// no vote yet. A node that store.peers of all nodes name needs this only after
-    /// it was removed.
+    /// Add a running node without data as a learner (a non-voting member).
+    ///
+    /// A node that all nodes list in store.peers joins automatically, unless it was removed
+    /// earlier.
     Join {
         #[command(flatten)]
         admin: AdminArgs,
@@ -51,40 +51,42 @@ pub(crate) enum StoreAction {
         #[arg(long, value_name = "ID=HOST:PORT", value_parser = node)]
         node: (u64, String),
     },
-    /// Say where a node is reached now. Only needed if no node is where the others
-    /// look for it, and store.peers does not have the new addresses.
+    /// Tell the store a node's new address.
+    ///
+    /// This is needed only if all nodes have changed their addresses and store.peers does not list
+    /// the new ones.
     Update {
         #[command(flatten)]
         admin: AdminArgs,
-        /// The node that has moved. `--at` names another one, which tells the rest.
+        /// The node and its new address. --at must name a different node, which informs the others.
         #[arg(long, value_name = "ID=HOST:PORT", value_parser = node)]
         node: (u64, String),
     },
-    /// Give a learner a vote.
+    /// Promote a learner to a voting member.
     Promote {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number.
+        /// The node ID.
         id: u64,
     },
-    /// Take a node out of the store.
+    /// Remove a node from the store.
     Remove {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number.
+        /// The node ID.
         id: u64,
     },
-    /// Move the leadership to another node.
+    /// Transfer the leadership to another node.
     Transfer {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number; default: the voter with the longest log.
+        /// The ID of the new leader. Default: the voting member with the longest log.
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: Option<u64>,
     },
-    /// Read a backup to its end, and say what it holds. Writes nothing.
+    /// Verify a backup and summarize its contents, without writing anything.
     Verify {
-        /// The folder with the backup. Of several, the newest is read.
+        /// The directory with the backup. If it has several backups, the newest is verified.
         #[arg(value_name = "DIR")]
         backup: PathBuf,
         /// Only store.blocks of it is read.
@@ -94,11 +96,13 @@ pub(crate) enum StoreAction {
         #[arg(long)]
         json: bool,
     },
-    /// Make a new store of one node, in an empty folder, from what is there: one node when a
-    /// majority is lost for good, a standalone, or a backup.
+    /// Create a one-node store from a backup, a surviving node or an embedded store.
+    ///
+    /// Recover from a surviving node only if a majority of the nodes is permanently lost. --data
+    /// names the new data directory, which must be empty.
     Recover {
-        /// The folder of the node that is left, of the standalone or of the backup. It stays as
-        /// it is.
+        /// The directory of the backup, the surviving node or the embedded store. It is not
+        /// modified.
         #[arg(long, value_name = "DIR")]
         from: PathBuf,
         /// The node's settings, as it is started with; --data is the new folder.
@@ -108,7 +112,7 @@ pub(crate) enum StoreAction {
         #[arg(long)]
         json: bool,
     },
-    /// Say who leads, and where every node stands.
+    /// Show the leader and the state of every node.
     Status {
         #[command(flatten)]
         admin: AdminArgs,
