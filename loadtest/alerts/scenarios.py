@@ -69,7 +69,7 @@ def failing_requests(fleet: Fleet) -> None:
 def dead_peer(fleet: Fleet) -> None:
     peer = fleet.start_gateway("peer", "--set", "cluster=ohio", "--region", "us")
     fleet.start("--peer", f"ohio=http://{peer.clients_address}")
-    fleet.expect_panel("Ranks of peers that take requests", 2)
+    fleet.expect_panel("Available ranks in peer clusters", 2)
 
     peer.process.kill()
     fleet.expect_alerts("KVAtlasPeerDown")

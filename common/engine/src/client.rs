@@ -74,14 +74,14 @@ pub enum CallError {
     Address,
     #[error("no connection to the engine")]
     Connect(#[source] io::Error),
-    #[error("no complete answer within {after:?}")]
+    #[error("no complete response within {after:?}")]
     TimedOut { after: Duration },
     /// The response is not HTTP, or ended within its head.
-    #[error("the answer is not HTTP/1.1")]
+    #[error("the response is not HTTP/1.1")]
     Head(#[source] hyper::Error),
-    #[error("the answer broke off")]
+    #[error("the response broke off")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("the answer is longer than {limit_bytes} bytes")]
+    #[error("the response is longer than {limit_bytes} bytes")]
     TooLong { limit_bytes: usize },
 }
 

@@ -194,7 +194,7 @@ impl Name {
             Ok(Ok(found)) => found.collect(),
             Ok(Err(error)) => {
                 if !self.is_failing {
-                    tracing::warn!(scorer = name, %error, "the name leads nowhere");
+                    tracing::warn!(scorer = name, %error, "the name resolves to no address");
                 }
                 Vec::new()
             }

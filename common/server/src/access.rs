@@ -83,8 +83,9 @@ pub enum ClientFileError {
     },
     /// The message omits the line's text, which may contain a token.
     #[error(
-        "{path:?}, line {line}: expected `RIGHT token NAME TOKEN`, `RIGHT certificate NAME` or \
-         `RIGHT service-account NAMESPACE/NAME`, where RIGHT is ask, write or administer"
+        "{path:?}, line {line}: expected `PERMISSION token NAME TOKEN`, `PERMISSION certificate \
+         NAME` or `PERMISSION service-account NAMESPACE/NAME`, where PERMISSION is ask, write or \
+         administer"
     )]
     Line { path: PathBuf, line: usize },
 }
@@ -100,7 +101,7 @@ pub enum Denied {
     #[error("Kubernetes cannot review the token at the moment: try again")]
     Unreviewed,
     #[error(
-        "{name} has the right to {}, this needs the right to {}: see access.clients",
+        "{name} has the `{}` permission, but this call needs `{}`: see access.clients",
         .has.as_str(), .needed.as_str()
     )]
     Right {
@@ -269,8 +270,8 @@ fn unreadable(file: &Path, error: &ClientFileError) -> Diagnosis {
         subject: format!("access.clients {}{line}", file.display()),
         seen: with_causes(error),
         expected: "a list of clients that can be read".to_owned(),
-        advice: "repair the file; it is read again by itself. Until then the clients from before \
-                 keep their rights"
+        advice: "fix the file; it is reloaded automatically. Until then the previous clients keep \
+                 their permissions"
             .to_owned(),
     }
 }

@@ -47,7 +47,8 @@ static UNREGISTERED: AtomicUsize = AtomicUsize::new(0);
 pub(crate) fn register(registry: &mut Registry) {
     registry.register(
         "kvatlas_process_findings",
-        "What kvatlas doctor finds: in the cluster if the process has a scorer, else in its own part",
+        "Findings of kvatlas doctor: of the whole cluster if this process has a scorer, otherwise \
+         of this process",
         COUNT.clone(),
     );
 }

@@ -177,7 +177,10 @@ pub fn cancel_on_signal(token: CancellationToken) -> io::Result<()> {
 
     tokio::spawn(async move {
         let first = next_signal(&mut terminate, &mut interrupt).await;
-        tracing::info!(signal = first, "draining; once more to end at once");
+        tracing::info!(
+            signal = first,
+            "draining; send the signal again to exit immediately"
+        );
         token.cancel();
 
         let second = next_signal(&mut terminate, &mut interrupt).await;

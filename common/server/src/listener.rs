@@ -110,7 +110,7 @@ impl Listener {
                     let connection = listener.open(tcp, permit, rules.clone());
                     return Some((Ok(connection), (listener, rules)));
                 }
-                tracing::debug!("a connection was closed: as many as allowed are in use");
+                tracing::debug!("a connection was closed: the connection limit is reached");
             }
         })
     }

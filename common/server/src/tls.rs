@@ -225,8 +225,8 @@ impl WatchedFiles {
             subject: format!("new files of certificate {certificate}"),
             seen: with_causes(error),
             expected: "a certificate and its key in PEM form".to_owned(),
-            advice: "repair the file; it is read again by itself. Until then the certificate \
-                     from before is in use"
+            advice: "fix the file; it is reloaded automatically. Until then the previous \
+                     certificate is in use"
                 .to_owned(),
         }
     }

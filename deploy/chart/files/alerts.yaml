@@ -5,11 +5,11 @@
 - alert: KVAtlasPodDown
   expr: up{OURS} == 0
   for: 5m
-  summary: A pod does not answer Prometheus. See its log and events, and networkPolicy.operators.
+  summary: Prometheus cannot scrape a pod. See its log and events, and networkPolicy.operators.
 - alert: KVAtlasNoEndpoints
   expr: min by (name) (inference_pool_ready_pods{OURS}) == 0
   for: 2m
-  summary: A picker has no engine that is up, so its requests fail unless a peer takes them. `kvatlas pool` says why.
+  summary: A picker has no engine that is up, so its requests fail unless a peer cluster takes them. `kvatlas pool` says why.
 - alert: KVAtlasEnginesDown
   expr: max(sum without (state) (kvatlas_epp_engines{OURS,state=~"failing|stalled|silent"})) > 0
   for: 5m
@@ -27,14 +27,14 @@
 - alert: KVAtlasPeerDown
   expr: min by (peer) (kvatlas_epp_peer_ranks{OURS}) == 0
   for: 5m
-  summary: A peer does not answer a picker, or has no engine. `kvatlas doctor` says which, and what to do.
+  summary: A peer cluster is unreachable from a picker, or has no engine. `kvatlas doctor` says which, and what to do.
 - alert: KVAtlasRequestsWait
   expr: max(kvatlas_epp_queue_requests{OURS}) > 0
   for: 10m
-  summary: Requests keep waiting in the queue of flow control. Add engines, or see whether a tenant is at its limit.
+  summary: Requests keep waiting in the flow control queue. Add engines, or see whether a tenant is at its limit.
 - alert: KVAtlasQueueRefuses
   expr: sum(increase(kvatlas_epp_queued_total{OURS,outcome=~"full|expired"}[5m])) > 0
-  summary: Requests are refused because the queue is full or they waited too long. Add engines, or raise the limits of epp.flow_control.
+  summary: Requests are rejected because the queue is full or they waited too long. Add engines, or raise the limits of epp.flow_control.
 - alert: KVAtlasRoutedByLoad
   expr: >-
     max(sum without (mode) (rate(kvatlas_epp_decisions_total{OURS,mode=~"load|fallback"}[10m]))
@@ -47,19 +47,19 @@
   summary: The pool cannot be read. New engines get no requests.
 - alert: KVAtlasEventsLost
   expr: sum(increase(kvatlas_ingest_gaps_total{OURS,kind="lost"}[10m])) > 0
-  summary: Events of an engine are lost. Give engines a replay_endpoint, and set modelServers.replayPort.
+  summary: KV events of an engine were lost. Give engines a replay_endpoint, and set modelServers.replayPort.
 - alert: KVAtlasScorerWithoutStore
   expr: min(kvatlas_scorer_live{OURS}) == 0
   for: 2m
-  summary: A scorer does not hear its store, and answers from an older index.
+  summary: A scorer has lost contact with its store, and is using a stale index.
 - alert: KVAtlasIndexFull
   expr: max(increase(kvatlas_scorer_index_overflowed_total{OURS}[10m])) > 0
   summary: The index has reached scorer.index_memory. Raise the memory limit.
 - alert: KVAtlasStoreNodeNotReady
   expr: min(kvatlas_store_raft_ready{OURS}) == 0
   for: 5m
-  summary: A node of the store does not serve readers. `kvatlas store status` says why.
+  summary: A store node is not ready to serve scorers. `kvatlas store status` says why.
 - alert: KVAtlasFinding
   expr: max(kvatlas_process_findings{OURS}) > 0
   for: 5m
-  summary: The cluster has a finding. The page, or `kvatlas doctor` in any pod, says which and what to do.
+  summary: KVAtlas has found a problem. The dashboard, or `kvatlas doctor` in any pod, describes it and suggests a fix.

@@ -1,35 +1,35 @@
 # OURS becomes the labels of this release's Services.
-- title: Requests routed, by how it was decided
+- title: Requests routed, by routing mode
   unit: reqps
   expr: sum by (mode) (rate(kvatlas_epp_decisions_total{OURS}[$__rate_interval]))
   legend: "{{mode}}"
-- title: Share of prompts that is cached
+- title: Cached fraction of prompts
   unit: percentunit
   expr: >-
     sum(rate(kvatlas_scorer_matched_ratio_sum{OURS}[$__rate_interval]))
     / sum(rate(kvatlas_scorer_matched_ratio_count{OURS}[$__rate_interval]))
   legend: best endpoint
-- title: Reasons against a decision by tokens
+- title: Routing fallbacks, by reason
   unit: reqps
   expr: sum by (reason) (rate(kvatlas_epp_fallbacks_total{OURS}[$__rate_interval])) > 0
   legend: "{{reason}}"
-- title: Time of a decision, 99 of 100
+- title: Routing decision latency, P99
   unit: s
   expr: histogram_quantile(0.99, sum by (le) (rate(kvatlas_epp_decision_seconds_bucket{OURS}[$__rate_interval])))
   legend: decision
-- title: Time to the first token, 95 of 100
+- title: Time to first token (TTFT), P95
   unit: s
   expr: histogram_quantile(0.95, sum by (le, model) (rate(kvatlas_epp_time_to_first_token_seconds_bucket{OURS}[$__rate_interval])))
   legend: "{{model}}"
-- title: Tokens of prompts
+- title: Prompt tokens per second
   unit: short
   expr: sum by (model) (rate(kvatlas_epp_prompt_tokens_total{OURS}[$__rate_interval])) > 0
   legend: "{{model}}"
-- title: Tokens of answers
+- title: Completion tokens per second
   unit: short
   expr: sum by (model) (rate(kvatlas_epp_completion_tokens_total{OURS}[$__rate_interval])) > 0
   legend: "{{model}}"
-- title: Waiting requests of an engine
+- title: Waiting requests per engine
   unit: short
   expr: max(kvatlas_epp_average_queue_size{OURS})
   legend: mean of the pool
@@ -59,11 +59,11 @@
   unit: reqps
   expr: sum by (outcome) (rate(kvatlas_epp_queued_total{OURS}[$__rate_interval]))
   legend: "{{outcome}}"
-- title: Ranks of peers that take requests
+- title: Available ranks in peer clusters
   unit: short
   expr: min by (peer) (kvatlas_epp_peer_ranks{OURS})
   legend: "{{peer}}"
-- title: Requests sent to peers
+- title: Requests sent to peer clusters
   unit: reqps
   expr: sum by (peer) (rate(kvatlas_epp_peer_requests_total{OURS}[$__rate_interval]))
   legend: "{{peer}}"
@@ -71,15 +71,15 @@
   unit: short
   expr: sum by (pod) (kvatlas_epp_requests_in_flight{OURS})
   legend: "{{pod}}"
-- title: Events of engines
+- title: KV events
   unit: ops
   expr: sum by (kind) (rate(kvatlas_ingest_events_total{OURS}[$__rate_interval]))
   legend: "{{kind}}"
-- title: Missing events
+- title: Gaps in KV events
   unit: short
   expr: sum by (kind) (increase(kvatlas_ingest_gaps_total{OURS}[$__rate_interval]))
   legend: "{{kind}}"
-- title: Time until the store has a batch, 99 of 100
+- title: Store write latency, P99
   unit: s
   expr: histogram_quantile(0.99, sum by (le) (rate(kvatlas_ingest_append_seconds_bucket{OURS}[$__rate_interval])))
   legend: append
@@ -87,11 +87,11 @@
   unit: short
   expr: max(kvatlas_scorer_blocks{OURS})
   legend: blocks
-- title: Memory of the index
+- title: Index memory
   unit: bytes
   expr: sum by (pod) (kvatlas_scorer_index_bytes{OURS})
   legend: "{{pod}}"
-- title: Time since a scorer heard its store
+- title: Time since a scorer's last contact with its store
   unit: s
   expr: max by (pod) (kvatlas_scorer_age_seconds{OURS})
   legend: "{{pod}}"

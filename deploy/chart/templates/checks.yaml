@@ -33,7 +33,7 @@
 {{- $_ := set $pools .name .port }}
 {{- end }}
 {{- if and (not $gateway) (or (.Values.gateway).tlsSecret ((.Values.gateway).keysSecret).name) }}
-{{- fail "gateway.tlsSecret and gateway.keysSecret need frontEnd=gateway; a picker's clients are the business of the gateway that asks it" }}
+{{- fail "gateway.tlsSecret and gateway.keysSecret need frontEnd=gateway; with frontEnd=picker, configure TLS and API keys in your own gateway" }}
 {{- end }}
 {{- if and (.Values.gateway).disaggregatedPrefill (not $gateway) }}
 {{- fail "gateway.disaggregatedPrefill needs frontEnd=gateway; behind another gateway, run llm-d's sidecar in the decode pods (docs/install.md#prefill-and-decode-pools)" }}
@@ -45,7 +45,7 @@
 {{- fail "set fleet.cluster to this cluster's name; its entry in fleet.peers is then skipped" }}
 {{- end }}
 {{- if and .Values.access.serviceAccounts (not .Values.access.enabled) }}
-{{- fail "access.serviceAccounts needs access.enabled; without it everybody has all rights" }}
+{{- fail "access.serviceAccounts needs access.enabled; without it every caller has all permissions" }}
 {{- end }}
 
 {{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}

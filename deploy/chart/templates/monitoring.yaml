@@ -40,7 +40,7 @@ spec:
       expr: {{ printf "absent(up{namespace=%q,service=%q} == 1)" $.Release.Namespace $service | toJson }}
       for: 1m
       labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
-      annotations: {summary: No pod of {{ $service }} answers Prometheus.}
+      annotations: {summary: Prometheus cannot scrape any pod of {{ $service }}.}
     {{- end }}
     {{- range .Files.Get "files/alerts.yaml" | fromYamlArray }}
     - alert: {{ .alert }}

@@ -59,7 +59,8 @@ impl Expiry {
                 Ok(true) => monitor.forget(publisher).await,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(%publisher, %error, "gone, but it could not be forgotten; tried again later");
+                    tracing::warn!(%publisher, %error, "a disconnected engine could not be \
+                                                        removed from the index; retrying later");
                 }
             }
         }
@@ -146,7 +147,7 @@ impl Expiry {
         };
         let commands = vec![removal];
         store.append(&Batch { commands }).await?;
-        tracing::info!(%publisher, "no connection for too long: forgotten");
+        tracing::info!(%publisher, "disconnected for longer than ingest.forget_after: removed from the index");
         Ok(true)
     }
 }

@@ -68,8 +68,8 @@ impl IngestMetrics {
         let metrics = Self {
             received: add(to, "received", "Live messages read from sockets"),
             received_bytes: add_bytes(to, "received", "Payload of live messages read from sockets"),
-            messages: add_by_kind(to, "messages", "Messages by what became of them"),
-            events: add_by_kind(to, "events", "Engine events by kind or fate"),
+            messages: add_by_kind(to, "messages", "KV event messages, by outcome"),
+            events: add_by_kind(to, "events", "KV events, by kind or outcome"),
             decode_errors: add_by_kind(
                 to,
                 "decode_errors",
@@ -80,11 +80,19 @@ impl IngestMetrics {
                 "unknown_fields",
                 "Fields of events that this version does not know",
             ),
-            gaps: add_by_kind(to, "gaps", "Missing messages: found, or given up"),
-            restarts: add_by_kind(to, "restarts", "Engine restarts by who noticed"),
+            gaps: add_by_kind(
+                to,
+                "gaps",
+                "Gaps in message sequences, detected or given up as lost",
+            ),
+            restarts: add_by_kind(to, "restarts", "Engine restarts, by how they were detected"),
             replays: add_by_kind(to, "replays", "Replays by result"),
-            replay_messages: add(to, "replay_messages", "Messages that replays brought"),
-            hash_checks: add_by_kind(to, "hash_checks", "Blocks by hash check"),
+            replay_messages: add(to, "replay_messages", "Messages recovered through replay"),
+            hash_checks: add_by_kind(
+                to,
+                "hash_checks",
+                "Blocks, by the result of their hash check",
+            ),
             findings: add_by_kind(to, "findings", "Findings by kind, repetitions not counted"),
             connections: add(to, "connections", "Open connections to engines"),
             connection_errors: add_by_kind(
@@ -92,12 +100,8 @@ impl IngestMetrics {
                 "connection_errors",
                 "Connections that failed or were cut off, by cause",
             ),
-            queue_messages: add(
-                to,
-                "queue_messages",
-                "Messages between sockets and sequencers",
-            ),
-            queue_bytes: add_bytes(to, "queue", "Payload between sockets and sequencers"),
+            queue_messages: add(to, "queue_messages", "Messages in the ingest queue"),
+            queue_bytes: add_bytes(to, "queue", "Payload in the ingest queue"),
             queue_waits: add(
                 to,
                 "queue_waits",
@@ -114,7 +118,7 @@ impl IngestMetrics {
                 "Messages held back while replays run (estimate)",
             ),
             publishers: add(to, "publishers", "Publishers known"),
-            replaying: add(to, "replaying", "Replays wanted or under way"),
+            replaying: add(to, "replaying", "Replays pending or in progress"),
             appends: add_by_kind(to, "appends", "Appends by result"),
             append_seconds: {
                 let help = "Time until the store acknowledged a batch";

@@ -397,7 +397,7 @@ impl Publishers {
                 stream.publisher
             ),
             expected: format!("at most {limit} publishers{whose}"),
-            advice: "raise ingest.publishers, or keep strangers off the port".to_owned(),
+            advice: "raise ingest.publishers, or restrict access to the port".to_owned(),
         };
         let findings = &self.context.findings;
         findings.add(FindingKind::Refused, &full.subject, describe);

@@ -89,9 +89,9 @@ enum ReplayError {
     Connection(#[from] ZmtpError),
     #[error("no connection within {0:?}")]
     Connect(Duration),
-    #[error("no answer within {0:?}, or too slow a one")]
+    #[error("no response within {0:?}, or the response is too slow")]
     Silence(Duration),
-    #[error("answer is not a replay")]
+    #[error("response is not a replay")]
     Frame(#[from] FrameError),
     #[error("message {seen} came after {last}; those between were dropped on the way")]
     Hole { last: u64, seen: u64 },

@@ -125,7 +125,7 @@ fn lost_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> 
         seen += &format!("; {}: {reason}", subject(member));
     }
 
-    let mut advice = "start the nodes that are away".to_owned();
+    let mut advice = "start the nodes that are down".to_owned();
     let with_longest_log = status
         .nodes
         .iter()
@@ -133,8 +133,9 @@ fn lost_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> 
         .max_by_key(|node| node.last_log);
     if let Some(node) = with_longest_log {
         advice += &format!(
-            ". Only if they are lost for good, stop node {id} and go on from its folder: kvatlas \
-             store recover --from FOLDER --data NEW_FOLDER --node-id {id} --advertise {}",
+            ". Only if they are lost for good, stop node {id} and recover from its data \
+             directory: kvatlas store recover --from DIR --data NEW_DIR --node-id {id} \
+             --advertise {}",
             node.address,
             id = node.node_id
         );

@@ -418,7 +418,7 @@ fn read_reply(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
         }),
         "stale" => read_stale(answer).map(AppendReply::Stale),
         _ => Err(LinkError::Malformed {
-            what: "the answer to an append",
+            what: "the response to an append",
         }),
     }
 }

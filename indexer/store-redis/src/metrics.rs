@@ -83,12 +83,12 @@ impl RedisMetrics {
         );
         registry.register(
             "append_errors",
-            "Appends that were refused or not known to be committed",
+            "Appends that were rejected or not known to be committed",
             self.append_errors.clone(),
         );
         registry.register(
             "append_conflicts",
-            "Groups judged again because another writer was faster",
+            "Commits retried after a conflict with another writer",
             self.conflicts.clone(),
         );
         registry.register(
@@ -126,7 +126,7 @@ impl RedisMetrics {
         );
         registry.register(
             "revision",
-            "Where the follower stands",
+            "Store revision that this process has read",
             self.revision.clone(),
         );
         registry.register_with_unit(

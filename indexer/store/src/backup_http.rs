@@ -67,9 +67,9 @@ pub async fn copy_index(predecessor: &ProcessClient, directory: &Path) -> Option
         Err(DownloadError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::warn!(
                 %error,
-                "store.copy_from refuses its index, so this process starts with none; give it a \
-                 token that may take backups (access.token_file), and do not start the other one \
-                 with --private"
+                "store.copy_from denies access to its index, so this process starts with none; \
+                 give it a token that may take backups (access.token_file), and do not start the \
+                 other one with --private"
             );
         }
         Err(error) => {
@@ -86,7 +86,7 @@ enum DownloadError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Silent(#[from] Elapsed),
-    #[error("the answer names no file")]
+    #[error("the response names no file")]
     NoFileName,
     #[error("{}", .0.display())]
     Directory(PathBuf, #[source] io::Error),

@@ -9,7 +9,7 @@ use crate::{CandidateError, Failure, FailureKind, limits};
 pub enum InvalidQuery {
     #[error("request_id has {0} bytes; at most {max} are allowed", max = limits::REQUEST_ID_BYTES)]
     RequestIdTooLong(usize),
-    #[error("request_id is empty; on a stream it is needed to tell the answers apart")]
+    #[error("request_id is empty; on a stream it is needed to tell the responses apart")]
     RequestIdMissing,
     #[error("model is empty; name the model, an alias of it, or a LoRA adapter")]
     ModelMissing,

@@ -230,15 +230,15 @@ impl Drop for Reservation<'_> {
 }
 
 fn full() -> Refused {
-    let message = "the engines' caches are full of other conversations, and this request cannot wait \
-                   here: try again, and its time so far will count";
+    let message = "the engines' caches are full of other conversations, and this request cannot \
+                   wait here: try again; the time already waited counts toward admission";
     Refused::new(RefusedKind::Saturated, message)
 }
 
 fn expired(limit: Duration) -> Refused {
     let message = format!(
-        "the engines' caches had no room for another conversation for {limit:?}: try again, and \
-         this time will count"
+        "the engines' caches had no room for another conversation for {limit:?}: try again; the \
+         time already waited counts toward admission"
     );
     Refused::new(RefusedKind::Saturated, message)
 }

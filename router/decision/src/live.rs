@@ -258,7 +258,7 @@ impl NewsTask {
         let Some(news) = PickerNews::decoded(news.content) else {
             tracing::debug!(
                 picker = origin.picker,
-                "another picker's news cannot be decoded"
+                "another picker's update cannot be decoded"
             );
             return;
         };

@@ -54,26 +54,26 @@ impl Default for DecisionStats {
         Self {
             modes: all.declare_each(
                 "kvatlas_epp_decisions",
-                "Requests routed, by how it was decided",
+                "Requests routed, by routing mode",
                 ("mode", Mode::ALL.map(Mode::as_str)),
             ),
             fallbacks: all.declare_each(
                 "kvatlas_epp_fallbacks",
-                "Requests whose tokens could not be scored whole, by why",
+                "Requests whose prompt could not be fully matched by tokens, by reason",
                 ("reason", FallbackReason::ALL.map(FallbackReason::as_str)),
             ),
             reasons: all.declare_each(
                 "kvatlas_epp_picks",
-                "Requests routed, by why the endpoint came first",
+                "Requests routed, by the reason for the choice",
                 ("reason", PickReason::ALL.map(PickReason::as_str)),
             ),
             in_flight: all.declare(
                 "kvatlas_epp_requests_in_flight",
-                "Requests routed and not over",
+                "Routed requests in flight",
             ),
             responses: all.declare_each(
                 "kvatlas_epp_responses",
-                "Requests of all front ends that were refused or have ended, by status",
+                "Requests of all front ends that were rejected or have ended, by status",
                 ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"]),
             ),
 
@@ -83,7 +83,7 @@ impl Default for DecisionStats {
             ),
             block_size_differs: all.declare(
                 "kvatlas_epp_block_size_differs",
-                "Answers in which an engine's block size differs from the policy's",
+                "Responses in which an engine's block size differs from the policy's",
             ),
             not_recorded: all.declare(
                 "kvatlas_epp_routes_unknown",
@@ -92,30 +92,32 @@ impl Default for DecisionStats {
 
             decision: all.declare_as(
                 "kvatlas_epp_decision_seconds",
-                "From the whole request to the decision",
+                "Time from the end of the request body to the routing decision",
                 seconds_histogram(),
             ),
             scoring: all.declare_as(
                 "kvatlas_epp_scorer_seconds",
-                "Of that, the wait for scorers that answered",
+                "Time spent waiting for a scorer that responded",
                 seconds_histogram(),
             ),
 
             prefills: all.declare(
                 "kvatlas_epp_prefills",
-                "Requests whose prompt another endpoint computes than the one that answers",
+                "Requests routed with disaggregated prefill",
             ),
             fetches: all.declare(
                 "kvatlas_epp_fetches",
-                "Requests that were given a source for their prefix",
+                "Requests that were given a P2P source for their prefix",
             ),
             predicted_fetched_tokens: all.declare(
                 "kvatlas_epp_predicted_fetched_tokens",
-                "Tokens that they were to fetch, where the engine said how much it reused",
+                "Tokens predicted to be fetched from P2P sources, for requests with reported \
+                 cached tokens",
             ),
             fetched_tokens: all.declare(
                 "kvatlas_epp_fetched_tokens",
-                "Cached tokens that those engines reported beyond what they held",
+                "Tokens fetched from P2P sources: reported cached tokens beyond those that the \
+                 engine held",
             ),
 
             predictions: PredictionStats::new(&mut all),

@@ -179,7 +179,7 @@ impl FileFollower {
             files,
             kept,
         } = loaded;
-        tracing::info!(pool = %resolved.pool, "manifests changed and are taken");
+        tracing::info!(pool = %resolved.pool, "manifests changed and were applied");
         if kept > 0 {
             tracing::warn!(
                 files = kept,
@@ -209,7 +209,7 @@ impl FileFollower {
 
     fn refuse(&mut self, mistakes: ManifestMistakes) {
         for mistake in mistakes.listed() {
-            tracing::warn!(%mistake, "manifests changed and are not taken; the last good ones stay");
+            tracing::warn!(%mistake, "manifests changed and were rejected; the last valid ones stay in use");
         }
 
         self.resolved = None;

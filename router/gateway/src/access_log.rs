@@ -50,13 +50,10 @@ impl Default for GatewayStats {
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
-            open: all.declare(
-                "kvatlas_gateway_requests_open",
-                "Requests that are not over",
-            ),
+            open: all.declare("kvatlas_gateway_requests_open", "Requests in flight"),
             answers: all.declare_each(
                 "kvatlas_gateway_answers",
-                "Answers, by status",
+                "Responses, by status",
                 ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"]),
             ),
             clients_left: all.declare(
@@ -65,16 +62,16 @@ impl Default for GatewayStats {
             ),
             broken_off: all.declare(
                 "kvatlas_gateway_broken_off",
-                "Answers that an engine broke off, or ended with silence",
+                "Responses that an engine broke off, or ended with silence",
             ),
             sent_elsewhere: all.declare(
                 "kvatlas_gateway_sent_elsewhere",
-                "Attempts at another engine because one refused, failed or was busy",
+                "Retries at another engine because the first was unreachable, failed or was busy",
             ),
             not_transferred: all.declare(
                 "kvatlas_gateway_not_transferred",
-                "Requests that went without the prefill engine or the source that was picked for \
-                 them",
+                "Requests that went without the prefill engine or the P2P source that was picked \
+                 for them",
             ),
             registry: all.into(),
         }

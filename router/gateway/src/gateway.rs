@@ -356,8 +356,8 @@ fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
 
 fn not_open(path: &str) -> Refused {
     let message = format!(
-        "this gateway does not pass {path:.100} on: it is no path of the API, which begins with \
-         /v1, or administration, which `gateway.administration` opens"
+        "this gateway does not forward {path:.100}: API paths begin with /v1, and administration \
+         routes need `gateway.administration`"
     );
     Refused::new(RefusedKind::Forbidden, message)
 }

@@ -20,27 +20,27 @@ struct KeyMetric {
 const KEY_METRICS: [KeyMetric; 5] = [
     KeyMetric {
         name: "kvatlas_gateway_key_requests",
-        help: "Requests, by the name of their key.",
+        help: "Requests, by API key name.",
         counter: |stats| &stats.requests,
     },
     KeyMetric {
         name: "kvatlas_gateway_key_errors",
-        help: "Answers with a status from 400 on, by key.",
+        help: "Responses with status 400 or higher, by API key name.",
         counter: |stats| &stats.errors,
     },
     KeyMetric {
         name: "kvatlas_gateway_key_prompt_tokens",
-        help: "Prompt tokens in answers' usage, by key.",
+        help: "Prompt tokens that responses report, by API key name.",
         counter: |stats| &stats.prompt_tokens,
     },
     KeyMetric {
         name: "kvatlas_gateway_key_cached_tokens",
-        help: "Those of them that came from a cache.",
+        help: "Cached prompt tokens that responses report, by API key name.",
         counter: |stats| &stats.cached_tokens,
     },
     KeyMetric {
         name: "kvatlas_gateway_key_completion_tokens",
-        help: "Completion tokens in answers' usage, by key.",
+        help: "Completion tokens that responses report, by API key name.",
         counter: |stats| &stats.completion_tokens,
     },
 ];

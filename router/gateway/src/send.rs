@@ -353,7 +353,7 @@ fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
         }
         Err(error) => {
             let cause = std::error::Error::source(error).map(tracing::field::display);
-            tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no answer");
+            tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no response");
         }
         Ok((_, status @ 500..)) if side == Side::Helper => {
             tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status, "the prefill engine has failed");
@@ -375,7 +375,7 @@ fn refused(refusal: Refusal) -> Refused {
     match refusal {
         Refusal::NoneReached => Refused::new(RefusedKind::NoEndpoint, "no engine can be reached"),
         Refusal::NoAnswer => {
-            let message = "the engine ended the request without an answer";
+            let message = "the engine ended the request without a response";
             Refused::new(RefusedKind::EngineFailed, message)
         }
         Refusal::Silent(limit) => {
@@ -385,8 +385,9 @@ fn refused(refusal: Refusal) -> Refused {
         }
         Refusal::NoPrefill => no_prefill(),
         Refusal::PeerRefusesKey => {
-            let message = "the cluster that has this model refuses the gateway's key, and yours is not \
-                           at fault: `kvatlas doctor` tells the operator which key to renew";
+            let message = "the cluster that has this model rejects the gateway's API key, and \
+                           yours is not at fault: `kvatlas doctor` tells the operator which key \
+                           to renew";
             Refused::new(RefusedKind::EngineFailed, message)
         }
     }

@@ -103,7 +103,7 @@ pub async fn serve_connections<Accepted, Connection>(
     let drain_timeout = server.gateway.settings.drain_timeout;
     if timeout(drain_timeout, finished).await.is_err() {
         let open = connections.len() + upgraded.len();
-        tracing::warn!(open, after = ?drain_timeout, "answers are cut off");
+        tracing::warn!(open, after = ?drain_timeout, "responses are cut off");
     }
 }
 

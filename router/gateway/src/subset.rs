@@ -131,7 +131,7 @@ impl Gateway {
         names.extend(models_beside_json(request).await);
         if let Some(name) = names.iter().find(|name| !allowed.has(name)) {
             let message = format!(
-                "this key may not use the model `{}`: GET /v1/models lists those that it may",
+                "this API key may not use the model `{}`: GET /v1/models lists those that it may",
                 truncated(name)
             );
             return Err(Refused::new(RefusedKind::Forbidden, message));
@@ -177,7 +177,7 @@ impl Gateway {
             Some(model) if self.engines.away(model).is_some() => model_away(model),
             Some(model) => unknown_model(model),
             None => {
-                let message = "this key may use only some models: name one";
+                let message = "this API key may use only some models: name one";
                 Refused::new(RefusedKind::Forbidden, message)
             }
         }

@@ -67,7 +67,7 @@ pub enum ScrapeMistake {
     Timeout,
     #[error(
         "stale_after ({stale_after:?}) is not above interval + timeout ({interval:?} + \
-         {timeout:?}): every slow answer would make its endpoint's load unknown"
+         {timeout:?}): every slow response would make its endpoint's load unknown"
     )]
     StaleBeforeNext {
         stale_after: Duration,

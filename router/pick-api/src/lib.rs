@@ -131,8 +131,8 @@ impl Picks {
         let advice = match strangers {
             UnknownCandidates::Add => "name engines as ip:port, host:port or by their URL",
             _ if self.takes_candidates => {
-                "only callers with the right to write add engines: see access.clients, or without \
-                 it epp.operator_networks"
+                "only callers with the `write` permission add engines: see access.clients, or \
+                 without it epp.operator_networks"
             }
             _ => "GET /v1/pool lists its engines, and with `--endpoint candidates` it takes others",
         };

@@ -98,7 +98,7 @@ impl PickService {
     fn pick_permit(&self) -> Result<SemaphorePermit<'_>, Failure> {
         self.grpc_picks.try_acquire().map_err(|_| {
             let message = format!(
-                "{} picks wait for their answers: try again",
+                "{} picks wait for their responses: try again",
                 Self::CALLS_MAX
             );
             Failure::new(FailureKind::Busy, message)

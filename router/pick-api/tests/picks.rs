@@ -285,7 +285,7 @@ async fn only_writers_bring_engines_and_unnamed_ones_leave() {
         (refused.kind, pooled()),
         (FailureKind::FailedPrecondition, 0)
     );
-    assert!(refused.message.contains("right to write"), "{refused}");
+    assert!(refused.message.contains("`write` permission"), "{refused}");
     assert_eq!(world.pick(among(&ENGINES)).await.endpoints.len(), 3);
     assert_eq!(pooled(), 4);
     for _ in 0..2 {

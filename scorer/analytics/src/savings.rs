@@ -43,11 +43,13 @@ const LISTED_MAX: usize = 5;
 /// With fewer requests, a few conversations decide every share.
 const REQUESTS_MIN: u64 = 30;
 
-const TOO_FEW_REQUESTS: &str = "These are too few requests to plan by.";
+const TOO_FEW_REQUESTS: &str = "These are too few requests to draw conclusions from.";
 const HITS_ARE_ESTIMATED: &str = "The estimate assumes that an engine keeps every prompt, so the \
-    true hit rate may be far lower. vLLM reports hits with --enable-prompt-tokens-details, and \
-    SGLang with --enable-cache-report, for requests with one answer. Ollama reports none, and \
-    keeps only OLLAMA_NUM_PARALLEL prompts.";
+                                  true hit rate may be far lower. vLLM reports hits with \
+                                  --enable-prompt-tokens-details, and SGLang with \
+                                  --enable-cache-report, for requests with a single completion. \
+                                  Ollama reports none, and keeps only OLLAMA_NUM_PARALLEL \
+                                  prompts.";
 
 const EVENTS_SEE_LESS: &str = "That is less than the requests show, because events compare only \
     confirmed blocks of one size and rendering.";

@@ -106,7 +106,8 @@ pub enum LibraryError {
     #[error("model is being loaded; try again in a moment")]
     Loading,
     #[error(
-        "all {loading} places for models are taken by models being loaded; try again, or raise the capacity"
+        "all {loading} model slots are taken by models being loaded; try again, or raise the \
+         capacity"
     )]
     Busy { loading: usize },
 }
@@ -285,7 +286,7 @@ impl ModelLibrary {
         tracing::info!(model = name, directory = %directory.display(), "loading tokenizer and chat template");
         let model = load_directory(name, &directory, options)?;
         if let Some(reason) = model.chat_error() {
-            tracing::warn!(model = name, %reason, "chats of the model have no tokens here");
+            tracing::warn!(model = name, %reason, "KVAtlas cannot tokenize chats of this model");
         }
 
         Ok(LoadedModel {

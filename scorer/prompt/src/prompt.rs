@@ -47,7 +47,8 @@ pub enum PromptError {
     #[error("the tokenizer of model {model:?} failed: {reason}")]
     Tokenizer { model: String, reason: String },
     #[error(
-        "truncate_prompt_tokens: which tokens are kept depends on those of a picture, a sound or a video, whose number only the engine knows"
+        "truncate_prompt_tokens: which tokens are kept depends on those of an image, audio or \
+         video, whose number only the engine knows"
     )]
     TruncatedMedia,
     #[error(

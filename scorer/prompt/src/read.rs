@@ -133,7 +133,8 @@ pub enum BodyError {
     Conflict { path: String, reason: &'static str },
     #[error(
         "{path}: a part of type {kind:?} takes a number of tokens that only the engine knows; \
-         send the prompt's token ids together with its media items (identifier, offset, length) instead"
+         send the prompt's token ids together with its multimodal items (identifier, offset, \
+         length) instead"
     )]
     MediaNeedsTokens { path: String, kind: String },
     #[error(

@@ -137,7 +137,7 @@ fn a_template_refuses_in_its_own_words() {
     };
     assert_eq!(
         error.to_string(),
-        "the chat template refuses the conversation: roles must alternate"
+        "the chat template rejects the conversation: roles must alternate"
     );
 }
 

@@ -97,7 +97,7 @@ impl KeySampler {
     pub async fn run(&self) {
         loop {
             self.asked.notified().await;
-            tracing::info!("a peer asks for keys: collecting a sample");
+            tracing::info!("a peer cluster asks for block keys: collecting a sample");
 
             let replicas = self.replicas.iter().enumerate();
             let collect = join_all(replicas.map(|(store, replica)| self.collect(store, replica)));

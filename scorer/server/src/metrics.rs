@@ -101,12 +101,12 @@ impl ScorerMetrics {
     pub fn register(&self, registry: &mut Registry, replicas: impl Into<Replicas>) {
         registry.register(
             "kvatlas_scorer_requests",
-            "Queries answered, by way and by result",
+            "Queries answered, by API and result",
             self.requests.clone(),
         );
         registry.register(
             "kvatlas_scorer_request_seconds",
-            "Time from a query's admission to its answer",
+            "Time from a query's admission to its response",
             self.seconds.clone(),
         );
         registry.register(
@@ -126,7 +126,7 @@ impl ScorerMetrics {
         );
         registry.register(
             "kvatlas_scorer_panics",
-            "Questions that ended in a panic, which is a fault of this program",
+            "Queries that ended in a panic, which is a bug in KVAtlas",
             self.panics.clone(),
         );
         self.routes.register(registry);

@@ -92,7 +92,7 @@ enum ReadError {
     Call(#[from] CallError),
     #[error("status {status}: {message:.200}")]
     Refused { status: u16, message: String },
-    #[error("an answer that is no sample")]
+    #[error("a response that is not a sample of block keys")]
     NoSample,
 }
 
@@ -163,12 +163,12 @@ impl Collector for PeerSampleCollector {
         for (name, help, values) in [
             (
                 "kvatlas_scorer_peer_keys",
-                "Keys in the sample of a peer",
+                "Block keys in the sample of a peer cluster",
                 keys,
             ),
             (
                 "kvatlas_scorer_peer_age_seconds",
-                "Since it was last read",
+                "Time since the sample of a peer cluster was last read",
                 ages,
             ),
         ] {

@@ -346,7 +346,7 @@ impl From<Refusal> for RouteError {
                 "the store remembers as many routes as it may, all of other endpoints; lower their \
                  capacity, or remove endpoints that are gone"
             }
-            Refusal::BadSpace => "the store refuses the route",
+            Refusal::BadSpace => "the store rejects the route",
         })
     }
 }

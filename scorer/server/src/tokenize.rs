@@ -373,7 +373,7 @@ pub enum PromptsError {
         #[source]
         error: LibraryError,
     },
-    #[error("{field} body refused")]
+    #[error("{field} body rejected")]
     Body {
         field: &'static str,
         #[source]

@@ -5,17 +5,17 @@ info:
   version: set when served
   license: {name: Apache 2.0, identifier: Apache-2.0}
   description: >-
-    The HTTP port of a KVAtlas process: 8090, or 9090 of `kvatlas epp`. A route's tag names the part
-    that a process needs to have it. A process without a scorer passes a GET of `/v1/decisions`,
-    `/v1/savings`, `/v1/endpoints`, `/v1/stats` or `/v1/sharing` on to one. Answers may gain fields. The clients' port of a gateway speaks
-    the engines' API and is not described here.
+    The HTTP API of a KVAtlas process, on port 8090 (9090 for `kvatlas epp`). A route's tag names the
+    role that serves the route. A process without a scorer forwards a GET of `/v1/decisions`,
+    `/v1/savings`, `/v1/endpoints`, `/v1/stats` or `/v1/sharing` to a scorer. Responses may gain fields.
+    The gateway's OpenAI-compatible API has its own port and is not described here.
 security: [{}, {token: []}]
 paths:
   /v1/score:
     post:
       tags: [scorer]
       operationId: score
-      summary: Which endpoint already holds how much of a prompt
+      summary: Returns how much of a prompt each engine has cached
       requestBody:
         required: true
         content:
@@ -29,9 +29,9 @@ paths:
     post:
       tags: [picker]
       operationId: pick
-      summary: Where a request should go. It counts as in flight there until its ticket ends
+      summary: Chooses an engine for a request. The request counts as in flight there until its ticket ends
       parameters: &regionsHeader
-        - {in: header, name: x-kvatlas-regions, schema: {type: string}, description: "Regions with commas between them. The call fails unless this cluster is in one"}
+        - {in: header, name: x-kvatlas-regions, schema: {type: string}, description: "Comma-separated regions. The call fails unless this cluster is in one"}
       requestBody:
         required: true
         content:
@@ -45,7 +45,7 @@ paths:
     post:
       tags: [picker]
       operationId: pickBatch
-      summary: Places requests together, so that equal prompts meet and engines fill evenly
+      summary: Chooses engines for a batch, keeping equal prompts together and the load even
       parameters: *regionsHeader
       requestBody:
         required: true
@@ -68,7 +68,7 @@ paths:
     post:
       tags: [picker]
       operationId: reportPicks
-      summary: Reports first tokens and ends to the process that gave the tickets
+      summary: Reports first tokens and finished requests to the process that issued the tickets
       requestBody:
         required: true
         content:
@@ -103,7 +103,7 @@ paths:
     post:
       tags: [scorer]
       operationId: recordRoute
-      summary: Records where a prompt was sent. Needs the right to write
+      summary: Records where a prompt was sent. Needs the `write` permission
       requestBody:
         required: true
         content:
@@ -122,7 +122,7 @@ paths:
                 capacity: *u32
             example: {address: "127.0.0.1:8000", kind: speculative, keys: ["0x1234"], lifetime_ms: 5000}
       responses:
-        "200": {description: The store has it, content: {application/json: {schema: {type: object, properties: {revision: &count {type: integer, minimum: 0}}}}}}
+        "200": {description: The route is stored, content: {application/json: {schema: {type: object, properties: {revision: &count {type: integer, minimum: 0}}}}}}
         default: *error
   /v1/endpoints:
     get:
@@ -159,7 +159,7 @@ paths:
     delete:
       tags: [ingestor]
       operationId: forgetEndpoint
-      summary: Removes an endpoint from the store. Needs the right to administer
+      summary: Removes an endpoint from the store. Needs the `administer` permission
       parameters:
         - {in: query, name: endpoint, required: true, schema: *text, example: "default/127.0.0.1:8000"}
         - {in: query, name: rank, schema: *u32}
@@ -185,7 +185,7 @@ paths:
     get:
       tags: [scorer]
       operationId: sharing
-      summary: What would be lost with each endpoint
+      summary: Which cached blocks are shared between engines, and which are unique to one
       description: >-
         `only_here` counts the blocks that no other endpoint of the store holds, and is null with more than
         262,144 different sets of holders. `groups` are the 20 largest groups of blocks with the same holders.
@@ -204,8 +204,8 @@ paths:
     get:
       tags: [scorer]
       operationId: decisions
-      summary: Why requests went where they went, the newest first
-      description: 100 unless `limit` says otherwise, and 1,000 at most. `requests_per_second` covers the last 10 s
+      summary: Recent routing decisions and their reasons, newest first
+      description: The default `limit` is 100, and the maximum is 1,000. `requests_per_second` covers the last 10 s
       parameters:
         - {in: query, name: request_id, schema: *text}
         - {in: query, name: key, schema: *text, description: The name of an API key}
@@ -241,7 +241,7 @@ paths:
     get:
       tags: [scorer]
       operationId: savings
-      summary: Why tokens were computed, and what more cache would give
+      summary: The cache hit rate, the causes of misses, and the gain from a larger cache
       parameters:
         - {in: query, name: minutes, schema: {type: integer, minimum: 1, maximum: 60, default: 60}}
       responses:
@@ -284,7 +284,7 @@ paths:
       operationId: findings
       summary: What `kvatlas doctor` finds in the cluster
       parameters:
-        - {in: query, name: silent_after, schema: *count, description: "Seconds after which a publisher that no ingestor hears is a finding. Default: 300, if an ingestor reports"}
+        - {in: query, name: silent_after, schema: *count, description: "Seconds after which a publisher without contact to an ingestor is a finding. Default: 300, if an ingestor reports"}
         - {in: query, name: publishers, schema: *flag, description: "`false` leaves out the findings about publishers and those of ingestors' reports"}
       responses:
         "200":
@@ -298,19 +298,19 @@ paths:
                     properties: {level: &level {enum: [warning, error]}, subject: *text, seen: *text, expected: *text, advice: *text}}}
                   processes: &processes
                     type: array
-                    description: Every process that reports to the scorer, and those that have gone lately
+                    description: Every process that reports to the scorer, and those that stopped recently
                     items:
                       type: object
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
                         started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
                   index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}}}}
-                  own_part_only: &ownPartOnly {type: [string, "null"], description: "Why no scorer has answered, if the answer has only the part of this process"}
+                  own_part_only: &ownPartOnly {type: [string, "null"], description: "Set if the response covers only this process. It says why no scorer responded"}
         default: *error
   /v1/overview:
     get:
       tags: [every process]
       operationId: overview
-      summary: The page's first view, with findings, states and the last hour
+      summary: The data of the dashboard's Overview tab, with findings, states and the last hour
       parameters:
         - {in: query, name: model, schema: *text, description: "`now`, `total` and `steps` are then this model's"}
         - {in: query, name: range, schema: &range {enum: [10m, 1h]}, description: "Default: 10m in a process's first ten minutes, then 1h"}
@@ -334,7 +334,7 @@ paths:
                   saturated: {type: array, description: The models whose working engines are all saturated while requests wait, items: {type: object, properties: {model: *text, pool: *text}}}
                   is_relayed: {type: boolean, description: "This process has no scorer or is not ready, and has asked a scorer"}
                   own_part_only: *ownPartOnly
-                  source: {enum: [decisions, engines], description: "Without a decision in the last hour, engines' counters stand in"}
+                  source: {enum: [decisions, engines], description: "Without a decision in the last hour, the engines' counters are used"}
                   range: *range
                   now: &figures
                     type: object
@@ -374,7 +374,7 @@ paths:
       tags: [every process]
       operationId: listPools
       summary: The endpoints of all pickers, once for each pool
-      description: Where pickers disagree, `state` is the trouble that one of them sees, and `disagreement` has all states.
+      description: Where pickers disagree, `state` is the unhealthy state that one of them sees, and `disagreement` has all states.
       responses: *pool
   /v1/pool/{change}:
     post:
@@ -399,7 +399,7 @@ paths:
     get:
       tags: [picker]
       operationId: drainProgress
-      summary: How far an endpoint's drain has got. Its engine can be stopped when it is drained, has no requests, is no source, and nobody is awaited
+      summary: The progress of a drain. A drained engine can be stopped when it has no requests, is not a P2P source, and `awaited` is empty
       parameters:
       - {in: query, name: endpoint, required: true, schema: *text, example: "127.0.0.1:8000"}
       - {in: query, name: this_picker, schema: *flag, description: Counts only the picker that is asked}
@@ -408,7 +408,7 @@ paths:
     post:
       tags: [picker]
       operationId: administer
-      summary: Sends administration to engines. For operators
+      summary: Sends an administration command to engines. For operators
       requestBody:
         required: true
         content:
@@ -483,7 +483,7 @@ paths:
     post:
       tags: [scorer]
       operationId: queryByHash
-      summary: The same by hashes
+      summary: Like `/query`, by block hashes
       description: >-
         Dynamo's `block_hashes` are local, and Mooncake's `seq_hashes` or `block_hash` rolling. A salt or
         a Dynamo adapter changes the hashes themselves and gets 400. Mooncake's `lora_name` works.
@@ -512,7 +512,7 @@ paths:
             example: {instance_id: 1, endpoint: "tcp://127.0.0.1:5557"}
       responses: {"201": &done {description: Done, content: {application/json: {schema: {type: object, properties: {status: *text}}}}}, default: *error}
   /unregister:
-    post: {tags: [scorer], operationId: unregister, summary: Takes the id back, requestBody: *worker, responses: {"200": *done, default: *error}}
+    post: {tags: [scorer], operationId: unregister, summary: Removes an instance id, requestBody: *worker, responses: {"200": *done, default: *error}}
   /peers:
     get: {tags: [scorer], operationId: peers, summary: "Dynamo's peers: always none", responses: *list}
   /health:
@@ -523,7 +523,7 @@ paths:
     get:
       tags: [every process]
       operationId: readiness
-      summary: Readiness, and what is awaited
+      summary: Readiness, and what the process is waiting for
       security: []
       responses:
         "200": {description: Ready, content: &ready {application/json: {schema: {type: object,
@@ -632,9 +632,9 @@ components:
         conversation: *name
         priority: {type: [integer, "null"], minimum: -2147483648, maximum: 2147483647}
         tenant: *name
-        ttl_ms: {type: [integer, "null"], minimum: 0, maximum: 3600000, description: "The ticket's lifetime after the answer or its last report. Default: 60,000"}
+        ttl_ms: {type: [integer, "null"], minimum: 0, maximum: 3600000, description: "The ticket's lifetime after the response or its last report. Default: 60,000"}
         samples: {type: [integer, "null"], minimum: 0, maximum: 4096, description: "In a batch: the requests that have this prompt"}
-        regions: {type: [array, "null"], maxItems: 64, items: {type: string, maxLength: 63}, description: "The request is refused unless this cluster is in one of them. Empty: any"}
+        regions: {type: [array, "null"], maxItems: 64, items: {type: string, maxLength: 63}, description: "The request is rejected unless this cluster is in one of them. Empty: any"}
     Pick:
       type: object
       required: [request_id, ticket, endpoints, reason, mode, model, prompt_tokens, headers, unknown_candidates]
@@ -647,7 +647,7 @@ components:
         model: *text
         prompt_tokens: *count
         headers: {type: object, additionalProperties: *text, description: To send to the first endpoint}
-        source: {type: object, description: "Where the first endpoint is to fetch a prefix. The last three are vLLM's kv_transfer_params.remote_kv_source",
+        source: {type: object, description: "The P2P source from which the first endpoint fetches a prefix. The last three fields are vLLM's kv_transfer_params.remote_kv_source",
           properties: {address: *text, tokens: *count, kv_request_id: *text, remote_host: *text, remote_port: *count}}
         prefill: {type: object, description: "The engine that gets the request too, if the first endpoint is SGLang in decode mode. Both bodies get the three bootstrap members",
           properties: {address: *text, url: *text, bootstrap_host: *text, bootstrap_port: *count, bootstrap_room: {type: integer, minimum: 1}, rank: *countOrNull}}
@@ -658,11 +658,11 @@ components:
       properties:
         drain:
           type: object
-          description: In answers about a drain
+          description: In responses about a drain
           properties:
             shared: {type: boolean, description: "The store has the drain, so all pickers of the pool obey it"}
-            awaited: {type: array, items: *text, description: Whoever has yet to confirm that the engine can be stopped}
-            unreached: {type: array, items: *text, description: "Other pickers that go on using the engine, because storing the drain has failed. Only in the answer that begins a drain"}
+            awaited: {type: array, items: *text, description: The processes that have yet to confirm that the engine can be stopped}
+            unreached: {type: array, items: *text, description: "Other pickers that go on using the engine, because storing the drain has failed. Only in the response that begins a drain"}
         troubles: *texts
         own_part_only: *ownPartOnly
         endpoints:

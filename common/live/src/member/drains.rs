@@ -139,7 +139,7 @@ async fn change_at(
     let message = status.message();
     Err(match status.code() {
         Code::PermissionDenied | Code::Unauthenticated => {
-            format!("the scorer at {address} refuses this process: {message}")
+            format!("the scorer at {address} rejects this process: {message}")
         }
         _ => format!("the scorer at {address} says: {message}"),
     })

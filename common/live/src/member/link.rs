@@ -296,7 +296,7 @@ impl Keeper {
                     scorer = %self.name,
                     reason,
                     "a scorer keeps this process out of the live view: give access.token_file or \
-                     access.certificate the right to write"
+                     access.certificate the `write` permission"
                 );
             }
             return REFUSED_PAUSE;

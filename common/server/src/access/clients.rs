@@ -52,8 +52,8 @@ impl Clients {
             let replaced = clients.add_line(line).map_err(|()| number)?;
             if let Some(Client { name, .. }) = replaced {
                 clients.repeated.push(format!(
-                    "access.clients, line {number}: the same credential as that of {name:?}, whose \
-                     name and right it replaces; give each client its own"
+                    "access.clients, line {number}: the same credential as that of {name:?}, \
+                     whose name and permission it replaces; give each client its own"
                 ));
             }
         }

@@ -59,7 +59,7 @@ impl Reviews {
 
         let reviewed = tokio::time::timeout(REVIEW_TIMEOUT, self.review(key, token))
             .await
-            .unwrap_or_else(|_| Err(format!("no answer within {REVIEW_TIMEOUT:?}")));
+            .unwrap_or_else(|_| Err(format!("no response within {REVIEW_TIMEOUT:?}")));
 
         reviewed.map_err(|seen| {
             self.failure.set(vec![Diagnosis {

@@ -116,8 +116,8 @@ impl TokenFile {
             subject: format!("{} {}", self.setting, self.path.display()),
             seen: error.to_string(),
             expected: "a file with a key on its first line".to_owned(),
-            advice: "repair the file; it is read again by itself. Until then the token from \
-                     before is sent"
+            advice: "fix the file; it is reloaded automatically. Until then the previous token is \
+                     sent"
                 .to_owned(),
         }
     }

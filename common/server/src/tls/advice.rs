@@ -69,7 +69,7 @@ impl TlsSettingNames {
              the certificate, or add this one there"
                 .to_owned()
         } else if has(&["certificate expired", "certificate: expired"]) {
-            "the server's certificate has ended: replace it there".to_owned()
+            "the server's certificate has expired: replace it on the server".to_owned()
         } else if has(&["timed out"]) || !has(&DISCONNECT_ERRORS) {
             return None;
         } else if is_encrypted {
@@ -127,8 +127,8 @@ mod tests {
                 of_certificate(CertificateError::NotValidForName),
                 "does not name the host",
             ),
-            (of_certificate(ended), "has ended"),
-            (of_certificate(CertificateError::Expired), "has ended"),
+            (of_certificate(ended), "has expired"),
+            (of_certificate(CertificateError::Expired), "has expired"),
             (
                 Error::AlertReceived(AlertDescription::CertificateRequired).to_string(),
                 "x.certificate",

@@ -155,7 +155,7 @@ impl ClientFiles {
             subject: "TLS files for outgoing connections".to_owned(),
             seen: with_causes(&error),
             expected: "certificates and a key in PEM form".to_owned(),
-            advice: "repair the file; it is read again by itself. Until then what it held before \
+            advice: "fix the file; it is reloaded automatically. Until then its previous content \
                      is used"
                 .to_owned(),
         }]);

@@ -27,7 +27,7 @@ static EXPIRIES: LazyLock<GaugeByFile> = LazyLock::new(GaugeByFile::default);
 pub(crate) fn register(registry: &mut Registry) {
     registry.register(
         "kvatlas_certificate_end_timestamp_seconds",
-        "When the certificate in a file ends, Unix time",
+        "Expiry of the certificate in a file, as Unix time",
         EXPIRIES.clone(),
     );
 }
@@ -88,9 +88,9 @@ impl Expiry {
         let (level, seen) = match left_seconds {
             ..=0 => (
                 Level::Error,
-                format!("it has ended, new connections fail: {end}"),
+                format!("it has expired, and new connections fail: {end}"),
             ),
-            1..=WARNING_SECONDS => (Level::Warning, format!("it ends soon: {end}")),
+            1..=WARNING_SECONDS => (Level::Warning, format!("it expires soon: {end}")),
             _ => return None,
         };
 
@@ -99,7 +99,7 @@ impl Expiry {
             subject: format!("certificate {}", self.file.display()),
             seen,
             expected: "two weeks left, or more".to_owned(),
-            advice: "replace the file; it is read again by itself".to_owned(),
+            advice: "replace the file; it is reloaded automatically".to_owned(),
         })
     }
 }

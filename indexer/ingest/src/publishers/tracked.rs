@@ -234,7 +234,7 @@ impl TrackedPublisher {
         let address = self.replay.as_ref().map(ToString::to_string);
         Description {
             seen: format!("no replay from {}", address.unwrap_or_default()),
-            expected: "an answer of the engine's replay socket".to_owned(),
+            expected: "a response from the engine's replay socket".to_owned(),
             advice: "set the engine's replay_endpoint to this port and let KVAtlas reach \
                      it, or leave out --replay-port (ingest.replay_port)"
                 .to_owned(),
@@ -271,7 +271,7 @@ fn describe_clock() -> Description {
 
 fn describe_refusal() -> Description {
     Description {
-        seen: "the store refused the publisher's messages".to_owned(),
+        seen: "the store rejected the publisher's messages".to_owned(),
         expected: "fewer publishers and key spaces than the store's limits".to_owned(),
         advice: "raise the store's limits, or remove endpoints that are gone".to_owned(),
     }

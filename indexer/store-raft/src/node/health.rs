@@ -276,7 +276,11 @@ impl NodeHealth {
             return Some("this node's state differs from the leader's, and is replaced".into());
         }
         if state.cluster.is_none() {
-            return Some("no history has begun here; initialise the cluster or join one".into());
+            return Some(
+                "this node belongs to no store yet; run `kvatlas store init`, or join an \
+                         existing store"
+                    .into(),
+            );
         }
 
         let Some(last) = state.caught_up_at else {
@@ -285,7 +289,7 @@ impl NodeHealth {
         let age = last.elapsed();
         (age > contact_max).then(|| {
             format!(
-                "this node has not stood at the cluster's head for {} ms",
+                "this node has not been up to date for {} ms",
                 age.as_millis()
             )
         })

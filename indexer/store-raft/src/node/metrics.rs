@@ -93,19 +93,15 @@ impl NodeMetrics {
     ) {
         let registry = registry.sub_registry_with_prefix("kvatlas_store_raft");
 
-        registry.register(
-            "appends",
-            "Appends, by what became of them",
-            self.appends.clone(),
-        );
+        registry.register("appends", "Appends, by result", self.appends.clone());
         registry.register(
             "append_seconds",
-            "From an append to its being committed and applied",
+            "Time until an append is committed and applied",
             self.append_seconds.clone(),
         );
         registry.register(
             "commit_seconds",
-            "From the proposal of a log entry to its being applied here",
+            "Time from proposing a log entry to applying it on this node",
             self.commit_seconds.clone(),
         );
         registry.register(
@@ -153,7 +149,7 @@ where
             ("leader", "1 while this node leads", Some(leads)),
             (
                 "removed",
-                "1 once this node is no member any more",
+                "1 after this node has been removed from the store",
                 Some(removed),
             ),
             (
@@ -167,7 +163,7 @@ where
                 Some(u64::from(status.leader_id.is_some())),
             ),
             ("term", "Raft's term", Some(status.term)),
-            ("leader_id", "The leader's number", status.leader_id),
+            ("leader_id", "Node ID of the leader", status.leader_id),
             (
                 "last_log_index",
                 "The last entry in the log",
@@ -180,7 +176,7 @@ where
             ),
             (
                 "applied_index",
-                "The last entry in the state",
+                "Index of the last applied log entry",
                 status.applied,
             ),
             (
@@ -188,16 +184,24 @@ where
                 "The last entry in the snapshot",
                 status.snapshot,
             ),
-            ("revision", "The position of the state", status.revision),
+            ("revision", "Store revision on this node", status.revision),
             (
                 "head_age_ms",
-                "Since the state was the cluster's for certain",
+                "Time since this node was last known to be up to date",
                 status.age_ms,
             ),
-            ("log_bytes", "The log", Some(disk.log_bytes)),
+            ("log_bytes", "Size of the Raft log", Some(disk.log_bytes)),
             ("log_entries", "Entries in the log", Some(disk.log_entries)),
-            ("snapshot_bytes", "The snapshot", Some(disk.snapshot_bytes)),
-            ("disk_bytes", "The directory", Some(status.disk_bytes)),
+            (
+                "snapshot_bytes",
+                "Size of the snapshot",
+                Some(disk.snapshot_bytes),
+            ),
+            (
+                "disk_bytes",
+                "Size of the data directory",
+                Some(status.disk_bytes),
+            ),
         ];
 
         for (name, help, value) in values {
@@ -211,7 +215,7 @@ where
 
         if let Some(age_ms) = status.age_ms {
             let age = ConstGauge::new(age_ms as f64 / 1e3);
-            let help = "Since the state was the cluster's for certain";
+            let help = "Time since this node was last known to be up to date";
             let kind = age.metric_type();
             age.encode(encoder.encode_descriptor("head_age_seconds", help, None, kind)?)?;
         }

@@ -86,7 +86,7 @@ impl Link {
             tracing::warn!(
                 target_node = self.target.id,
                 address = %self.target.address,
-                "refused by the other node: {}",
+                "rejected by the other node: {}",
                 status.message()
             );
         }

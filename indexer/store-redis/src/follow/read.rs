@@ -35,7 +35,7 @@ pub(crate) enum EntryPayload {
 /// The entries in an answer to XREAD of one stream, oldest first.
 pub(crate) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
     let malformed = || LinkError::Malformed {
-        what: "the answer to XREAD",
+        what: "the response to XREAD",
     };
 
     let streams = match answer {

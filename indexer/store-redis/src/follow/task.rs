@@ -358,7 +358,7 @@ impl FollowerTask {
     /// Why events do not reach this server, or may go to another. `refusal` is its answer to a write.
     fn why_unwritable(&mut self, refusal: &str, server: &ServerInfo) -> Option<String> {
         if !refusal.is_empty() {
-            return Some(format!("Redis refuses writes: {refusal}"));
+            return Some(format!("Redis rejects writes: {refusal}"));
         }
 
         let replicas = server.replicas?;

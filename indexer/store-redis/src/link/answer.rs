@@ -29,7 +29,7 @@ impl ScriptReply {
             .as_ref()
             .and_then(text_of)
             .ok_or(LinkError::Malformed {
-                what: "a script's answer",
+                what: "a script's response",
             })
     }
 
@@ -39,7 +39,7 @@ impl ScriptReply {
             .as_ref()
             .and_then(number_of)
             .ok_or(LinkError::Malformed {
-                what: "a number in a script's answer",
+                what: "a number in a script's response",
             })
     }
 

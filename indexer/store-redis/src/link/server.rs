@@ -137,6 +137,7 @@ pub(crate) async fn check_commands(link: &Link, keys: &Keys) -> Result<(), LinkE
         return Ok(());
     }
     Err(LinkError::Unfit(format!(
-        "Redis refuses commands that the store needs: {refused}; allow them to this user, or use a service that has them"
+        "Redis rejects commands that the store needs: {refused}; allow them to this user, or use \
+         a service that has them"
     )))
 }

@@ -123,7 +123,7 @@ impl Session {
             .get(2)
             .and_then(address)
             .ok_or(LinkError::Malformed {
-                what: "the answer to CLUSTER SLOTS",
+                what: "the response to CLUSTER SLOTS",
             })?;
         let nodes = ranges.iter().flat_map(|range| range.iter().skip(2));
 

@@ -149,7 +149,7 @@ impl Witnesses {
             match self.errors.get(address) {
                 Some(error) => reasons.push(format!("{address}: {error}")),
                 None if now >= self.started + limit => {
-                    reasons.push(format!("{address}: no answer"))
+                    reasons.push(format!("{address}: no response"))
                 }
                 None => return None,
             }
@@ -250,6 +250,6 @@ mod tests {
         witnesses.record("a", Err(LinkError::Redis("refused".to_owned())), now);
         assert_eq!(witnesses.failures(now, REPORT_TTL), None);
         let reasons = witnesses.failures(now + REPORT_TTL, REPORT_TTL);
-        assert_eq!(reasons.as_deref(), Some("a: refused; b: no answer"));
+        assert_eq!(reasons.as_deref(), Some("a: refused; b: no response"));
     }
 }

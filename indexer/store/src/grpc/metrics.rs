@@ -65,7 +65,7 @@ impl ClientMetrics {
         );
         registry.register_with_unit(
             "append_duration",
-            "From an append to its end, with all attempts",
+            "Duration of an append, including retries",
             Unit::Seconds,
             self.append_seconds.clone(),
         );
@@ -77,7 +77,7 @@ impl ClientMetrics {
         );
         registry.register_with_unit(
             "watch",
-            "Messages of watches received",
+            "Size of the messages received from watches",
             Unit::Bytes,
             self.watch_bytes.clone(),
         );
@@ -128,13 +128,13 @@ impl ServerMetrics {
         registry.register("appends", "Appends answered, by result", appends);
         registry.register_with_unit(
             "append",
-            "Batches taken, as they came",
+            "Size of the accepted batches, as received",
             Unit::Bytes,
             self.append_bytes.clone(),
         );
         registry.register_with_unit(
             "append_duration",
-            "From an append read to its answer",
+            "Time from receiving an append to responding",
             Unit::Seconds,
             self.append_seconds.clone(),
         );
@@ -147,7 +147,7 @@ impl ServerMetrics {
         );
         registry.register_with_unit(
             "watch",
-            "Messages sent to watches, about",
+            "Approximate size of the messages sent to watches",
             Unit::Bytes,
             self.watch_bytes.clone(),
         );

@@ -27,8 +27,8 @@ pub enum Coverage {
 pub enum UnknowableReason {
     /// Events hide the block's extra keys, and the engine's hash rules are not configured.
     #[error(
-        "the engine's events do not carry salts and media items; \
-         configure its hash algorithm, seed and version to find such blocks"
+        "the engine's events do not carry salts and multimodal items; configure its hash \
+         algorithm, seed and version to find such blocks"
     )]
     HiddenExtras,
     /// The adapter is hashed in a form that is not known.

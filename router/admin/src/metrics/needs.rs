@@ -28,7 +28,7 @@ const GAUGES: [NeedGauge; 3] = [
     },
     NeedGauge {
         name: "kvatlas_epp_live_cache_utilization",
-        help: "Contexts of live conversations, as a share of what caches and tiers hold",
+        help: "Context of active conversations, as a fraction of the capacity of all cache tiers",
         value: |need| need.demand.live_share(),
     },
 ];

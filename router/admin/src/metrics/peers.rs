@@ -20,25 +20,26 @@ struct PeerMetric {
 const PEER_METRICS: [PeerMetric; 4] = [
     PeerMetric {
         name: "kvatlas_epp_peer_requests",
-        help: "Requests sent to a peer",
+        help: "Requests sent to a peer cluster",
         kind: MetricType::Counter,
         value: |_, peer| Some(peer.requests() as f64),
     },
     PeerMetric {
         name: "kvatlas_epp_peer_ranks",
-        help: "Ranks of a peer that take requests; 0 while it does not answer",
+        help: "Data-parallel ranks of a peer cluster that accept requests; 0 while it is \
+               unreachable",
         kind: MetricType::Gauge,
         value: |gateway, _| Some(gateway.mean_load("").map_or(0.0, |mean| mean.ranks.into())),
     },
     PeerMetric {
         name: "kvatlas_epp_peer_queue_size",
-        help: "Requests that wait at a peer's mean rank",
+        help: "Mean number of waiting requests per rank of a peer cluster",
         kind: MetricType::Gauge,
         value: |gateway, _| Some(gateway.mean_load("")?.waiting.into()),
     },
     PeerMetric {
         name: "kvatlas_epp_peer_round_trip_seconds",
-        help: "The delay to a peer and back",
+        help: "Round-trip time to a peer cluster",
         kind: MetricType::Gauge,
         value: |_, peer| Some(peer.round_trip()?.as_secs_f64()),
     },

@@ -38,7 +38,8 @@ impl Collector for PickerCollector {
         writer.engines_not_up(&roster)?;
         writer.gauge(
             "kvatlas_epp_paths_avoided",
-            "Ways for KV transfers, and models of peers, that have failed and get only probes",
+            "KV transfer paths, and models of peer clusters, that have failed and get only probe \
+             requests",
             self.engines.avoided_paths() as u64,
         )?;
         writer.gauge(
@@ -60,7 +61,7 @@ impl Writer<'_> {
         self.gauge("kvatlas_epp_scorers", "Scorers known", known as u64)?;
         self.gauge(
             "kvatlas_epp_scorers_asked",
-            "Of those, the ones that get requests",
+            "Scorers that this picker currently queries",
             asked as u64,
         )
     }
@@ -137,7 +138,7 @@ impl Writer<'_> {
     fn source_status(&mut self, status: &SourceStatus) -> fmt::Result {
         self.gauge(
             "kvatlas_epp_pool_synced",
-            "1 once everything was read",
+            "1 after the pool has been read completely",
             status.synced.into(),
         )?;
         self.gauge(
@@ -153,12 +154,12 @@ impl Writer<'_> {
         )?;
         self.counter(
             "kvatlas_epp_manifests_applied",
-            "Changes of the pool taken",
+            "Manifest changes applied",
             status.applied,
         )?;
         self.counter(
             "kvatlas_epp_manifests_refused",
-            "Changes not taken for mistakes",
+            "Manifest changes rejected as invalid",
             status.refused,
         )
     }
@@ -171,29 +172,29 @@ impl Writer<'_> {
         )?;
         self.gauge(
             "kvatlas_epp_loads_stale",
-            "Endpoints whose last load is too old",
+            "Endpoints whose last metrics sample is too old",
             counters.stale as u64,
         )?;
         self.gauge(
             "kvatlas_epp_loads_silent",
-            "Endpoints that have never told their load",
+            "Endpoints that have never reported their load",
             counters.silent as u64,
         )?;
 
         self.counter(
             "kvatlas_epp_scrapes",
-            "Looks at engines' metrics that gave a load",
+            "Successful scrapes of engine metrics",
             counters.answered,
         )?;
         self.counter(
             "kvatlas_epp_scrapes_shared",
-            "Loads that another picker has read",
+            "Metrics samples received from other pickers",
             counters.shared,
         )?;
 
         let mut family = self.family(
             "kvatlas_epp_scrapes_failed",
-            "Looks at engines' metrics that gave none, by why",
+            "Failed scrapes of engine metrics, by reason",
             MetricType::Counter,
         )?;
         for (reason, count) in counters.failed {

@@ -319,8 +319,7 @@ impl Topic for QueueTopic {
 }
 
 fn full() -> Refused {
-    let message =
-        "no endpoint has room for this tenant, and as many requests wait as may: try again later";
+    let message = "no endpoint has room for this tenant, and the queue is full: try again later";
     Refused::new(RefusedKind::Saturated, message)
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn restore_and_save(
         tracing::warn!(
             file = %file.display(),
             damaged_lines,
-            "saved conversations cannot be read, and may leave their engines once"
+            "saved conversations cannot be read, so their session affinity may break once"
         );
     }
 
@@ -88,8 +88,8 @@ async fn save(
             tracing::warn!(
                 file = %file.display(),
                 %error,
-                "conversations are not saved, and may leave their engines at a restart: \
-                 make room there, or set TMPDIR or --data"
+                "conversations are not saved, so a restart may break their session affinity: make \
+                 room there, or set TMPDIR or --data"
             );
         }
         has_failed = saved.is_err();

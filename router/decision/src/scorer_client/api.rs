@@ -150,7 +150,7 @@ impl GrpcScorer {
                     let reason = status.message();
                     tracing::warn!(
                         reason,
-                        "a scorer refuses this picker: see access.token_file"
+                        "a scorer rejects this picker: see access.token_file"
                     );
                 }
                 Failure::new(FailureKind::FailedPrecondition, status.message())

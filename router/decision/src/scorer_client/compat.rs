@@ -115,7 +115,7 @@ async fn run(
         let asked_at = Instant::now();
         let call = node.api.share_readings(request, EXCHANGE_TIMEOUT);
         let Ok(Ok(answer)) = timeout(EXCHANGE_TIMEOUT, call).await else {
-            tracing::debug!(scorer = %node.name, "readings were not shared");
+            tracing::debug!(scorer = %node.name, "metrics samples were not shared");
             relay.failed();
             continue;
         };

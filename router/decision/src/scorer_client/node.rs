@@ -122,7 +122,7 @@ impl ScorerNode {
     ) -> Result<(), Failure> {
         let answered = tokio::time::timeout(timeout, call).await;
         answered.unwrap_or_else(|_| {
-            let message = format!("no answer from {}", self.name);
+            let message = format!("no response from {}", self.name);
             Err(Failure::new(FailureKind::DeadlineExceeded, message))
         })
     }

@@ -126,8 +126,8 @@ impl ServeSettings {
         }
 
         if self.certificates.is_some() && !self.tls {
-            let want = "no folder, or epp.serve.tls: true";
-            let folder = "a folder, without TLS";
+            let want = "no directory, or epp.serve.tls: true";
+            let folder = "a directory, without TLS";
             mistakes.push("certificates", folder, want);
         }
     }

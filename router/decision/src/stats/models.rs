@@ -55,7 +55,7 @@ impl StatsByModel {
             ),
             cached_tokens: all.declare(
                 "kvatlas_epp_prompt_cached_tokens",
-                "Of those, the ones that were not computed again, as reported or else as predicted",
+                "Prompt tokens served from a cache, as reported or else as predicted",
             ),
             unreported_tokens: all.declare(
                 "kvatlas_epp_prompt_unreported_tokens",
@@ -63,11 +63,11 @@ impl StatsByModel {
             ),
             completion_tokens: all.declare(
                 "kvatlas_epp_completion_tokens",
-                "Tokens of answers, as engines report them",
+                "Completion tokens, as engines report them",
             ),
             first_token: all.declare_as(
                 "kvatlas_epp_time_to_first_token_seconds",
-                "Streamed answers: from the request to the first part",
+                "Time to first token (TTFT) of streamed responses",
                 ByModel::new_with_constructor(seconds_histogram),
             ),
             known: Mutex::default(),

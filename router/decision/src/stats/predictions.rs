@@ -16,23 +16,23 @@ impl PredictionStats {
         Self {
             compared: all.declare(
                 "kvatlas_epp_predictions",
-                "Tracking: finished requests whose engine said how much it reused",
+                "Finished requests in tracking mode whose engine reported its cached tokens",
             ),
             compared_exact: all.declare(
                 "kvatlas_epp_predictions_exact",
-                "Of those, the ones predicted to the token",
+                "Requests whose cached tokens were predicted exactly",
             ),
             predicted_tokens: all.declare(
                 "kvatlas_epp_predicted_cached_tokens",
-                "Cached tokens that were predicted for them",
+                "Predicted cached tokens of the requests in kvatlas_epp_predictions_total",
             ),
             cached_tokens: all.declare(
                 "kvatlas_epp_cached_tokens",
-                "Cached tokens that their engines reported",
+                "Reported cached tokens of the requests in kvatlas_epp_predictions_total",
             ),
             error_tokens: all.declare(
                 "kvatlas_epp_prediction_error_tokens",
-                "Sum of the differences, each without its sign",
+                "Sum of the absolute differences between predicted and reported cached tokens",
             ),
         }
     }

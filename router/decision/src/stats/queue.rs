@@ -47,10 +47,13 @@ impl QueueStats {
                 "kvatlas_epp_queue_requests",
                 "Requests that wait because all endpoints are saturated, or their caches full",
             ),
-            bytes: all.declare("kvatlas_epp_queue_bytes", "Bytes of their bodies"),
+            bytes: all.declare(
+                "kvatlas_epp_queue_bytes",
+                "Total size of queued request bodies",
+            ),
             outcomes: all.declare_each(
                 "kvatlas_epp_queued",
-                "Requests that have waited, by how that ended",
+                "Requests that were queued, by outcome",
                 ("outcome", QueueOutcome::ALL.map(QueueOutcome::as_str)),
             ),
             waits: all.declare_as(

@@ -25,20 +25,23 @@ impl Default for ScorerStats {
         Self {
             requests: all.declare(
                 "kvatlas_epp_scorer_requests",
-                "Requests to scorers, second ones too",
+                "Queries sent to scorers, including hedges and retries",
             ),
             hedges: all.declare(
                 "kvatlas_epp_scorer_hedges",
-                "Second requests because the first was slow",
+                "Hedged queries, sent to a second scorer because the first was slow",
             ),
-            hedges_won: all.declare("kvatlas_epp_scorer_hedges_won", "Of those, answered first"),
+            hedges_won: all.declare(
+                "kvatlas_epp_scorer_hedges_won",
+                "Hedged queries that finished before the original",
+            ),
             failovers: all.declare(
                 "kvatlas_epp_scorer_failovers",
                 "Requests to another scorer because one failed or kept silent",
             ),
             left_out: all.declare(
                 "kvatlas_epp_scorers_left_out",
-                "Times that a scorer was left out",
+                "Times that a scorer was temporarily ejected",
             ),
             recorded: all.declare(
                 "kvatlas_epp_routes_recorded",
@@ -54,7 +57,7 @@ impl Default for ScorerStats {
             ),
             other_pickers_requests: all.declare(
                 "kvatlas_epp_other_pickers_requests",
-                "Their requests in flight, as this picker counts them",
+                "In-flight requests of other pickers, as this picker counts them",
             ),
             registry: all.into(),
         }

@@ -270,7 +270,7 @@ async fn waiting_is_bounded_in_number_bytes_and_time() {
         let times: Vec<_> = refused.iter().map(|(after, _)| *after).collect();
         assert_eq!(times, [60, 60, 0]);
         assert!(refused[0].1.contains("for 60s"), "{}", refused[0].1);
-        assert!(refused[2].1.contains("as many"), "{}", refused[2].1);
+        assert!(refused[2].1.contains("queue is full"), "{}", refused[2].1);
         let outcomes = picker
             .decider
             .stats()

@@ -108,7 +108,7 @@ fn diagnose(troubles: &[String]) -> Option<Diagnosis> {
         subject: "epp.manifests".to_owned(),
         seen: troubles.join("; "),
         expected: "an endpoint on each line".to_owned(),
-        advice: "repair the file; it is read again by itself".to_owned(),
+        advice: "fix the file; it is reloaded automatically".to_owned(),
     })
 }
 

@@ -115,7 +115,7 @@ fn log_skipped(count_by_kind: BTreeMap<String, usize>) {
             tracing::info!(
                 kind,
                 count,
-                "manifests of this kind say nothing to a picker; skipped"
+                "a picker does not use manifests of this kind; skipped"
             );
         }
     }

@@ -120,7 +120,7 @@ fn manifests_at(path: &Path) -> Result<Vec<PathBuf>, String> {
     }
 
     if found.is_empty() {
-        return Err("no *.yaml, *.yml or *.json file in this folder".to_owned());
+        return Err("no *.yaml, *.yml or *.json file in this directory".to_owned());
     }
     Ok(found)
 }

@@ -375,7 +375,7 @@ pub(super) async fn with_timeout<T>(
 ) -> Result<T, Fault> {
     match timeout(limit, call).await {
         Ok(answer) => answer.map_err(|error| fault(&error)),
-        Err(_) => Err(Fault::Other(format!("no answer within {limit:?}"))),
+        Err(_) => Err(Fault::Other(format!("no response within {limit:?}"))),
     }
 }
 

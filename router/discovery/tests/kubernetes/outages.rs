@@ -113,7 +113,7 @@ async fn a_frozen_api_server_is_noticed_and_left_for_a_living_one() {
     world.server.freeze(true);
     let status = world.status(|status| status.stale.is_some()).await;
     let reason = status.stale.expect("it is there").reason;
-    assert!(reason.contains("no answer within"), "{reason}");
+    assert!(reason.contains("no response within"), "{reason}");
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world.server.freeze(false);
     world.server.apply(pod("b", "10.0.0.2", true, "qwen"));

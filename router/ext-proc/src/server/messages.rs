@@ -56,7 +56,7 @@ impl MessageError {
             Self::Disconnected => return Event::Reset,
             Self::Crowded => Refused::new(
                 RefusedKind::Crowded,
-                "this endpoint picker holds as many bytes of requests as it may",
+                "this endpoint picker has reached its memory limit for requests",
             ),
             Self::Message(most) => Refused::new(
                 RefusedKind::TooLarge,

@@ -37,17 +37,17 @@ impl Default for StreamStats {
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
-            streams_open: all.declare("kvatlas_epp_streams_open", "Streams of gateways"),
+            streams_open: all.declare("kvatlas_epp_streams_open", "Open ext_proc streams"),
             bytes_buffered: all.declare(
                 "kvatlas_epp_buffered_bytes",
                 "Bytes held for streams: headers, hints, bodies",
             ),
             refused: all.declare_each(
                 "kvatlas_epp_refused",
-                "Requests refused, by why",
+                "Requests rejected, by reason",
                 ("reason", RefusedKind::ALL.map(RefusedKind::label)),
             ),
-            streams: all.declare("kvatlas_epp_streams", "Streams taken"),
+            streams: all.declare("kvatlas_epp_streams", "Accepted ext_proc streams"),
             streams_over_limit: all.declare(
                 "kvatlas_epp_streams_over_limit",
                 "Streams answered with 503 at once",
@@ -68,11 +68,11 @@ impl Default for StreamStats {
             ),
             cancelled: all.declare(
                 "kvatlas_epp_cancelled",
-                "Routed requests that were left before the end",
+                "Routed requests that were cancelled before the response ended",
             ),
             unseen: all.declare(
                 "kvatlas_epp_unseen",
-                "Routed requests whose response was not shown",
+                "Routed requests whose response the gateway did not pass to the picker",
             ),
             usages: all.declare("kvatlas_epp_usages", "Responses with usage"),
             subset_entries_ignored: all.declare(
@@ -81,7 +81,8 @@ impl Default for StreamStats {
             ),
             violations: all.declare(
                 "kvatlas_epp_protocol_violations",
-                "Streams ended with an error: gateways that are not set up as they must be",
+                "Streams ended by an ext_proc protocol error, which indicates a misconfigured \
+                 gateway",
             ),
             registry: all.into(),
         }

@@ -193,7 +193,7 @@ pub(crate) enum Violation {
          per_connection_buffer_limit_bytes, or raise the picker's limits"
     )]
     TooLong,
-    #[error("the picker holds as many bytes as it may")]
+    #[error("the picker has reached its memory limit for requests")]
     Crowded,
     #[error("the picker has stopped")]
     Stopped,

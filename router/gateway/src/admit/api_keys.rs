@@ -95,7 +95,7 @@ impl KeyTable {
             && known.as_ref().map(|owner| &owner.attributes) != attributes.as_ref()
         {
             self.contradicted.push(key);
-            return Err("it stands twice, with different attributes".to_owned());
+            return Err("it appears twice, with different attributes".to_owned());
         }
 
         let owner = attributes.map(|attributes| {
@@ -271,7 +271,7 @@ fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosi
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
                    [regions=A,B] [peer=NAME]"
             .to_owned(),
-        advice: format!("repair the file; it is read again by itself. Until then {meanwhile}"),
+        advice: format!("fix the file; it is reloaded automatically. Until then {meanwhile}"),
     }
 }
 

@@ -139,7 +139,7 @@ fn attribute_values(words: &str) -> Result<[Option<&str>; ATTRIBUTES.len()], Str
 
         let value = value.trim_matches(['"', '\'', ',']);
         if value.is_empty() || values[index].is_some() {
-            return Err(format!("`{name}` is empty or stands twice"));
+            return Err(format!("`{name}` is empty or appears twice"));
         }
         values[index] = Some(value);
     }

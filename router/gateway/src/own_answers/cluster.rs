@@ -89,12 +89,13 @@ impl Gateway {
     fn check_may_sample(&self, key: Option<&KeyAttributes>) -> Result<(), Refused> {
         if self.keys.are_required() {
             if !key.is_some_and(|key| key.is_peer) {
-                let message = "only a key with the attribute peer=NAME gets the sample of keys";
+                let message =
+                    "only an API key with the attribute peer=NAME gets the sample of block keys";
                 return Err(Refused::new(RefusedKind::Forbidden, message));
             }
         } else if self.engines.region().is_none() && self.engines.current().peers.is_empty() {
-            let message =
-                "a gateway without keys gives its sample only if it has peers or a region";
+            let message = "a gateway without API keys serves its sample of block keys only if it \
+                 has peers or a region";
             return Err(Refused::new(RefusedKind::Forbidden, message));
         }
         Ok(())
@@ -126,7 +127,7 @@ fn parameter<'a>(query: &'a str, wanted: &str) -> Option<Cow<'a, str>> {
 
 fn sample_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refused> {
     Arc::clone(permits).try_acquire_owned().map_err(|_| {
-        let message = format!("{SAMPLES_MAX} samples of keys are being sent: try again");
+        let message = format!("{SAMPLES_MAX} samples of block keys are being sent: try again");
         Refused::new(RefusedKind::Crowded, message)
     })
 }

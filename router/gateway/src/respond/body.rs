@@ -121,7 +121,7 @@ impl PassingBody {
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         if let Some(failure) = self.failure.take() {
             if matches!(failure, EngineError::TooLongToJoin(_)) {
-                tracing::warn!(engine = %self.upstream.engine, %failure, "the answer is broken off");
+                tracing::warn!(engine = %self.upstream.engine, %failure, "the response is broken off");
             } else {
                 self.upstream.engine.check_soon();
                 self.report(RequestEvent::BrokeOff);

@@ -24,11 +24,11 @@ use tokio::time::{Instant, Sleep, sleep_until};
 pub(crate) enum EngineError {
     #[error("cannot connect")]
     Connect(#[source] io::Error),
-    #[error("the connection ended before the answer")]
+    #[error("the connection ended before the response")]
     Ended(#[source] hyper::Error),
-    #[error("the answer is no HTTP")]
+    #[error("the response is not HTTP")]
     Malformed(#[source] hyper::Error),
-    #[error("the answer broke off")]
+    #[error("the response broke off")]
     BrokenOff(#[source] hyper::Error),
     #[error("nothing came for {0:?}")]
     Silent(Duration),

@@ -1,4 +1,4 @@
-//! A peer that fails some requests, or refuses the gateway's key.
+//! A peer that fails some requests, or rejects the gateway's API key.
 
 use router_gateway::Keys;
 use router_monitor::EngineState;
@@ -48,5 +48,5 @@ async fn a_client_is_not_blamed_for_the_gateways_revoked_key() {
 
     let answer = front.ask(CHAT, "", r#"{"model":"far"}"#).await;
     assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
-    assert!(answer.contains("refuses the gateway's key"), "{answer}");
+    assert!(answer.contains("rejects the gateway's API key"), "{answer}");
 }

@@ -112,7 +112,7 @@ impl Engines {
             if refused_at.elapsed() >= FINDING_TTL {
                 return None;
             }
-            format!("a request {error}, and was refused with 508")
+            format!("a request {error}, and was rejected with 508")
         };
 
         Some(Diagnosis {

@@ -131,7 +131,9 @@ impl Peer {
             findings.push(Diagnosis {
                 level: Level::Error,
                 subject: format!("region of peer {name}"),
-                seen: format!("it reports {reported:.63}, so it gets no confined requests"),
+                seen: format!(
+                    "it reports {reported:.63}, so it gets no region-restricted requests"
+                ),
                 expected: self.settings.region.clone().unwrap_or_default(),
                 advice: "correct its URL or region in epp.peers, or its own epp.region".to_owned(),
             });
@@ -310,7 +312,7 @@ fn read_load(answer: Result<Answer, CallError>) -> Result<ClusterLoad, LoadFailu
     })?;
     if answer.status == StatusCode::OK {
         return serde_json::from_slice(&answer.body).map_err(|_| LoadFailure {
-            seen: "an answer that is no load".to_owned(),
+            seen: "a response that is not a load report".to_owned(),
             advice: OTHER,
         });
     }

@@ -92,7 +92,7 @@ impl Engine {
         let endpoint = self.endpoint.name.as_str();
         tracing::warn!(
             endpoint,
-            "the engine has refused x-data-parallel-rank: {next}"
+            "the engine has rejected x-data-parallel-rank: {next}"
         );
     }
 }

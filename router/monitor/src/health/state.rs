@@ -99,11 +99,16 @@ impl Cause {
 
         let (state, label, seen, advice) = match self {
             Self::NotAsked => (Starting, "not_asked", "it has not answered yet", "wait"),
-            Self::NotListening => (Starting, "not_listening", "it takes no connections", START),
+            Self::NotListening => (
+                Starting,
+                "not_listening",
+                "it accepts no connections",
+                START,
+            ),
             Self::Loading => (
                 Starting,
                 "loading",
-                "its health check has only failed so far",
+                "its health check has not passed yet",
                 "wait until it has loaded its model, or read its log",
             ),
             Self::Sleeps => (
@@ -128,10 +133,10 @@ impl Cause {
             Self::NoProgress => (
                 Stalled,
                 "no_progress",
-                "requests wait there and no token is made",
+                "it has waiting requests but generates no tokens",
                 RESTART,
             ),
-            Self::Unreachable => (Silent, "unreachable", "it takes no connections", START),
+            Self::Unreachable => (Silent, "unreachable", "it accepts no connections", START),
             Self::NoAnswer => (
                 Silent,
                 "no_answer",

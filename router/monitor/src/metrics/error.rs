@@ -49,13 +49,13 @@ impl ScrapeTrouble {
                  CPU or fewer labels",
             ),
             Self::Redirected => (
-                "the answer is a redirect, which is not followed",
+                "the response is a redirect, which is not followed",
                 "name the engine's own address and scheme, or let its proxy serve this path without a \
                  redirect",
             ),
             Self::Unauthorized => (
-                "the key is missing or refused",
-                "put the key for metrics into the file of epp.scrape.key_file",
+                "the API key is missing or rejected",
+                "put the API key for metrics into the file of epp.scrape.key_file",
             ),
             Self::TooLong => (
                 "the metrics are longer than 4 MiB",

@@ -104,7 +104,7 @@ fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosi
         level: Level::Warning,
         subject: format!("models of peer {peer}"),
         seen: format!("requests for {model} {}", symptom(verdict)),
-        expected: "answers for the models that it lists".to_owned(),
+        expected: "responses for the models that it lists".to_owned(),
         advice,
     }
 }
@@ -112,7 +112,7 @@ fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosi
 fn symptom(verdict: &PartVerdict<EngineId>) -> String {
     let fault = match verdict.fault {
         PathFault::Status(status) => format!("fail with status {status}"),
-        PathFault::NoAnswer => "get no answer".to_owned(),
+        PathFault::NoAnswer => "get no response".to_owned(),
         PathFault::BringsNothing => "bring no tokens".to_owned(),
     };
 

@@ -241,7 +241,7 @@ async fn settings_that_cannot_work_are_refused() {
     });
     assert_eq!(
         mistake.to_string(),
-        "stale_after (1.2s) is not above interval + timeout (200ms + 1s): every slow answer \
+        "stale_after (1.2s) is not above interval + timeout (200ms + 1s): every slow response \
          would make its endpoint's load unknown"
     );
 }

@@ -126,7 +126,7 @@ pub enum BodyError {
     NumberTooLarge(usize),
     #[error("the body is not a JSON object")]
     NotAnObject,
-    #[error("the field `model` stands twice: give it once")]
+    #[error("the field `model` appears twice: give it once")]
     ModelTwice,
     #[error("the field `model` is not a string: give the name of a model")]
     ModelNotText,

@@ -101,7 +101,7 @@ impl PrefillHalf {
 
 fn without_logprobs(answer: &[u8]) -> Refused {
     if answer.len() < PREFILL_BYTES_MAX {
-        let message = "the prefill engine's answer lacks the prompt's log probabilities";
+        let message = "the prefill engine's response lacks the prompt's log probabilities";
         return Refused::new(RefusedKind::EngineFailed, message);
     }
 

@@ -63,9 +63,9 @@ impl Outlook {
     /// The sentence that takes the place of the figures.
     pub(super) fn note(self) -> Option<&'static str> {
         Some(match self {
-            Self::NoEvents => "What more cache would give is unknown without the engines' events.",
+            Self::NoEvents => "The gain from a larger cache is unknown without KV events.",
             Self::TooFewSamples => {
-                "There are too few evictions to tell what more cache would give."
+                "There are too few evictions to estimate the gain from a larger cache."
             }
             Self::NoGain => "Eight times the cache would have saved nothing in this time.",
             Self::LittleGain => {

@@ -134,7 +134,8 @@ impl Reason {
                 cause: CauseKind::New,
                 name: "new",
                 detail: None,
-                remedy: "No cache can have these. To have fewer, begin prompts with what they share.",
+                remedy: "These tokens cannot be cache hits. To reduce them, put the text that \
+                         prompts share at their beginning.",
             },
 
             Self::BusyHolder => &ReasonText {
@@ -149,8 +150,8 @@ impl Reason {
                 name: "ineligible_holder",
                 detail: Some("on an engine that could not take the request"),
                 remedy: "The engine with the prefix was drained, failing, or no candidate for the \
-                    request; `kvatlas pool` has its state. With --fetch, a drained engine still \
-                    hands its prefixes over.",
+                         request; `kvatlas pool` has its state. With --fetch, a drained engine \
+                         still serves its prefixes as a P2P source.",
             },
             Self::OtherRank => &ReasonText {
                 cause: CauseKind::HeldElsewhere,
@@ -172,7 +173,7 @@ impl Reason {
                 cause: CauseKind::HeldElsewhere,
                 name: "not_fetched",
                 detail: Some("after a fetch that did not bring them"),
-                remedy: "`kvatlas doctor` names the sources whose KV transfers fail.",
+                remedy: "`kvatlas doctor` names the P2P sources whose KV transfers fail.",
             },
             Self::SentElsewhere => &ReasonText {
                 cause: CauseKind::HeldElsewhere,
@@ -204,16 +205,16 @@ impl Reason {
             Self::SystemText => &ReasonText {
                 cause: CauseKind::Changed,
                 name: "system_text",
-                detail: Some("in the system text"),
-                remedy: "Move what varies, such as a date or an id, from the system text to the \
-                    last message.",
+                detail: Some("in the system prompt"),
+                remedy: "Move what varies, such as a date or an id, from the system prompt to the \
+                         last message.",
             },
             Self::Messages => &ReasonText {
                 cause: CauseKind::Changed,
                 name: "messages",
                 detail: Some("in messages or plain prompts"),
-                remedy: "Only append to a conversation, and put what varies after what stays. All \
-                    text after an edit is computed again.",
+                remedy: "Only append to a conversation, and put variable text after fixed text. \
+                         All text after an edit is computed again.",
             },
 
             Self::Template => &ReasonText {
@@ -221,8 +222,9 @@ impl Reason {
                 name: "template",
                 detail: None,
                 remedy: "The same messages became other tokens, most often because the template \
-                    drops earlier reasoning. No cache can have these. Use a template or an option \
-                    that keeps the reasoning, and send the same chat_template_kwargs in every turn.",
+                         drops earlier reasoning. These tokens cannot be cache hits. Use a \
+                         template or an option that keeps the reasoning, and send the same \
+                         chat_template_kwargs in every turn.",
             },
 
             Self::PromptLogprobs => &ReasonText {
@@ -237,7 +239,7 @@ impl Reason {
                 name: "truncated",
                 detail: Some("because the prompt's beginning was cut off"),
                 remedy: "With truncate_prompt_tokens, a growing prompt begins differently each \
-                    time. Let the client shorten it rarely, and by much.",
+                         time. Let the client shorten it rarely and in large steps.",
             },
 
             Self::NotCompared => &ReasonText {
@@ -250,9 +252,9 @@ impl Reason {
                 cause: CauseKind::Unexplained,
                 name: "no_events",
                 detail: Some("sent before, but not checked against KV events"),
-                remedy: "Only exact KV events and the model's tokenizer tell an eviction from other \
-                    misses, and only up to a prompt's first picture. Start the engines with \
-                    --kv-events-config, and give KVAtlas the tokenizer with --model.",
+                remedy: "Only exact KV events and the model's tokenizer tell an eviction from \
+                         other misses, and only up to a prompt's first image. Start the engines \
+                         with --kv-events-config, and give KVAtlas the tokenizer with --model.",
             },
             Self::SeveralPrompts => &ReasonText {
                 cause: CauseKind::Unexplained,

@@ -341,7 +341,8 @@ impl Collector for SavingsCollector {
 
         write(
             "kvatlas_scorer_avoidable_tokens",
-            "Computed tokens that so many times the cache would have kept",
+            "Computed tokens that a larger cache would have saved, by multiple of the current \
+             size",
             "times",
             &TIMES.map(|(times, sum)| (times.to_string(), sums[sum])),
         )

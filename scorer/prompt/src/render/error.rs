@@ -26,7 +26,7 @@ impl TemplateError {
 /// A template could not be rendered for a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RenderError {
-    #[error("the chat template refuses the conversation: {message}")]
+    #[error("the chat template rejects the conversation: {message}")]
     Refused { message: String },
     #[error(
         "the chat template used up its {limit} instructions; shorten the conversation or raise the fuel limit"

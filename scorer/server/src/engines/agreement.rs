@@ -138,7 +138,8 @@ impl Agreement {
 
         if before.is_none() {
             let difference = &first.text;
-            tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
+            tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
+                                                KVAtlas, so cached prefixes are missed");
             // Earlier agreement was with other engines.
             for hits in &mut known.hits {
                 hits.latest.clear();

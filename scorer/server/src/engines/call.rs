@@ -27,9 +27,9 @@ pub enum TokenizeError {
     NoEndpoint(Engine),
     #[error("only engines with an IP address are asked; put the address into its topic")]
     HostName,
-    #[error("it is {0}; vLLM can tell which tokens a request becomes since 0.18")]
+    #[error("it is {0}; vLLM can tokenize requests for KVAtlas since 0.18")]
     TooOld(Engine),
-    #[error("its answer has no token ids")]
+    #[error("its response has no token ids")]
     NoTokens(#[source] serde_json::Error),
 }
 

@@ -79,7 +79,7 @@ impl EngineClients {
         let mut logged = self.logged.lock();
         if logged.is_none_or(|logged_at| logged_at.elapsed() >= PAUSE) {
             *logged = Some(Instant::now());
-            tracing::warn!(%engine, error, "engine cannot say which tokens a request becomes");
+            tracing::warn!(%engine, error, "the engine cannot tokenize requests for KVAtlas");
         }
     }
 
@@ -144,7 +144,9 @@ impl EngineClients {
                     if status == StatusCode::FORBIDDEN || !request.names_model {
                         self.remember(address, EngineState::Usable(identified), VERSION_TTL);
                         tracing::info!(engine = %address, version = %identified.version,
-                            "engine has no render endpoints; start it with --enable-scale-out. Without them vLLM 0.33 and later tell the tokens of chats without pictures");
+                            "engine has no render endpoints; start it with --enable-scale-out. \
+                             Without them vLLM 0.33 and later tell the tokens of chats without \
+                             images");
                     }
                 }
                 Err(TokenizeError::Status(StatusCode::NOT_FOUND)) if request.names_model => {

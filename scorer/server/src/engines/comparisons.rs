@@ -132,7 +132,8 @@ impl Comparisons {
                 && before.template == difference.template
         };
         if !differences.get(model).is_some_and(is_logged) {
-            tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
+            tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
+                                                KVAtlas, so cached prefixes are missed");
         }
 
         differences.remove(model);

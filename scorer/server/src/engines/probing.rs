@@ -125,7 +125,7 @@ async fn probe(
             .probed(model, *rules, version, differences),
         Err(error) => {
             let error = with_causes(&error);
-            tracing::debug!(engine = &engine.name, error, "probes have no answer");
+            tracing::debug!(engine = &engine.name, error, "probes have no response");
         }
     }
     round

@@ -36,20 +36,22 @@ struct ReplicaSample {
 const GAUGES: [ReplicaMetric; 11] = [
     (
         "revision",
-        "Revision up to which answers count everything",
+        "Store revision that the scorer has applied",
         |_, sample| sample.revision,
     ),
     (
         "age_milliseconds",
-        "Time since the store was last heard",
+        "Time since the last message from the store",
         |replica, _| replica.age_ms(),
     ),
-    ("live", "1 while the store is heard", |replica, _| {
-        u64::from(replica.state() == ReplicaState::Live)
-    }),
+    (
+        "live",
+        "1 while the scorer receives updates from the store",
+        |replica, _| u64::from(replica.state() == ReplicaState::Live),
+    ),
     (
         "loaded",
-        "1 once a first snapshot has been taken over",
+        "1 once a first snapshot has been loaded",
         |replica, _| u64::from(replica.is_complete()),
     ),
     (
@@ -59,20 +61,22 @@ const GAUGES: [ReplicaMetric; 11] = [
     ),
     (
         "store_went_back",
-        "1 while the store keeps offering an older history than was answered from",
+        "1 while the store keeps offering an older revision than the scorer has",
         |replica, _| u64::from(replica.store_went_back()),
     ),
-    ("publishers", "Endpoints times ranks", |_, sample| {
-        sample.publishers
-    }),
+    (
+        "publishers",
+        "Publishers in the index, one per data-parallel rank of each engine",
+        |_, sample| sample.publishers,
+    ),
     (
         "unheard_publishers",
-        "Publishers that no ingestor hears",
+        "Publishers that no ingestor has contact with",
         |_, sample| sample.unheard,
     ),
     (
         "memberships",
-        "(endpoint, medium, block) triples",
+        "Index entries, one per block, engine and cache tier",
         |_, sample| sample.index.memberships,
     ),
     ("blocks", "Distinct blocks", |_, sample| {
@@ -86,12 +90,12 @@ const GAUGES: [ReplicaMetric; 11] = [
 /// Its function gives milliseconds, which are converted when they are written.
 const AGE: ReplicaMetric = (
     "age_seconds",
-    "Time since the store was last heard",
+    "Time since the last message from the store",
     |replica, _| replica.age_ms(),
 );
 
 const COUNTERS: [ReplicaMetric; 4] = [
-    ("replica_resets", "Snapshots taken over", |replica, _| {
+    ("replica_resets", "Snapshots loaded", |replica, _| {
         replica.resets()
     }),
     ("store_reconnects", "Watches that ended", |replica, _| {
@@ -99,12 +103,12 @@ const COUNTERS: [ReplicaMetric; 4] = [
     }),
     (
         "snapshots_refused",
-        "Snapshots older than what was answered from",
+        "Snapshots rejected because they are older than the scorer's index",
         |replica, _| replica.refusals(),
     ),
     (
         "index_overflowed",
-        "Memberships refused for lack of memory",
+        "Index entries dropped for lack of memory",
         |_, sample| sample.index.overflowed,
     ),
 ];
@@ -176,11 +180,19 @@ impl Collector for CacheCollector {
         let unused = |name| (name, TOKEN_CACHE_HELP, 0);
 
         let gauges = [
-            ("key_cache_chunks", "Chunks of prompts held", stats.chunks),
-            ("key_cache_bytes", "Memory of the chunks held", stats.bytes),
+            (
+                "key_cache_chunks",
+                "Prompt chunks in the block key cache",
+                stats.chunks,
+            ),
+            (
+                "key_cache_bytes",
+                "Memory used by the block key cache",
+                stats.bytes,
+            ),
             (
                 "key_cache_capacity_bytes",
-                "Bound on that memory",
+                "Memory limit of the block key cache",
                 stats.capacity_bytes,
             ),
         ];
@@ -189,11 +201,19 @@ impl Collector for CacheCollector {
         }
 
         let counters = [
-            ("key_cache_hits", "Chunks of prompts found", stats.hits),
-            ("key_cache_misses", "Chunks of prompts hashed", stats.misses),
+            (
+                "key_cache_hits",
+                "Prompt chunks found in the block key cache",
+                stats.hits,
+            ),
+            (
+                "key_cache_misses",
+                "Prompt chunks missing from the block key cache",
+                stats.misses,
+            ),
             (
                 "key_cache_evictions",
-                "Chunks dropped to make room",
+                "Prompt chunks evicted from the block key cache",
                 stats.evictions,
             ),
         ];
@@ -216,11 +236,11 @@ impl Collector for LiveViewCollector {
         write(&mut encoder, "pickers", help, &pickers)?;
 
         let received = ConstCounter::new(traffic.bytes_received);
-        let help = "News that pickers have sent for each other";
+        let help = "Size of the live view updates received from pickers";
         write(&mut encoder, "news_received_bytes", help, &received)?;
 
         let sent = ConstCounter::new(traffic.bytes_sent);
-        let help = "That news, once for each picker to which it was passed on";
+        let help = "Size of the live view updates forwarded to pickers";
         write(&mut encoder, "news_sent_bytes", help, &sent)
     }
 }

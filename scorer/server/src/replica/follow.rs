@@ -58,7 +58,7 @@ enum WatchEnd {
         own: Revision,
         timeout: Duration,
     },
-    #[error("the watch ended without a word")]
+    #[error("the watch ended unexpectedly")]
     Finished,
     #[error("the watch is out of order: {0}")]
     Unexpected(&'static str),
@@ -127,7 +127,7 @@ fn refused(replica: &Replica, back: &RevisionWentBack) {
             offered = back.to.0,
             answered_from = back.from.0,
             "the store went back: {WENT_BACK_THRESHOLD} times in a row it has offered an older \
-             history than was answered from. Was it emptied, or restored from a backup? Answers \
+             history than was answered from. Was it emptied, or restored from a backup? Responses \
              stay as they were until the store has passed that revision; restart the scorer to \
              follow the store at once"
         );
@@ -322,7 +322,7 @@ fn install_snapshot(
         warn!(
             store = replica.name(),
             "the store went back, or a node lagged: it offered an older history than was answered \
-             from, and has passed that revision since. Answers follow the store again"
+             from, and has passed that revision since. Responses follow the store again"
         );
     }
 

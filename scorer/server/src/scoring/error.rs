@@ -37,21 +37,23 @@ pub enum ScoreError {
     )]
     KeysNeedContent { model: String },
     #[error(
-        "model {model} is indexed by engine hashes; configure models[].hash (algorithm, seed and version as on the engine)"
+        "model {model} is indexed by engine hashes; configure models[].engine (algorithm, seed \
+         and version as on the engine)"
     )]
     HashRulesMissing { model: String },
     #[error(transparent)]
     Prompt(#[from] PromptsError),
     #[error("{limit} {what} are in flight, which is the limit; try again, or ask another scorer")]
     Busy { what: &'static str, limit: usize },
-    #[error("the caller's deadline passed before the answer was ready")]
+    #[error("the caller's deadline passed before the response was ready")]
     DeadlineExceeded,
     #[error(
-        "the answer was not ready within {} ms, the scorer's own limit (its setting deadline); try again, or ask another scorer",
+        "the response was not ready within {} ms, the scorer's own limit (its setting deadline); \
+         try again, or ask another scorer",
         .0.as_millis()
     )]
     OwnDeadline(Duration),
-    #[error("the query's worker ended without an answer")]
+    #[error("the query's worker ended without a response")]
     WorkerLost,
 }
 

@@ -152,7 +152,7 @@ async fn bodies_that_the_engine_would_refuse_are_refused() {
         (
             Input::Chat("{".into()),
             FailureKind::InvalidArgument,
-            "chat body refused: ",
+            "chat body rejected: ",
         ),
         (
             Input::Chat("{}".into()),

@@ -195,5 +195,5 @@ async fn profile_engine_reproduces_the_engines_hashes() {
     let query = ScoreQuery::new("m", Input::Tokens(prompt));
     let failure = unconfigured.score(query).await.expect_err("no hash rules");
     assert_eq!(failure.kind, proto_api::FailureKind::FailedPrecondition);
-    assert!(failure.message.contains("models[].hash"), "{failure}");
+    assert!(failure.message.contains("models[].engine"), "{failure}");
 }

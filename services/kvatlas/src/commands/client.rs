@@ -155,7 +155,7 @@ impl AskArgs {
                 .with_config()
                 .limit(ANSWER_LIMIT as u64)
                 .read_to_string()
-                .context("the answer breaks off")?;
+                .context("the response breaks off")?;
             Ok((response.status().as_u16(), text))
         };
         tokio::task::spawn_blocking(send).await?
@@ -249,7 +249,7 @@ fn url_with_port(url: Option<&str>, port: u16) -> String {
 fn not_reached(url: &str, seen: &str, otherwise: &str) -> anyhow::Error {
     let advice = TLS_SETTINGS.advice(seen, url.starts_with("https://"));
     let advice = advice.as_deref().unwrap_or(otherwise);
-    anyhow!("no answer from {url}: {seen}; {advice}")
+    anyhow!("no response from {url}: {seen}; {advice}")
 }
 
 pub(crate) fn scorer(connection: AuthorizedChannel) -> ScorerClient<AuthorizedChannel> {

@@ -40,7 +40,7 @@ pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
             }
 
             let notes = checked?;
-            println!("configuration is right");
+            println!("configuration is valid");
             for note in notes {
                 println!("{note}");
             }
@@ -194,7 +194,7 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
                 if !offline && matches!(*error, HubError::NotCached { .. }) =>
             {
                 notes.push(format!(
-                    "model {name}: not looked at; scorers fetch it from the hub"
+                    "model {name}: not checked; scorers fetch it from the hub"
                 ));
             }
             Err(error) if config.scorer.engines.prompts => {
@@ -204,7 +204,9 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
             Err(error) => unusable.push(format!("\n  model {name}: {}", with_causes(&error))),
             Ok(loaded) => {
                 if let Some(reason) = loaded.chat_error() {
-                    notes.push(format!("model {name}: chats have no tokens here: {reason}"));
+                    notes.push(format!(
+                        "model {name}: KVAtlas cannot tokenize its chats: {reason}"
+                    ));
                 }
             }
         }

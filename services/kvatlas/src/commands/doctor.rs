@@ -201,7 +201,7 @@ fn format_finding(diagnosis: &Diagnosis) -> String {
         Level::Error => "error",
     };
     format!(
-        "{level}: {}\n  seen:     {}\n  expected: {}\n  mend:     {}\n\n",
+        "{level}: {}\n  seen:     {}\n  expected: {}\n  fix:      {}\n\n",
         escaped(&diagnosis.subject),
         escaped(&diagnosis.seen),
         escaped(&diagnosis.expected),

@@ -98,7 +98,8 @@ impl PoolClient<'_> {
             bail!("{url}: {status}: {}", json.trim());
         }
 
-        let pool = serde_json::from_str(&json).with_context(|| format!("the answer of {url}"))?;
+        let pool =
+            serde_json::from_str(&json).with_context(|| format!("the response from {url}"))?;
         Ok(PoolAnswer { pool, json })
     }
 }
@@ -220,7 +221,7 @@ fn least_loss(pool: &PoolListing) -> Option<String> {
         .filter(|engine| is_replaceable(engine, &engines))
         .min_by_key(|engine| (engine.live_tokens, engine.requests))?;
     Some(format!(
-        "{} would lose least if it went: {} tokens, {} conversations",
+        "{} would lose least if removed: {} tokens, {} conversations",
         least.name, least.live_tokens, least.conversations
     ))
 }

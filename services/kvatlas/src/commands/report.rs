@@ -20,7 +20,7 @@ pub(crate) async fn run(args: ReportArgs) -> Result<()> {
     );
     let savings: Savings = match args.ask.get(&url).await? {
         (200, text) => {
-            serde_json::from_str(&text).with_context(|| format!("the answer of {url}"))?
+            serde_json::from_str(&text).with_context(|| format!("the response from {url}"))?
         }
         (404, _) => bail!(
             "{url}: no report there; ask a scorer of this version, or give this process --scorer"

@@ -89,7 +89,7 @@ fn print_table(answer: &ScoreResponse) {
         escaped(&answer.model),
         answer.prompt_tokens,
         match answer.prompt_extent() {
-            PromptExtent::UntilMedia => " before its first picture or other medium",
+            PromptExtent::UntilMedia => " before its first image or other multimodal input",
             PromptExtent::FirstPrompt => " in the first of several",
             PromptExtent::Whole | PromptExtent::Unspecified => "",
         },

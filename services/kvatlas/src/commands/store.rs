@@ -23,7 +23,11 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
                 .iter()
                 .map(|(id, address)| node_json(*id, address))
                 .collect();
-            print_result(admin.json, &json!({ "nodes": nodes }), "the store is made");
+            print_result(
+                admin.json,
+                &json!({ "nodes": nodes }),
+                "the store was created",
+            );
         }
         StoreAction::Join { admin, node } => {
             let (id, address) = node;
@@ -92,7 +96,7 @@ async fn verify(
     drop(progress);
 
     let text = format!(
-        "the backup is whole: revision {}, {} publishers, {} memberships",
+        "the backup is intact: revision {}, {} publishers, {} index entries",
         summary.revision, summary.publishers, summary.memberships
     );
     print_result(as_json, &serde_json::to_value(summary)?, &text);
@@ -115,8 +119,8 @@ async fn recover(
     drop(progress);
 
     let text = format!(
-        "{} holds store {} with {} publishers; start the node there, then add nodes with \
-         empty folders, by store.peers or by `join` and `promote`",
+        "{} holds store {} with {} publishers; start the node there, then add nodes with empty \
+         directories, by store.peers or by `join` and `promote`",
         settings.data.display(),
         recovered.cluster,
         recovered.publishers

@@ -89,7 +89,9 @@ async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
     }
 
     match args.ask.get(&url).await? {
-        (200, text) => serde_json::from_str(&text).with_context(|| format!("the answer of {url}")),
+        (200, text) => {
+            serde_json::from_str(&text).with_context(|| format!("the response from {url}"))
+        }
         (404, _) => bail!("{url}: no decisions there; ask a scorer, or give this process --scorer"),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
     }
@@ -248,10 +250,10 @@ fn explain_requester(decision: &Decision) -> String {
 
 fn explain_choice(decision: &Decision) -> String {
     let reason = match decision.reason.as_str() {
-        "prefix" => "it has more of the prompt than another",
-        "load" => "it costs the least; nobody has more of the prompt",
-        "spill" => "another has more of the prompt, but costs more",
-        "only" => "there is no other",
+        "prefix" => "it has more of the prompt cached than another engine",
+        "load" => "it has the lowest cost, and no engine has more of the prompt cached",
+        "spill" => "another engine has more of the prompt cached, but a higher cost",
+        "only" => "there is no other candidate",
         other => other,
     };
     let mut text = format!(
@@ -265,7 +267,7 @@ fn explain_choice(decision: &Decision) -> String {
         text += &format!("it waited {:.3} s in the queue\n", micros as f64 / 1e6);
     }
     if let Some(prefill) = &decision.prefill {
-        text += &format!("its prompt was left to {}\n", escaped(prefill));
+        text += &format!("its prefill was assigned to {}\n", escaped(prefill));
     }
     if let Some(p2p_source) = &decision.source {
         let reported = decision
@@ -313,7 +315,7 @@ fn explain_candidates(decision: &Decision) -> String {
     let mut text = table.render();
     if let Some(peer) = choice(decision).and_then(|endpoint| endpoint.peer.as_ref()) {
         text += &format!(
-            "{:.3} s of its wait are the way there; `kvatlas why` in {} names the engine\n",
+            "{:.3} s of its wait are network delay; `kvatlas why` in {} names the engine\n",
             peer.delay,
             escaped(&peer.name)
         );
@@ -323,7 +325,7 @@ fn explain_candidates(decision: &Decision) -> String {
 
 fn explain_answer(decision: &Decision) -> String {
     let Some(result) = &decision.result else {
-        return "its answer has not ended, or nobody saw it end\n".to_owned();
+        return "its response has not ended, or its end was not reported\n".to_owned();
     };
     if result.refusal.is_some() && result.status >= Some(400) {
         return format!("{} was tried last\n", escaped(&result.served_by));
@@ -354,8 +356,8 @@ fn explain_answer(decision: &Decision) -> String {
 fn explain_refusal(result: &DecisionResult) -> Option<String> {
     let code = escaped(result.refusal.as_ref()?);
     Some(match result.status {
-        Some(..400) => format!("its answer failed: {code}\n"),
-        status => format!("refused with status {}: {code}\n", or_dash(status)),
+        Some(..400) => format!("its response failed: {code}\n"),
+        status => format!("rejected with status {}: {code}\n", or_dash(status)),
     })
 }
 
@@ -377,7 +379,7 @@ mod tests {
 
     #[test]
     fn the_queue_and_the_prefill_endpoint_are_named_if_there_were_any() {
-        let lines = "it waited 7.310 s in the queue\nits prompt was left to 10.0.0.3:8000\n";
+        let lines = "it waited 7.310 s in the queue\nits prefill was assigned to 10.0.0.3:8000\n";
         let text = explained(&Decision {
             queue_us: Some(7_309_782),
             prefill: Some("10.0.0.3:8000".to_owned()),
@@ -414,7 +416,7 @@ mod tests {
             ..Default::default()
         });
         assert!(
-            text.ends_with("model \nrefused with status 503: no_endpoint\n"),
+            text.ends_with("model \nrejected with status 503: no_endpoint\n"),
             "{text}"
         );
     }
@@ -450,7 +452,7 @@ mod tests {
                 }),
                 ..Default::default()
             });
-            (text.contains("answered by"), text.contains("refused"))
+            (text.contains("answered by"), text.contains("rejected"))
         };
         assert_eq!([said(200), said(502)], [(true, false), (false, true)]);
     }

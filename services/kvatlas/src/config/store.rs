@@ -120,7 +120,7 @@ impl StoreSection {
                 mistakes.push(
                     "data",
                     "none, with store.copy_from",
-                    "a folder (--data DIR)",
+                    "a directory (--data DIR)",
                 );
             }
         }

@@ -56,8 +56,8 @@ pub(crate) fn of_pool_troubles(troubles: &[String]) -> Vec<Diagnosis> {
         level: Level::Warning,
         subject: "pool".to_owned(),
         seen: trouble.clone(),
-        expected: "a pool that is known as it is".to_owned(),
-        advice: "mend what is named; it is looked at again by itself".to_owned(),
+        expected: "a pool definition that can be read and is valid".to_owned(),
+        advice: "fix the reported problem; the pool is reloaded automatically".to_owned(),
     };
     troubles.iter().map(finding).collect()
 }
@@ -148,7 +148,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
             subject,
             seen: format!("{url} has neither a list of models nor metrics"),
             expected: "an inference engine".to_owned(),
-            advice: "check the port; gateway.engine_key names the key that engines want".to_owned(),
+            advice: "check the port; gateway.engine_key names the engines' API key".to_owned(),
         });
     }
 
@@ -163,8 +163,8 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
         None => (
             seen,
             "start SGLang with --enable-metrics, llama-server with --metrics, TensorRT-LLM with \
-             return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the key that \
-             engines want",
+             return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the \
+             engines' API key",
         ),
     };
     Some(Diagnosis {

@@ -99,7 +99,8 @@ fn has_vanished(process: &ClusterProcess) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
         subject: format!("{} {}", identity.role, identity.name),
-        seen: "it has vanished without leaving: it has crashed, was killed, or is cut off"
+        seen: "it has vanished without shutting down: it crashed, was killed, or lost its \
+               connection"
             .to_owned(),
         expected: "a process that reports to the scorers until it is told to stop".to_owned(),
         advice: "see its log and its machine, and start it again; this finding ends when another \
@@ -122,11 +123,11 @@ pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnos
         level: Level::Warning,
         subject: "scorers".to_owned(),
         seen,
-        expected: "a stream to each scorer, so that the page and doctor know this process"
+        expected: "a stream to each scorer, so that the dashboard and doctor know this process"
             .to_owned(),
         advice:
             "start a scorer, or correct epp.scorers; with access.clients this process needs the \
-                 right to write"
+             `write` permission"
                 .to_owned(),
     })
 }

@@ -96,7 +96,9 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
         subject: "endpoints".to_owned(),
         seen: "no publisher has been heard".to_owned(),
         expected: "at least one engine with KV events on".to_owned(),
-        advice: format!("{START_WITH_EVENTS}; check the network between"),
+        advice: format!(
+            "{START_WITH_EVENTS}; also check the network between the engines and KVAtlas"
+        ),
     })
 }
 
@@ -232,7 +234,12 @@ fn unheard(
         "trust suspect: no ingestor has heard it for {} s",
         endpoint.unheard_ms / 1000
     );
-    Some(warning(subject, &seen, "an ingestor that hears it", advice))
+    Some(warning(
+        subject,
+        &seen,
+        "an ingestor that receives its KV events",
+        advice,
+    ))
 }
 
 /// The end of the advice to start an engine with a replay.
@@ -259,7 +266,7 @@ fn lack_of_trust(
         Trust::Partial => Some(warning(
             subject,
             "trust partial: its first messages were not seen",
-            "trust exact, the whole incarnation seen",
+            "trust exact: all KV events since the engine started were received",
             &format!("start KVAtlas before the engine, or {WITH_REPLAY}"),
         )),
         // The lost connection is the finding, unless the engine is back.
@@ -276,7 +283,8 @@ fn lack_of_trust(
                 &seen,
                 "no gap that the replay socket cannot fill",
                 &format!(
-                    "start {WITH_REPLAY}; until the engine restarts, what is listed may be gone"
+                    "start {WITH_REPLAY}; until the engine restarts, the index may list blocks \
+                     that it has evicted"
                 ),
             ))
         }

@@ -69,9 +69,9 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
             "the store was last heard {} s ago: {trouble}",
             age_ms / 1000
         ),
-        expected: "changes, or a sign of life each second".to_owned(),
-        advice: "bring the store back (kvatlas store status --at NODE says how its nodes are); \
-                 answers go on as of the last change"
+        expected: "changes, or a heartbeat each second".to_owned(),
+        advice: "bring the store back (kvatlas store status --at NODE shows its nodes); until \
+                 then the scorer uses the index that it has"
             .to_owned(),
     })
 }
@@ -109,7 +109,7 @@ fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
             subject: format!("model {}", model.name),
             seen: format!("block sizes {sizes:?}{engines}"),
             expected: "one --block-size for all engines of one kind and version".to_owned(),
-            advice: "every size is scored rightly, but each costs its own pass over the prompt"
+            advice: "every size is scored correctly, but each costs its own pass over the prompt"
                 .to_owned(),
         })
         .collect()
@@ -151,15 +151,16 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
             subject,
             seen: error.to_owned(),
             expected: "the tokens of its chats, from its files or from its engines".to_owned(),
-            advice: "mend what is named; until then chats are routed by their text".to_owned(),
+            advice: "fix the reported problem; until then chats are routed by their text"
+                .to_owned(),
         },
         error => Diagnosis {
             level: Level::Error,
             subject,
             seen: error.to_owned(),
             expected: "a tokenizer and chat template that can be loaded".to_owned(),
-            advice: "mend what is named; the scorer tries again by itself with the next \
-                     request for the model"
+            advice: "fix the reported problem; the scorer retries with the next request for the \
+                     model"
                 .to_owned(),
         },
     })

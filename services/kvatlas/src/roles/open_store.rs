@@ -67,8 +67,8 @@ impl OpenStore {
         let store = match config.store.data.clone() {
             None => {
                 tracing::info!(
-                    "the index is in memory only: after a restart it knows what engines replay or \
-                     store anew; --data DIR keeps it"
+                    "the index is in memory only: after a restart it has only the blocks that \
+                     engines replay or cache afterwards; --data DIR persists it"
                 );
                 EmbeddedStore::in_memory(settings)
             }

@@ -29,7 +29,7 @@ fn a_predecessor_that_refuses_is_a_warning() {
     let data = folders[1].path().to_str().expect("UTF-8");
     let from = format!("store.copy_from={}", first.http);
     let second = Running::start(&["--data", data, "--set", &from]);
-    let warning = second.logged("refuses its index").to_string();
+    let warning = second.logged("denies access to its index").to_string();
     assert!(warning.contains("401"), "{warning}");
 }
 

@@ -177,7 +177,7 @@ impl Attempts<'_> {
         let mut store = StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         let Ok(answer) = timeout(limit, self.request.send(&mut store, metadata)).await else {
             nodes.disconnect(&self.target);
-            return Err(unavailable(format!("no answer within {limit:?}")));
+            return Err(unavailable(format!("no response within {limit:?}")));
         };
         let mut answer =
             answer.map_err(|status| self.request.failure(&status, settings.tls.is_some()))?;
@@ -202,7 +202,7 @@ impl Attempts<'_> {
             StoreFailure::TooLarge { bytes, limit } => Next::GiveUp(self.too_large(*bytes, *limit)),
             StoreFailure::Invalid { message, .. } | StoreFailure::Refused { message } => {
                 Next::GiveUp(AppendError::Closed {
-                    reason: format!("the batch was refused: {message}"),
+                    reason: format!("the batch was rejected: {message}"),
                 })
             }
             StoreFailure::Busy { .. } => Next::SameNode,

@@ -118,7 +118,7 @@ async fn open_at(
         .map_err(|status| failure(&status, tls))?;
 
     if first.is_none() {
-        return Err(unavailable("ended the watch without a word"));
+        return Err(unavailable("ended the watch unexpectedly"));
     }
     Ok(NodeWatch {
         address: address.to_owned(),

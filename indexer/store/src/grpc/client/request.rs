@@ -58,7 +58,7 @@ impl BatchRequest {
             // A node of an older release keeps the whole store at its format.
             (Self::ChangeDrains(_), Code::Unimplemented) => AppendError::older_format().to_string(),
             (Self::ChangeDrains(_), Code::PermissionDenied | Code::Unauthenticated) => {
-                format!("the store refuses the scorer: {}", status.message())
+                format!("the store rejects the scorer: {}", status.message())
             }
             (Self::Append { renewal, .. }, _) => match failure(status, tls) {
                 // Such a node does not know the command either.

@@ -21,7 +21,7 @@ pub(super) enum NodeFault {
     Failed(#[from] StoreFailure),
     #[error("silent for {0:?}")]
     Silent(Duration),
-    #[error("the watch ended without a word")]
+    #[error("the watch ended unexpectedly")]
     Finished,
     #[error("{0} came where none can be")]
     Unexpected(&'static str),

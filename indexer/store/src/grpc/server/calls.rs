@@ -65,7 +65,7 @@ impl Calls {
                 message: "the store broke off the append".to_owned(),
             }),
             Err(_) => Err(StoreFailure::Unavailable {
-                message: format!("no answer within {limit:?}; the outcome is not known"),
+                message: format!("no response within {limit:?}; the outcome is not known"),
             }),
         }
     }

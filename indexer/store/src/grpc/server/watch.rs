@@ -96,7 +96,7 @@ impl WatchMessages {
                 Poll::Ready(Some(Err(error))) => self.end = Some(error.into()),
                 Poll::Ready(None) => {
                     self.end = Some(StoreFailure::Unavailable {
-                        message: "the store ended the watch without a word".to_owned(),
+                        message: "the store ended the watch unexpectedly".to_owned(),
                     });
                 }
             }

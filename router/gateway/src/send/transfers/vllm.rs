@@ -66,7 +66,7 @@ impl Sender<'_> {
             self.drop_planned_transfer();
             let unannounced = RequestEvent::PrefilledUnannounced(&prefill.engine);
             self.routed.observer.on(unannounced);
-            return withdrawn("the prefill engine's answer has no kv_transfer_params");
+            return withdrawn("the prefill engine's response has no kv_transfer_params");
         };
 
         self.begin_decode_attempt(transfers);

@@ -28,7 +28,7 @@ pub struct AnswerJoiner {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer is too long to add the prompt's log probabilities to it")]
+#[error("the response is too long to add the prompt's log probabilities to it")]
 pub struct TooLongToJoin;
 
 impl AnswerJoiner {

@@ -49,7 +49,7 @@ impl Admission {
         }
         if self.is_private && !question.is_local {
             return Err(Status::permission_denied(
-                "it is private or has its HTTP port on loopback, and the question comes from another \
+                "it is private or has its HTTP port on loopback, and the query comes from another \
                  machine: ask on the machine of this process",
             ));
         }
@@ -64,7 +64,7 @@ pub(crate) fn add_service(services: &mut MoreServices, routes: Router, admission
     let timeout = RequestTimeout {
         limit: CALL_TIMEOUT,
         refusal: |limit| {
-            Status::deadline_exceeded(format!("no answer within {limit:?}")).into_http()
+            Status::deadline_exceeded(format!("no response within {limit:?}")).into_http()
         },
     };
     let limits = ServiceBuilder::new()

@@ -36,7 +36,7 @@ pub(super) async fn run(ask: &AskArgs, action: EngineAction) -> Result<ExitCode>
         bail!("{url}: {status}: {}", text.trim());
     }
     let outcomes: Administered =
-        serde_json::from_str(&text).with_context(|| format!("the answer of {url}"))?;
+        serde_json::from_str(&text).with_context(|| format!("the response from {url}"))?;
 
     if ask.json {
         println!("{}", text.trim());

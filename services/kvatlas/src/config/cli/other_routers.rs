@@ -49,7 +49,7 @@ const IGNORED: [(&str, &str); 13] = [
     ),
     (
         "dp-aware intra-node-data-parallel-size enable-igw backend cors-allowed-origins",
-        "ranks, models and origins are learnt from the engines",
+        "ranks, models and origins are detected from the engines",
     ),
     (
         "worker-startup-timeout-secs worker-startup-check-interval health-failure-threshold \

@@ -10,12 +10,14 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// Logged whenever the pool becomes empty.
-const NO_ENDPOINTS: &str = "the pool has no ready endpoint, so every request is refused with 503: \
-    list endpoints (--endpoint HOST:PORT, or a KVAtlasEndpoints or Pod object in the manifests), \
-    or, in Kubernetes, see that pods which the InferencePool or epp.pool.selector selects are Ready";
+const NO_ENDPOINTS: &str = "the pool has no ready endpoint, so every request is rejected with \
+                            503: list endpoints (--endpoint HOST:PORT, or a KVAtlasEndpoints or \
+                            Pod object in the manifests), or, in Kubernetes, see that pods which \
+                            the InferencePool or epp.pool.selector selects are Ready";
 
-const ALL_DRAINED: &str = "the pool has no ready endpoint that is not drained, so every request is \
-    refused with 503: kvatlas pool add ENDPOINT ends a drain, and terminating pods need successors";
+const ALL_DRAINED: &str = "the pool has no ready endpoint that is not drained, so every request \
+                           is rejected with 503: kvatlas pool add ENDPOINT ends a drain, and \
+                           terminating pods need successors";
 
 /// Logged once, because an operator who runs scorers expects them to be used.
 const BY_LOAD: &str = "requests are routed by load alone, and scorers are not asked: epp.strategy is \
@@ -78,7 +80,7 @@ pub(super) async fn report_pool(
         if view.synced {
             gate.ready();
         } else {
-            gate.not_ready("the pool has not been read yet; the log says what keeps it");
+            gate.not_ready("the pool has not been read yet; the log says why");
         }
         let _ = ready.send(view.synced);
 

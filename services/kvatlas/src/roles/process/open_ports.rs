@@ -49,7 +49,7 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
     }
 
     let why_it_looks_closed = if role == Role::Gateway && config.gateway.keys.is_some() {
-        "clients need keys"
+        "clients need API keys"
     } else if is_loopback(listen.host()) {
         "--listen is on loopback"
     } else {
@@ -66,10 +66,10 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
         level: Level::Warning,
         subject: "open ports".to_owned(),
         seen: format!(
-            "{why_it_looks_closed}, but other machines can use {} without any key",
+            "{why_it_looks_closed}, but other machines can use {} without authentication",
             open.join(", ")
         ),
-        expected: "strangers can neither read nor change the index".to_owned(),
+        expected: "no unauthenticated access to the index".to_owned(),
         advice: "add --private; or --private=false if these ports are open on purpose".to_owned(),
     })
 }

@@ -19,8 +19,8 @@ pub(super) fn prompts_file(port: u16) -> Option<PathBuf> {
         tracing::warn!(
             folder = %folder.display(),
             %error,
-            "conversations are not saved, and may leave their engines at a restart: \
-             set TMPDIR or --data"
+            "conversations are not saved, so a restart may break their session affinity: set \
+             TMPDIR or --data"
         );
         return None;
     }
@@ -38,7 +38,7 @@ fn prepare(folder: &Path, user: u32) -> io::Result<()> {
     // The group may have access, because Kubernetes gives it to the pod's group on a volume.
     let metadata = fs::symlink_metadata(folder)?;
     if !metadata.is_dir() || metadata.uid() != user || metadata.mode() & 0o007 != 0 {
-        return Err(io::Error::other("other users have access to the folder"));
+        return Err(io::Error::other("other users have access to the directory"));
     }
 
     for file in fs::read_dir(folder)?.flatten() {

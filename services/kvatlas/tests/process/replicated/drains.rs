@@ -388,10 +388,10 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
         wait_for(expected, || {
             let said = pool(gateway, &["drain", &drained.address]);
             assert!(said.contains("only this picker"), "{said}");
-            (said.contains(expected) && said.contains("right to administer")).then_some(())
+            (said.contains(expected) && said.contains("needs `administer`")).then_some(())
         });
     };
-    await_answer(&writer, "refuses this process");
+    await_answer(&writer, "rejects this process");
     assert!(is_used(&drained, &administrator));
 
     // A script must not stop the engine that the other gateway uses.
@@ -400,7 +400,7 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
         let output = run(&["pool", "drain", &drained.address, "--wait", "--http", &url]);
         (!output.status.success()).then(|| text(&output.stderr))
     });
-    assert!(refusal.contains("right to administer"), "{refusal}");
+    assert!(refusal.contains("needs `administer`"), "{refusal}");
     assert!(refusal.contains("--this-picker"), "{refusal}");
     pool(
         &writer,
@@ -408,7 +408,7 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     );
     pool(&writer, &["add", &drained.address]);
 
-    await_answer(&administrator, "the store refuses the scorer");
+    await_answer(&administrator, "the store rejects the scorer");
     assert!(is_used(&drained, &writer));
 
     // The picker that may only write obeys a drain that has the right at every step.

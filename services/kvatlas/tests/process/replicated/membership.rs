@@ -35,7 +35,7 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
     let url = cluster.nodes[0].role.at("http");
     let (status, said) = http("GET", &format!("{url}/readyz"));
     assert_eq!(status, 503);
-    assert!(said.contains("initialise"), "{said}");
+    assert!(said.contains("store init"), "{said}");
 
     done(&cluster, &first, &["init"]);
     ready(&url);
