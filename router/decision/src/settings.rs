@@ -42,13 +42,14 @@ pub struct PickerSettings {
     /// by load.
     #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
-    /// [Manifest files](endpoint-picker.md), directories of manifests, or files with one endpoint
-    /// per line. Reloaded on change.
+    /// [Manifest files](endpoint-picker.md#manifests), directories of manifests, or files with one
+    /// endpoint per line. Reloaded on change.
     pub manifests: Vec<PathBuf>,
-    /// [Engines to route to](../guides/engines/manage.md), in addition to those in manifests. Write
-    /// `host:port`, `http://host:port` or `https://host:port/prefix`, optionally followed by
-    /// `=name`. The value `announced` adds every engine that publishes KV events to this process.
-    /// The value `candidates` adds the engines that schedulers pass to the [Pick API](api/pick.md).
+    /// [Engines to route to](../guides/engines/manage.md#add-engines), in addition to those in
+    /// manifests. Write `host:port`, `http://host:port` or `https://host:port/prefix`, optionally
+    /// followed by `=name`. The value `announced` adds every engine that publishes KV events to
+    /// this process. The value `candidates` adds the engines that schedulers pass to the [Pick
+    /// API](api/pick.md#candidates).
     pub endpoints: Vec<String>,
     /// The prefill engines for [disaggregated prefill](../guides/engines/disaggregated-prefill.md).
     /// SGLang's bootstrap port may follow an address: `http://host:30000 8998`.
@@ -60,17 +61,17 @@ pub struct PickerSettings {
     pub announced_networks: Vec<IpNet>,
     /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
     /// the local machine. Without `access.clients`, scorers and store nodes apply the same
-    /// [restriction to drains](../guides/deploy/security.md).
+    /// [restriction to drains](../guides/deploy/security.md#permissions-for-drains).
     pub operator_networks: Vec<IpNet>,
     /// Discover the pool and its endpoints through the Kubernetes API. This is implied if a pool is
     /// named and neither manifests nor endpoints are given.
     pub kubernetes: bool,
-    /// The [routing strategy](routing.md): `tracking`, `estimated` or `load`. A traffic policy or
-    /// the pool's annotation takes precedence.
+    /// The [routing mode](routing.md#routing-modes): `tracking`, `estimated` or `load`. A traffic
+    /// policy or the pool's annotation takes precedence.
     pub strategy: StrategyKind,
     pub pool: PoolSettings,
-    /// [Additional InferencePools](endpoint-picker.md) to serve, each with its own ext_proc listen
-    /// address: `{llama: 9012, gemma: 9013}`.
+    /// [Additional InferencePools](endpoint-picker.md#multiple-pools) to serve, each with its own
+    /// ext_proc listen address: `{llama: 9012, gemma: 9013}`.
     pub pools: BTreeMap<String, ListenAddress>,
     /// The cluster name under which the index lists this pool's endpoints. It is needed only if the
     /// scorers follow several clusters with overlapping addresses.
@@ -110,20 +111,22 @@ pub struct PickerSettings {
     pub prefill_threshold: u32,
     /// Send every prompt through a prefill engine. SGLang behind llm-d's sidecar requires this.
     pub always_prefill: bool,
-    /// Forward [client headers that control engines](api/gateway.md), such as
+    /// Forward [client headers that control
+    /// engines](api/gateway.md#headers-and-fields-that-name-other-hosts), such as
     /// `x-prefiller-host-port`. Enable it if the clients are routers themselves.
     pub trust_clients: bool,
     /// Reject requests with a field that makes an engine connect to another host, such as
     /// `kv_transfer_params`.
     pub refuse_connecting_fields: bool,
-    /// Send each request's [priority](../concepts/flow-control.md) to vLLM and SGLang, replacing
-    /// any priority that the client set. The engines must run with priority scheduling.
+    /// Send each request's [priority](../concepts/flow-control.md#priority-and-load-shedding) to
+    /// vLLM and SGLang, replacing any priority that the client set. The engines must run with
+    /// priority scheduling.
     pub pass_priority: bool,
     pub fetch: FetchSettings,
     pub flow_control: FlowControlSettings,
     pub policy: Policy,
-    /// The [kind of all engines](engines/support.md), for engines that KVAtlas cannot identify. If
-    /// unset, each engine's kind is detected.
+    /// The [kind of all engines](engines/support.md#support-matrix), for engines that KVAtlas
+    /// cannot identify. If unset, each engine's kind is detected.
     pub engine_kind: Option<EngineKind>,
     pub scrape: MonitorSettings,
     pub serve: ServeSettings,
@@ -174,8 +177,9 @@ pub struct PoolSettings {
     pub selector: BTreeMap<String, String>,
     /// The ports on which the pods that `selector` matches serve requests. Default: `[8000]`.
     pub ports: Vec<u16>,
-    /// Set a [deletion cost](autoscaling.md) on the engines' pods, so that a scale-down removes the
-    /// pod with the least valuable cache. It needs the RBAC verb `patch` on pods.
+    /// Set a [deletion cost](autoscaling.md#pod-deletion-cost) on the engines' pods, so that a
+    /// scale-down removes the pod with the least valuable cache. It needs the RBAC verb `patch` on
+    /// pods.
     pub deletion_cost: bool,
 }
 

@@ -22,8 +22,9 @@ pub struct GatewaySettings {
     /// client's API key is forwarded. Reloaded on change.
     pub engine_key: Option<PathBuf>,
     /// A file with SGLang's `--admin-api-key`. Gateways and pickers send it with the [engine
-    /// commands of `kvatlas pool`](../guides/engines/manage.md). Gateways also send it with
-    /// administration requests that have the `x-kvatlas-engines` header. Reloaded on change.
+    /// commands of `kvatlas pool`](../guides/engines/manage.md#send-a-command-to-all-engines).
+    /// Gateways also send it with administration requests that have the `x-kvatlas-engines` header.
+    /// Reloaded on change.
     pub engine_admin_key: Option<PathBuf>,
     /// A prefix to strip from request paths, such as `/llm`.
     pub path_prefix: String,

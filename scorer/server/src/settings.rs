@@ -43,12 +43,12 @@ pub struct ScorerSettings {
     /// The maximum size of a prompt's text or request body. A whole query may have this size or 8
     /// MiB, whichever is larger.
     pub request_bytes: ByteSize,
-    /// Allow a request to bring its own [chat template](engines/prompts.md), like vLLM's
-    /// `--trust-request-chat-template`. Enable it only for trusted callers, because a template can
-    /// exhaust the process's memory or crash it.
+    /// Allow a request to bring its own [chat template](engines/prompts.md#chat-templates), like
+    /// vLLM's `--trust-request-chat-template`. Enable it only for trusted callers, because a
+    /// template can exhaust the process's memory or crash it.
     pub trust_request_chat_template: bool,
-    /// Allow pickers to [record routes](api/score.md) and remove endpoints through this scorer. If
-    /// `false`, the scorer only reads its stores, and rejects such calls with
+    /// Allow pickers to [record routes](api/score.md#routes) and remove endpoints through this
+    /// scorer. If `false`, the scorer only reads its stores, and rejects such calls with
     /// `FAILED_PRECONDITION`.
     pub accept_routes: bool,
     /// How long an estimated route (a record of where a prompt was sent) stays valid after its last
@@ -195,8 +195,9 @@ impl ScorerSettings {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
-    /// [Ask an engine to tokenize](engines/prompts.md) the requests that KVAtlas cannot tokenize
-    /// itself. Prompts and the engines' API key are then sent to the addresses that KV events name.
+    /// [Ask an engine to tokenize](engines/prompts.md#tokenization-by-the-engines) the requests
+    /// that KVAtlas cannot tokenize itself. Prompts and the engines' API key are then sent to the
+    /// addresses that KV events name.
     pub prompts: bool,
     /// Ask an engine to tokenize multimodal requests (images, audio and video). Each query costs
     /// the engine about as much as preprocessing the request.

@@ -12,8 +12,8 @@ const P2P_PORT: u16 = 5710;
 #[serde(default, deny_unknown_fields)]
 pub struct FetchSettings {
     /// Let engines fetch prefixes from each other by [P2P KV
-    /// transfer](../guides/engines/kv-offloading.md). Every vLLM engine in the pool must have a
-    /// `p2p` tier.
+    /// transfer](../guides/engines/kv-offloading.md#fetch-from-another-engine-p2p). Every vLLM
+    /// engine in the pool must have a `p2p` tier.
     pub enabled: bool,
     /// Pairs of an engine's HTTP port and its `VLLM_P2P_SIDE_CHANNEL_PORT`, such as `[[8001,
     /// 5720]]`. Unlisted engines are assumed to use 5710.

@@ -12,8 +12,8 @@ pub struct FlowControlSettings {
     /// Enable [flow control](../concepts/flow-control.md), which queues requests while all engines
     /// are saturated.
     pub enabled: bool,
-    /// Enable [admission by cache](../concepts/flow-control.md), which queues new and evicted
-    /// conversations while active ones fill the caches. It works without `enabled`.
+    /// Enable [admission by cache](../concepts/flow-control.md#admission-by-cache), which queues
+    /// new and evicted conversations while active ones fill the caches. It works without `enabled`.
     pub by_cache: bool,
     /// The maximum number of in-flight requests per tenant at this picker. Further requests are
     /// queued.

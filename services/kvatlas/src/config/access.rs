@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
-    /// `true` (`--private`) [restricts all ports to this machine](../guides/deploy/security.md),
-    /// except the client port, probes and metrics. The scorers in `epp.scorers` still show this
-    /// process's pool and findings to their own callers. `false` leaves the ports open. If unset,
-    /// they are open too, but a gateway that requires API keys or listens on loopback logs a
-    /// warning.
+    /// `true` (`--private`) [restricts all ports to this
+    /// machine](../guides/deploy/security.md#restrict-access-to-the-local-machine), except the
+    /// client port, probes and metrics. The scorers in `epp.scorers` still show this process's pool
+    /// and findings to their own callers. `false` leaves the ports open. If unset, they are open
+    /// too, but a process that requires API keys or listens on loopback logs a warning.
     pub(crate) private: Option<bool>,
-    /// This process's [TLS certificate](../guides/deploy/security.md), as a PEM file that includes
-    /// intermediate certificates. If set, the gRPC and HTTP ports accept only TLS, and the process
-    /// presents the certificate to scorers. Reloaded on change.
+    /// This process's [TLS certificate](../guides/deploy/security.md#enable-tls-and-permissions),
+    /// as a PEM file that includes intermediate certificates. If set, the gRPC and HTTP ports
+    /// accept only TLS, and the process presents the certificate to scorers. Reloaded on change.
     pub(crate) certificate: Option<PathBuf>,
     /// The private key of `access.certificate`.
     pub(crate) key: Option<PathBuf>,

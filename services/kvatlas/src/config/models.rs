@@ -43,17 +43,18 @@ pub(crate) struct ModelSection {
     pub(crate) max_model_len: Option<usize>,
     /// The kind of engine that serves the model, `vllm` or `sglang`. Add a version (`vllm 0.23.0`)
     /// to always render prompts as that version does. Otherwise [each engine's version is
-    /// detected](engines/prompts.md), or the newest known version is assumed. The kind also decides
-    /// whether `AllBlocksCleared` clears the GPU tier (vLLM) or all tiers (SGLang).
+    /// detected](engines/prompts.md#settings-learned-from-the-engines), or the newest known version
+    /// is assumed. The kind also decides whether `AllBlocksCleared` clears the GPU tier (vLLM) or
+    /// all tiers (SGLang).
     pub(crate) server: Engine,
     /// Set this if the engines publish a block again when they reuse it, as vLLM does with
     /// `kv_cache_report_mode: full` and SGLang does with FlexKV. One removal event then removes the
     /// block. Otherwise each store event counts as a separate copy.
     pub(crate) reports_reuse: bool,
     /// Index only blocks in GPU memory. Use it with KV offloading tiers that [do not report
-    /// evictions](engines/kv-events.md).
+    /// evictions](engines/kv-events.md#known-gaps).
     pub(crate) gpu_only: bool,
-    /// How [block keys](api/block-keys.md) are computed: `content` or `engine`.
+    /// How [block keys](api/block-keys.md#profiles) are computed: `content` or `engine`.
     pub(crate) profile: Profile,
     /// The engines' block size in tokens. An engine with another block size causes a finding.
     pub(crate) block_size: Option<u32>,

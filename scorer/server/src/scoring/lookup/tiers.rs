@@ -20,8 +20,9 @@ use crate::scoring::{CandidateSet, Row, Warnings, serves};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SharedTierSettings {
-    /// A [cache tier that engines share](../guides/engines/kv-offloading.md), as their KV events
-    /// name it: `disk` or `remote`. Required.
+    /// A [cache tier that engines
+    /// share](../guides/engines/kv-offloading.md#share-a-directory-between-engines), as their KV
+    /// events name it: `disk` or `remote`. Required.
     pub medium: String,
     /// The engines that share the tier, as `[cluster/]ip[:port]`. An empty list means all engines
     /// of a store.
