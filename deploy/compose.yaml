@@ -1,4 +1,4 @@
-# Every role replicated, on one machine, behind one address for clients. From the
+# Replicated ingestors, store nodes and scorers on one machine, behind one gateway. From the
 # repository's root:
 #
 #   docker build -f deploy/image/Dockerfile -t kvatlas .
@@ -7,7 +7,7 @@
 #
 # Clients use http://localhost:8080/v1. Engines publish their events to port 5557 or 5567 of
 # this machine, with the addresses above in their topics and a replay_endpoint on port 5558
-# (docs/events.md).
+# (docs/guides/engines/kv-events.md).
 x-kvatlas: &kvatlas
   image: ${KVATLAS_IMAGE:-kvatlas}
   read_only: true

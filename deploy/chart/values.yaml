@@ -1,4 +1,4 @@
-# docs/install.md says how to begin.
+# docs/get-started/kubernetes.md says how to begin.
 
 image:
   repository: ""              # required: build and push deploy/image
@@ -24,7 +24,7 @@ modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
   # Annotate the pods, so that a scale-down removes the one with the least valuable cache. This lets
-  # KVAtlas patch the namespace's pods (docs/autoscaling.md#which-pod-goes).
+  # KVAtlas patch the namespace's pods (docs/reference/autoscaling.md#pod-deletion-cost).
   deletionCost: false
   # replayPort and eventPort are for vLLM before 0.31, which does not report its KV event sockets.
   # The port of the engines' replay_endpoint. If set, every engine must serve it.
@@ -36,7 +36,7 @@ modelServers:
 # How engines are discovered.
 # pods: the ready pods with the labels above, from the Kubernetes API. Needs no CRD.
 # kubernetes: the pods of the InferencePool, and the pool's models and objectives
-# (docs/picker.md#manifests).
+# (docs/reference/endpoint-picker.md#manifests).
 # dns: the same pods through a headless Service. Needs no RBAC, but sees changes up to 35 s late.
 # Empty: kubernetes for a picker, pods for a gateway.
 discovery: ""
@@ -49,13 +49,13 @@ service:
 # Only for `frontEnd: gateway`.
 gateway:
   # Send prompts to the pods with the label llm-d.ai/role: prefill. With false, that is left to
-  # llm-d's sidecar in the decode pods (docs/install.md#prefill-and-decode-pools).
+  # llm-d's sidecar in the decode pods (docs/guides/engines/disaggregated-prefill.md).
   disaggregatedPrefill: false
   # These Secrets are reloaded when they change.
   tlsSecret: ""               # of the type kubernetes.io/tls; the clients' port is then 443
-  keysSecret: {name: "", key: keys}       # API keys of clients and peer clusters (docs/gateway.md#keys)
+  keysSecret: {name: "", key: keys}       # API keys of clients and peer clusters (docs/reference/api/gateway.md#api-keys)
 
-# Multi-cluster routing (docs/large-fleets.md#peers); examples/fleet.yaml has three clusters.
+# Multi-cluster routing (docs/guides/deploy/multi-cluster.md); examples/fleet.yaml has three clusters.
 fleet:
   cluster: ""                 # this cluster's name
   region: ""                  # default: the region of this cluster's entry in `peers`
@@ -64,7 +64,7 @@ fleet:
   peers: []
   caSecret: {name: "", key: ca.crt}       # the peer clusters' CA, in addition to public CAs
 
-# Tokenizers, as `models` in docs/configuration.md:
+# Tokenizers, as `models` in docs/reference/configuration.md:
 # [{name: Qwen/Qwen3-32B, source: Qwen/Qwen3-32B}]
 models: []
 
@@ -98,7 +98,7 @@ events:
   # null keeps the behavior of the installed release.
   atEpp: null
 
-# Any key of docs/configuration.md, for all processes.
+# Any key of docs/reference/configuration.md, for all processes.
 config: {}
 
 # Resources. Each process derives its memory budgets from the memory limits (Mi or Gi).
@@ -128,7 +128,7 @@ scorer:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
 store:
-  # Added nodes join automatically. Scaling down needs `shrinkTo` (docs/install.md#store-nodes).
+  # Added nodes join automatically. Scaling down needs `shrinkTo` (docs/guides/operate/store.md#change-nodes-on-kubernetes).
   replicas: 3
   # To confirm a scale-down, remove the surplus nodes from the store and set this to the new `replicas`.
   # Reset it to 0 when you scale up again, because a leftover value cannot confirm the next scale-down.
@@ -137,7 +137,7 @@ store:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
   persistence: {size: 20Gi, storageClass: null}
-  # `store.redis` of docs/configuration.md, such as {urls: ["redis://redis:6379"]}: no nodes
+  # `store.redis` of docs/reference/configuration.md, such as {urls: ["redis://redis:6379"]}: no nodes
   # are started then.
   redis: {}
 
@@ -147,7 +147,7 @@ access:
   enabled: true
   # Helm generates the certificate and tokens, and keeps them in the Secret RELEASE-access. Where it
   # cannot look at the cluster, as in Argo CD, name a Secret of the same form
-  # (docs/install.md#who-may-connect).
+  # (docs/guides/deploy/security.md#secure-a-helm-release).
   secret: ""
   # Service accounts as clients, with their permissions: {monitoring/grafana: ask}. With `secret`, list
   # them there too.

@@ -5,7 +5,7 @@
 #   kvatlas ingestor --config raft.yaml
 #   kvatlas scorer   --config raft.yaml
 #
-# Every key is in docs/configuration.md; `kvatlas config check --role ROLE` checks.
+# Every key is in docs/reference/configuration.md; `kvatlas config check --role ROLE` checks.
 cluster: default
 store:
   # What ingestors and scorers use.

@@ -35,7 +35,7 @@ kind: ConfigMap
 metadata:
   name: vllm-qwen3-32b-kvatlas
 data:
-  # docs/configuration.md. One file for all roles.
+  # docs/reference/configuration.md. One file for all roles.
   config.yaml: |
     epp:
       serve:

@@ -1,4 +1,4 @@
-"""KVAtlas with the README's commands, and what it says about itself."""
+"""KVAtlas with the quickstart's commands, and what it says about itself."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The README's pool: one vLLM and one SGLang. They differ in their block size, and in how they render a chat."""
+"""The quickstart's pool: one vLLM and one SGLang. They differ in their block size, and in how they render a chat."""
 
 from processes import Server
 from scenarios import Run, Scenario

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Recomputes content-v1.json and text-v1.json from docs/block-keys.md, with none
+"""Recomputes content-v1.json and text-v1.json from docs/reference/api/block-keys.md, with none
 of KVAtlas' code.
 
 Needs the packages xxhash and cbor2. Profile `engine` is checked for the CBOR

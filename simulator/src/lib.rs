@@ -1,7 +1,7 @@
 //! Simulated vLLM engines: prefix cache, scheduler, OpenAI HTTP, metrics, events.
 //!
 //! [`engine`] has no clock and no sockets, so virtual time can drive it. [`EngineSim`] adds vLLM's
-//! sockets and the wall clock. `docs/testing.md` describes their use and the recordings that they
+//! sockets and the wall clock. `docs/contributing/testing.md` describes their use and the recordings that they
 //! were compared with. The crate shares no code with the rest of KVAtlas, so that tests can hold the
 //! two against each other.
 //!

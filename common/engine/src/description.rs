@@ -32,7 +32,7 @@ pub struct EngineDescription {
     pub event_sources: Option<Vec<EventSource>>,
     /// Grows with each restart of the engine's process that is seen.
     pub run: u64,
-    /// Whether the engine's label makes it a decode engine of disaggregated prefill.
+    /// Whether the engine has the label `decode`, and there are prefill engines to compute its prompts.
     pub only_decodes: bool,
 }
 

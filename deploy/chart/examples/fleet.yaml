@@ -1,4 +1,4 @@
-# The same values in each of three clusters (docs/large-fleets.md#peers):
+# The same values in each of three clusters (docs/guides/deploy/multi-cluster.md):
 #
 #   kubectl create secret tls gateway-tls --cert paris.crt --key paris.key
 #   kubectl create secret generic gateway-keys --from-file keys     # with a line `KEY peer=NAME` for each peer

@@ -1,5 +1,5 @@
 # One group of models in a cluster that is split over several stores. Install one release for each
-# group (docs/install.md#many-models):
+# group (docs/reference/helm-chart.md#multiple-models):
 #
 #   helm install qwen deploy/chart -f model-group.yaml --set image.repository=REGISTRY/kvatlas
 

@@ -7,7 +7,7 @@
 {{- $accounts = printf "%s# From access.serviceAccounts:\n%s service-account %s\n" $accounts $right $account }}
 {{- end }}
 # The certificate that all processes show to each other, and who may ask them
-# (docs/operations.md#access). Made once, and kept by upgrades with all changes.
+# (docs/guides/deploy/security.md). Made once, and kept by upgrades with all changes.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -36,7 +36,7 @@
 {{- fail "gateway.tlsSecret and gateway.keysSecret need frontEnd=gateway; with frontEnd=picker, configure TLS and API keys in your own gateway" }}
 {{- end }}
 {{- if and (.Values.gateway).disaggregatedPrefill (not $gateway) }}
-{{- fail "gateway.disaggregatedPrefill needs frontEnd=gateway; behind another gateway, run llm-d's sidecar in the decode pods (docs/install.md#prefill-and-decode-pools)" }}
+{{- fail "gateway.disaggregatedPrefill needs frontEnd=gateway; behind another gateway, run llm-d's sidecar in the decode pods (docs/guides/engines/disaggregated-prefill.md)" }}
 {{- end }}
 {{- if and (.Values.gateway).disaggregatedPrefill (eq .Values.discovery "dns") }}
 {{- fail "gateway.disaggregatedPrefill needs the pods' labels, which discovery=dns does not give; leave discovery empty" }}
@@ -51,7 +51,7 @@
 {{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}
 {{- $pool := and .Values.pool.create (or (not $gateway) (eq $discovery "kubernetes")) }}
 {{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (lookup "v1" "Secret" .Release.Namespace "") }}
-{{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/install.md#prerequisites), or set frontEnd=gateway, which needs none" }}
+{{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/reference/helm-chart.md#prerequisites), or set frontEnd=gateway, which needs none" }}
 {{- end }}
 {{- with and (eq .Values.size "small") .Values.small.persistence.enabled (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-epp" $name)) }}
 {{- $owners := toJson .metadata.managedFields }}
@@ -63,14 +63,14 @@
 {{- $running := int .spec.replicas }}
 {{- $wanted := int $.Values.store.replicas }}
 {{- if and (lt $wanted $running) (ne (toString $.Values.store.shrinkTo) (toString $wanted)) }}
-{{- fail (printf "store.replicas is %d, but the store has %d nodes and could lose its majority. Run `kvatlas store remove` for each node above %d, then set store.shrinkTo=%d too (docs/install.md#store-nodes)" $wanted $running $wanted $wanted) }}
+{{- fail (printf "store.replicas is %d, but the store has %d nodes and could lose its majority. Run `kvatlas store remove` for each node above %d, then set store.shrinkTo=%d too (docs/guides/operate/store.md#change-nodes-on-kubernetes)" $wanted $running $wanted $wanted) }}
 {{- end }}
 {{- if and (lt $wanted $running) (eq (toString $wanted) (dig "metadata" "annotations" "kvatlas/spent-shrink-to" "" .)) }}
-{{- fail (printf "store.replicas is %d, but the store has %d nodes, and store.shrinkTo=%d is left over from before it grew. Upgrade once with store.replicas=%d,store.shrinkTo=0. Then run `kvatlas store remove` for each node above %d, and set both values to %d (docs/install.md#store-nodes)" $wanted $running $wanted $running $wanted $wanted) }}
+{{- fail (printf "store.replicas is %d, but the store has %d nodes, and store.shrinkTo=%d is left over from before it grew. Upgrade once with store.replicas=%d,store.shrinkTo=0. Then run `kvatlas store remove` for each node above %d, and set both values to %d (docs/guides/operate/store.md#change-nodes-on-kubernetes)" $wanted $running $wanted $running $wanted $wanted) }}
 {{- end }}
 {{- $has := (first .spec.volumeClaimTemplates).spec.resources.requests.storage | toString }}
 {{- $size := toString $.Values.store.persistence.size }}
 {{- if and (regexMatch "^[0-9]+Gi$" $has) (regexMatch "^[0-9]+[GT]i$" $size) (ne $has $size) }}
-{{- fail (printf "store.persistence.size is %s, and Kubernetes cannot change the %s of a StatefulSet. Grow the claims data-%s-store-N, run `kubectl delete statefulset %s-store --cascade=orphan`, and upgrade again (docs/install.md#store-nodes)" $size $has $name $name) }}
+{{- fail (printf "store.persistence.size is %s, and Kubernetes cannot change the %s of a StatefulSet. Grow the claims data-%s-store-N, run `kubectl delete statefulset %s-store --cascade=orphan`, and upgrade again (docs/guides/operate/store.md#change-nodes-on-kubernetes)" $size $has $name $name) }}
 {{- end }}
 {{- end }}

@@ -4,7 +4,7 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-kvatlas
 data:
-  # docs/configuration.md. One file for all roles.
+  # docs/reference/configuration.md. One file for all roles.
   config.yaml: |
     {{- include "kvatlas.configFile" . | nindent 4 }}
 

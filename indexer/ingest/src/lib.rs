@@ -1,6 +1,6 @@
 //! From engine sockets to appended batches.
 //!
-//! An ingestor has no persistent state. `docs/events.md` is the user's page. A message passes these
+//! An ingestor has no persistent state. `docs/guides/engines/kv-events.md` is the user's page. A message passes these
 //! modules in this order:
 //!
 //! ```text

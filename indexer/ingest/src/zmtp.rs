@@ -3,7 +3,7 @@
 //! An ingestor accepts any sender, so no input may make it allocate without bound, block it, or end
 //! the process. The protocol is ZMTP 3.0 with the NULL mechanism over TCP
 //! (<https://rfc.zeromq.org/spec/23/>): a SUB that binds or connects, and a DEALER that asks for
-//! replays. Of 3.1 it has the heartbeats. `docs/ARCHITECTURE.md` says why no library is used.
+//! replays. Of 3.1 it has the heartbeats. `docs/contributing/architecture.md` says why no library is used.
 //!
 //! Lengths are checked when they are announced, and a sender that breaks a limit loses only its own
 //! connection. Large messages of all connections share `ingest.queue_bytes`. A sender that

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Everything above sled and HTTP/2 is the product's code. All nodes share one clock, so clock skew
-//! and frozen processes are not simulated. `docs/testing.md` has the commands.
+//! and frozen processes are not simulated. `docs/contributing/testing.md` has the commands.
 
 mod checks;
 mod disk;

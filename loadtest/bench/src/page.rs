@@ -6,9 +6,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::{Feed, Prompt, loopback, payload, unix_time};
+use loadtest_engines::{Feed, Prompt, loopback, payload};
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, ReportDecisionsRequest};
+use simulator::unix_time;
 use tempfile::tempdir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use loadtest_engines::sim::engine::CacheEvent;
-use loadtest_engines::{Feed, Prompt, payload, stamp, unix_time};
+use loadtest_engines::{Feed, Prompt, payload, stamp};
+use simulator::engine::CacheEvent;
+use simulator::unix_time;
 
 pub(crate) const MODEL: &str = "bench";
 

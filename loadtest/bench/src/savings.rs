@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest_engines::sim::EngineSim;
-use loadtest_engines::sim::engine::{CacheEvent, Generation};
-use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
+use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::{Value, json};
+use simulator::engine::{CacheEvent, Generation};
+use simulator::{EngineSim, EventsEndpoint};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use loadtest_engines::{BLOCK_SIZE, Prompt, unix_time};
+use loadtest_engines::{BLOCK_SIZE, Prompt};
 use parking_lot::Mutex;
 use prost::Message;
 use proto_api::AppendRequest;
@@ -21,6 +21,7 @@ use proto_api::v1::command::Command as CommandKind;
 use proto_api::v1::{
     Change, Command, EngineMessage, Events, Medium, Profile, PublisherName, Removed, Space, Stored,
 };
+use simulator::unix_time;
 
 pub(crate) const MODEL: &str = "chaos-chains";
 

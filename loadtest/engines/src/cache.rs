@@ -1,9 +1,10 @@
 //! An engine's prefix cache: whole blocks, least recently used evicted first. It is also the
 //! oracle.
 
-use crate::prompts::Prompt;
 use simulator::engine::pool::{BlockId, Pool};
 use simulator::engine::{CacheEvent, Link};
+
+use crate::prompts::Prompt;
 
 #[derive(Debug)]
 pub struct Cache(Pool);

@@ -25,4 +25,3 @@ pub use process::{
 };
 pub use prompts::{BLOCK_SIZE, Population, Prompt};
 pub use proxy::{Proxy, Quality};
-pub use simulator::{self as sim, EventsEndpoint, event_batch, unix_time};

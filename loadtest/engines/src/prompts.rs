@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use rand::Rng;
 use rand::rngs::SmallRng;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
-
 use simulator::engine::{CacheEvent, Link, Stored};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Tokens per block of the simulated engines.
 pub const BLOCK_SIZE: usize = 16;

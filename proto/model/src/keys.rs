@@ -1,5 +1,5 @@
 //! Block keys: the spaces in which they are compared, and how tokens, extra keys and text become
-//! keys. `docs/block-keys.md` has the rules.
+//! keys. `docs/reference/api/block-keys.md` has the rules.
 
 pub(crate) mod content;
 pub(crate) mod extras;

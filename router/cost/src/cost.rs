@@ -11,7 +11,7 @@
 //!    first token, because that part also decides whether a request may leave for a peer. A price
 //!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
-//! 3. Name the term in the table "The cost" of `docs/picking.md`, and add a case to `tests/rules.rs`.
+//! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/rules.rs`.
 //!
 //! That is all, unless the term needs an input that [`Terms`] cannot reach yet:
 //!
@@ -24,7 +24,7 @@
 //! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
 //! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`CostModel::new`] |
 //!
-//! The fleet study (`docs/benchmarks.md`) shows whether a term helps. It builds its own candidates,
+//! The fleet study (`docs/benchmarks/README.md`) shows whether a term helps. It builds its own candidates,
 //! in `loadtest/bench/src/fleet`. Its figures for a seed depend on the order of the floating-point
 //! operations, so add a new term at the end of its sum.
 

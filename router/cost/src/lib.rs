@@ -16,7 +16,7 @@
 //! | `shortlist` | Which endpoints of a large pool become candidates |
 //! | `demand`, `admission` | What a group of engines has room for, and which requests wait for that |
 //!
-//! `docs/picking.md` explains the rules to operators.
+//! `docs/concepts/routing.md` explains the rules to operators.
 
 mod adapters;
 mod admission;

@@ -60,8 +60,8 @@ pub struct PickerSettings {
     /// one it connects from. Both addresses must be in these networks.
     pub announced_networks: Vec<IpNet>,
     /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
-    /// the local machine. Without `access.clients`, scorers and store nodes apply the same
-    /// [restriction to drains](../guides/deploy/security.md#permissions-for-drains).
+    /// the local machine. Without `access.clients`, scorers and store nodes also
+    /// [accept drains](../guides/deploy/security.md#permissions-for-drains) only from these networks.
     pub operator_networks: Vec<IpNet>,
     /// Discover the pool and its endpoints through the Kubernetes API. This is implied if a pool is
     /// named and neither manifests nor endpoints are given.

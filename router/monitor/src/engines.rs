@@ -241,7 +241,7 @@ impl Engines {
 
         let mut descriptions: Vec<_> = roster
             .all()
-            .filter_map(|engine| engine.description())
+            .filter_map(|engine| description_in(&roster, engine))
             .collect();
         descriptions.sort_by_cached_key(|description| {
             let location = &description.location;
@@ -300,6 +300,19 @@ fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
             away.insert(model.id.clone(), entry);
         }
     }
+}
+
+/// llm-d gives every pod the label `decode`, also in a pool without prefill engines. Such an engine
+/// computes its prompts itself.
+fn description_in(roster: &Arc<Roster>, engine: &Engine) -> Option<EngineDescription> {
+    let mut description = engine.description()?;
+    let computes_prompts =
+        |pool: &Arc<Roster>| pool.prefill.is_empty() && pool.of(&engine.endpoint).is_some();
+
+    if description.only_decodes && roster.each_pool().iter().any(computes_prompts) {
+        description.only_decodes = false;
+    }
+    Some(description)
 }
 
 /// The first engine's list, if all other engines list the same names with the same contexts.

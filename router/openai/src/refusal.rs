@@ -40,7 +40,7 @@ impl Refused {
 }
 
 /// The reason for a refusal, which decides its status. A new kind also goes into [`Self::ALL`], and
-/// into the table of refusals in `docs/gateway.md`.
+/// into the table of refusals in `docs/reference/api/gateway.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusedKind {
     /// The request can never be routed as it is.

@@ -132,7 +132,7 @@ impl Picks {
             UnknownCandidates::Add => "name engines as ip:port, host:port or by their URL",
             _ if self.takes_candidates => {
                 "only callers with the `write` permission add engines: see access.clients, or \
-                 without it epp.operator_networks"
+                 epp.operator_networks if that is unset"
             }
             _ => "GET /v1/pool lists its engines, and with `--endpoint candidates` it takes others",
         };

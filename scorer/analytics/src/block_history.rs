@@ -4,7 +4,8 @@
 //! A block has one slot, which a later block may take. Old blocks are therefore forgotten at random,
 //! and a block that no engine had is practically never found. A key stands for its whole prefix, so
 //! the last block that is remembered of a prompt proves all before it. One key in 16 and one in 256
-//! have tables of their own, and last that many times as long.
+//! have tables of their own, and last that many times as long. After 4 million block events the history
+//! has one block in three, and after 40 million one in 30.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -156,16 +156,31 @@ impl History {
             self.change(Subject::Model(&decision.model), now, count);
         }
 
-        // A retry can change the engine, so an engine counts a request at the request's end.
         if let Some(result) = &decision.result {
-            let prefill = decision
-                .prefill
-                .iter()
-                .filter(|prefill| **prefill != result.served_by);
-            for engine in prefill.chain([&result.served_by]) {
-                let count = |step: &mut Step| step.traffic.count(decision, true);
-                self.change(Subject::Engine(engine), now, count);
-            }
+            self.count_at_engines(now, decision, &result.served_by);
+        }
+    }
+
+    /// A retry can change the engine, so engines count a request at its end.
+    fn count_at_engines(&mut self, now: u64, decision: &Decision, served_by: &str) {
+        let prefill = decision
+            .prefill
+            .as_deref()
+            .filter(|prefill| *prefill != served_by);
+        for engine in prefill.into_iter().chain([served_by]) {
+            self.change(Subject::Engine(engine), now, |step| {
+                step.traffic.requests += 1;
+                step.traffic.count_result(decision);
+            });
+        }
+
+        if let Some(chosen) = decision.endpoints.first()
+            && chosen.address != served_by
+        {
+            self.change(Subject::Engine(&chosen.address), now, |step| {
+                step.traffic.requests += 1;
+                step.traffic.retried += 1;
+            });
         }
     }
 

@@ -343,6 +343,7 @@ paths:
                     type: object
                     description: A span of time. `now` is the last 30 s, `total` the range, and a step 5 s or 30 s.
                     properties: {seconds: *number, engines: {type: [object, "null"], properties: {up: *count, all: *count}}, requests: *count, failed: *count, rejected: *count,
+                      retried: {type: integer, description: "With `engine`: the requests that went there first, and ended at another engine"},
                       under_way: {type: [object, "null"], description: The moment with the most requests waiting, properties: {waiting: *count, running: *count}},
                       prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, estimated_tokens: *count, saved_seconds: *number,
                       first_token: &latency {type: [object, "null"], properties: {mean: *number, p50: {type: [number, "null"]}, p95: {type: [number, "null"]}}}, answer: *latency}

@@ -8,9 +8,8 @@ use serde_json::json;
 use zeromq::{DealerSocket, Endpoint, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
 use crate::client::{LIMIT, chat, config, post, put_faults, send};
-use simulator::EventsEndpoint;
 use simulator::engine::Generation;
-use simulator::{EngineSim, SimConfig};
+use simulator::{EngineSim, EventsEndpoint, SimConfig};
 
 const PATH: &str = "/v1/chat/completions";
 const LONG: &str = "hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi";

@@ -3,8 +3,7 @@
 use hyper::StatusCode;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use simulator::EventsEndpoint;
-use simulator::{EngineSim, SimConfig};
+use simulator::{EngineSim, EventsEndpoint, SimConfig};
 
 use crate::client::{cached, chat, get, newest, send_with, text};
 use crate::events::replay;

@@ -10,8 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use simulator::EventsEndpoint;
-use simulator::{EngineSim, SimConfig, Tiers};
+use simulator::{EngineSim, EventsEndpoint, SimConfig, Tiers};
 
 use crate::client::{cached, get, newest, post, send, until};
 use crate::events::replay;

@@ -1,4 +1,4 @@
-# vLLM with KV events, for an autoscaler (docs/autoscaling.md#examples). The `sleep` action needs
+# vLLM with KV events, for an autoscaler (docs/guides/deploy/autoscaling.md). The `sleep` action needs
 # Kubernetes 1.30.
 apiVersion: apps/v1
 kind: Deployment

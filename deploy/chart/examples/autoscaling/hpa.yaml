@@ -1,4 +1,4 @@
-# Scales engine.yaml with a HorizontalPodAutoscaler (docs/autoscaling.md#horizontalpodautoscaler).
+# Scales engine.yaml with a HorizontalPodAutoscaler (docs/guides/deploy/autoscaling.md#horizontalpodautoscaler).
 # prometheus-adapter.yaml defines the metric.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler

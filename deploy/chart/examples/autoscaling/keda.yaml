@@ -1,4 +1,4 @@
-# Scales engine.yaml with KEDA 2.20, also from and to zero (docs/autoscaling.md#keda). Set the address of
+# Scales engine.yaml with KEDA 2.20, also from and to zero (docs/guides/deploy/autoscaling.md#keda). Set the address of
 # your Prometheus, and the release's namespace in the query.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

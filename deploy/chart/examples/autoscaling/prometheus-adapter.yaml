@@ -1,5 +1,5 @@
 # Values for the Helm chart of prometheus-adapter 0.12, which serves the signal to hpa.yaml
-# (docs/autoscaling.md#horizontalpodautoscaler).
+# (docs/guides/deploy/autoscaling.md#horizontalpodautoscaler).
 #
 # Each model has a rule of its own. An autoscaler cannot select the model, because the value of a
 # Kubernetes label has no slash. The adapter adds the autoscaler's namespace and role.

@@ -1,4 +1,4 @@
-# Gateways before engines that an autoscaler adds and removes (docs/autoscaling.md#examples):
+# Gateways before engines that an autoscaler adds and removes (docs/guides/deploy/autoscaling.md):
 #
 #   helm install qwen deploy/chart -f values.yaml --set image.repository=REGISTRY/kvatlas
 #   kubectl apply -f engine.yaml -f keda.yaml       # or hpa.yaml

@@ -1,4 +1,4 @@
-# vLLM as prefill engines and as decode engines (docs/apart.md#vllm). The image needs the package nixl.
+# vLLM as prefill engines and as decode engines (docs/guides/engines/disaggregated-prefill.md). The image needs the package nixl.
 # ../autoscaling/engine.yaml explains the fields that any engine has.
 #
 # Keep the preStop pause of a prefill pod above kv_lease_duration, because decode engines read its

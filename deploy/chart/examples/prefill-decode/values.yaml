@@ -1,5 +1,5 @@
 # Gateways before a pool of prefill engines and a pool of decode engines
-# (docs/install.md#prefill-and-decode-pools):
+# (docs/guides/engines/disaggregated-prefill.md):
 #
 #   helm install qwen deploy/chart -f values.yaml --set image.repository=REGISTRY/kvatlas
 #   kubectl apply -f engines.yaml

@@ -7,7 +7,7 @@
 //!
 //! All of an ingestor above TCP is the product's code. A seed fixes the faults and the engines' work.
 //! It does not fix the ingestors' random pauses and bids, so a violation may need several runs to
-//! repeat. `docs/testing.md` has the commands.
+//! repeat. `docs/contributing/testing.md` has the commands.
 
 mod checks;
 mod engine;

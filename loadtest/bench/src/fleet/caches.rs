@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indexer_state::{State, StateLimits};
-use loadtest_engines::sim::engine::{CacheEvent, Link};
 use proto_model::{
     BlockKey, Change, Command, ContentChain, Delta, Endpoint, EngineHash, EventsCommand, Extras,
     Holder, KeySpace, LocalHash, Medium, Message, Profile, Publisher, Rank, RouteKind,
     RouteRecorded, Source, StoredBlock, TextSpace, Timestamp,
 };
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
+use simulator::engine::{CacheEvent, Link};
 
 const MODEL: &str = "Qwen3-32B";
 

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest_engines::sim::engine::{Calibration, Engine, EngineConfig};
+use simulator::engine::{Calibration, Engine, EngineConfig};
 
 use crate::fleet::Workload;
 

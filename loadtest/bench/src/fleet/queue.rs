@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::f64::consts::TAU;
 use std::time::Duration;
 
-use loadtest_engines::sim::engine::CacheEvent;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
+use simulator::engine::CacheEvent;
 
 #[derive(Debug)]
 pub(crate) enum Event {

@@ -3,12 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::sim::engine::{
-    Engine, EngineConfig, Extras, Generated, Lora, StepOutcome, Submission,
-};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use router_cost::{AdapterId, DecodeSpeed, Load};
+use simulator::engine::{Engine, EngineConfig, Extras, Generated, Lora, StepOutcome, Submission};
 
 use crate::fleet::figures::{StageFigures, StageSamples, Totals};
 use crate::fleet::options::{ADMISSION, CLIENT_LATENCY, FleetOptions, TRANSFER};
@@ -361,7 +359,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// An engine's load as its metrics report it.
-    fn load(&self, of: &loadtest_engines::sim::engine::Load, decoding: DecodeSpeed) -> Load {
+    fn load(&self, of: &simulator::engine::Load, decoding: DecodeSpeed) -> Load {
         Load {
             waiting: saturating_u32(of.waiting),
             running: saturating_u32(of.running),

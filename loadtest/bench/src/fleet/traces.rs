@@ -35,7 +35,7 @@ mod transfers;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use loadtest_engines::sim::engine::EngineConfig;
+use simulator::engine::EngineConfig;
 
 use self::rows::{EngineModel, ROWS};
 use self::setup::{ClientOptions, PAUSE_MAX, PickerOptions, Setup};

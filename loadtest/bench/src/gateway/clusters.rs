@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_engines::sim::EngineSim;
-use loadtest_engines::sim::engine::Generation;
-use loadtest_engines::{EventsEndpoint, Process, Program, Proxy, Quality, free_ports, loopback};
+use loadtest_engines::{Process, Program, Proxy, Quality, free_ports, loopback};
 use serde_json::{Value, json};
+use simulator::engine::Generation;
+use simulator::{EngineSim, EventsEndpoint};
 use tempfile::TempDir;
 use tokio::sync::watch;
 

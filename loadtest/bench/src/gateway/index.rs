@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
-use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
+use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::json;
+use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 use tempfile::TempDir;
 
 use crate::credentials::{self, Credentials};

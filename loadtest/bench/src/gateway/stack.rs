@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use http::Request;
-use loadtest_engines::sim::engine::Generation;
-use loadtest_engines::sim::{Core, EngineSim, Faults, SimConfig};
-use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
+use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::{Value, json};
+use simulator::engine::Generation;
+use simulator::{Core, EngineSim, EventsEndpoint, Faults, SimConfig};
 use tempfile::TempDir;
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL};

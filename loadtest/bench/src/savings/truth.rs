@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
-use loadtest_engines::sim::engine::{CacheEvent, EngineConfig, Extras, Generation, Hasher, Link};
 use serde_json::Value;
+use simulator::engine::{CacheEvent, EngineConfig, Extras, Generation, Hasher, Link};
 
 use super::BLOCK_TOKENS;
 

@@ -6,9 +6,9 @@ use loadtest_bench::gateway::{
     Answer, Client, Clusters, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, eventually,
     get, post,
 };
-use loadtest_engines::sim::{EngineSim, SimConfig};
 use loadtest_engines::{Process, Program, Proxy, Quality, free_ports, loopback};
 use serde_json::{Value, json};
+use simulator::{EngineSim, SimConfig};
 use tokio::sync::watch;
 
 use crate::bench::{CHAT, HOST, echoes, programs, said, with_header};

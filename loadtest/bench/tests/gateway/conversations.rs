@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use loadtest_bench::gateway::{Client, LIMIT, Metrics, eventually, post};
-use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
-use loadtest_engines::{EventsEndpoint, Process, Program, free_ports};
+use loadtest_engines::{Process, Program, free_ports};
 use serde_json::{Value, json};
+use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 use tempfile::TempDir;
 
 use crate::bench::{CHAT, HOST, programs};

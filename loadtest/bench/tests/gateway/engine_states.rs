@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use loadtest_bench::gateway::{Client, FrontEnd, Outage, Stack, eventually};
-use loadtest_engines::sim::EngineSim;
+use simulator::EngineSim;
 
 use crate::bench::programs;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use loadtest_bench::gateway::{Client, EchoEngine, LIMIT, Metrics, eventually, post};
 use loadtest_engines::free_ports;
-use loadtest_engines::sim::engine::Generation;
-use loadtest_engines::sim::{Apart, EngineSim, SimConfig};
 use serde_json::json;
+use simulator::engine::Generation;
+use simulator::{Apart, EngineSim, SimConfig};
 
 use crate::bench::{CHAT, HOST, echoes, marked, said, with_header};
 use crate::conversations::{Role, gateway, local, write_pool};

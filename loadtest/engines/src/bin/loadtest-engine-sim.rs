@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use simulator::EventsEndpoint;
 use simulator::engine::{EngineConfig, Generation, Lora};
-use simulator::{Apart, EngineSim, SimConfig, Tiers, Tokenizer, port_above};
+use simulator::{Apart, EngineSim, EventsEndpoint, SimConfig, Tiers, Tokenizer, port_above};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::{BlockKey, CacheGroup, EngineHash};
 
 /// Version of the key format, mixed into every scope. A change of any rule in
-/// `docs/block-keys.md` needs a new number and a new golden file.
+/// `docs/reference/api/block-keys.md` needs a new number and a new golden file.
 pub const KEY_VERSION: u8 = 1;
 
 /// How a model's block keys are derived.

@@ -281,7 +281,7 @@ fn published_vectors_still_hold() {
 }
 
 /// Computed with python-xxhash 4.1.0 from the description in
-/// `docs/block-keys.md` alone.
+/// `docs/reference/api/block-keys.md` alone.
 #[test]
 fn a_vector_from_elsewhere() {
     let space = KeySpace {

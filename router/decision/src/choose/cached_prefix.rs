@@ -8,6 +8,7 @@
 //! the keys of the remembered prompts do not contradict it.
 
 use std::iter;
+use std::num::NonZeroU32;
 
 use proto_api::v1;
 use router_cost::Candidate;
@@ -40,6 +41,8 @@ struct Evidence {
     estimated: f64,
     /// The index has all that the endpoint holds, except for the newest prompts.
     is_complete: bool,
+    /// Set if the prompt's tokens and the endpoint's blocks are both known.
+    block_size: Option<NonZeroU32>,
     recalled: Recalled,
     /// What was sent there by the prompts' keys. If they can tell, this replaces `recalled.share`.
     sent_by_keys: Option<Held>,
@@ -215,6 +218,7 @@ impl<'a> CachedPrefixes<'a> {
             };
             evidence.speculative_tokens = row.speculative_tokens;
             evidence.is_complete = self.is_complete(row, placement);
+            evidence.block_size = NonZeroU32::new(row.block_size).filter(|_| prompt.is_exact());
         }
         evidence
     }
@@ -253,7 +257,9 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
         } else if counts_text {
             let sent_share = known.sent_share(held.share, most_indexed, prompt_tokens);
             let by_text = sent_share.max(known.estimated_share());
-            held.tokens = held.tokens.max((by_text * f64::from(prompt_tokens)) as u32);
+            held.tokens = held
+                .tokens
+                .max(known.tokens_of_share(by_text, prompt_tokens));
             held.share = held.share.max(by_text);
         }
         all_held.push(held);
@@ -278,6 +284,17 @@ fn last_turn(evidence: &[Evidence]) -> Option<usize> {
 }
 
 impl Evidence {
+    /// An engine reuses only whole blocks, and always computes the last token.
+    fn tokens_of_share(&self, share: f64, prompt_tokens: u32) -> u32 {
+        let tokens = (share * f64::from(prompt_tokens)) as u32;
+        let Some(block_size) = self.block_size else {
+            return tokens;
+        };
+
+        let whole_blocks = tokens.min(prompt_tokens.saturating_sub(1)) / block_size;
+        whole_blocks * block_size.get()
+    }
+
     /// Events overrule estimated routes.
     fn estimated_share(&self) -> f64 {
         if self.is_complete {
@@ -348,6 +365,17 @@ mod tests {
             }
         }
         at
+    }
+
+    #[test]
+    fn a_match_by_text_is_whole_blocks_where_their_size_is_known() {
+        let known = Evidence {
+            block_size: NonZeroU32::new(16),
+            ..evidence("sent=1000")
+        };
+        for (prompt_tokens, reusable) in [(1_091, 1_088), (1_088, 1_072)] {
+            assert_eq!(merge(prompt_tokens, 0.0, &[known])[0].tokens, reusable);
+        }
     }
 
     #[test]

@@ -25,7 +25,8 @@ use router_monitor::{HealthTier, Outcome, PathFault};
 use report::Meaning;
 pub(super) use report::{Failure, Origin, Reply, Report, Side};
 
-/// A request that crashes engines must not reach all of them.
+/// A request that crashes engines must not reach all of them. A peer gets one attempt fewer if the
+/// request could go elsewhere after it.
 const REACHED_MAX: usize = 3;
 
 /// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the

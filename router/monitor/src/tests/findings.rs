@@ -26,7 +26,10 @@ fn pool(count: u8, labels: &[(&str, &str)], identity: &Identity) -> Engines {
         endpoints: (1..=count).map(endpoint).collect(),
         ..PoolView::default()
     };
+    identified(view, identity)
+}
 
+fn identified(view: PoolView, identity: &Identity) -> Engines {
     let (_, views) = watch::channel(Arc::new(view));
     let engines = Engines::new(MonitorSettings::default(), views).unwrap();
     for engine in engines.current().all() {
@@ -64,6 +67,30 @@ fn every_role_that_differs_is_a_finding() {
             );
         }
         assert_eq!(pool(1, &labels, &Identity::default()).findings(), []);
+    }
+}
+
+#[test]
+fn an_engine_with_the_label_decode_computes_prompts_unless_there_is_a_prefill_engine() {
+    let endpoint = |host: u8, role: &str| {
+        let mut endpoint = PoolEndpoint::new(role.to_owned(), ([10, 0, 0, host], 80).into());
+        endpoint.labels.insert(ROLE.to_owned(), role.to_owned());
+        Arc::new(endpoint)
+    };
+
+    for (prefill_endpoints, only_decodes) in [(vec![], false), (vec![endpoint(2, "prefill")], true)]
+    {
+        let view = PoolView {
+            endpoints: vec![endpoint(1, "decode")],
+            prefill_endpoints,
+            ..PoolView::default()
+        };
+        let engines = identified(view, &Identity::default());
+        engines.publish();
+        assert_eq!(
+            engines.descriptions().borrow()[0].only_decodes,
+            only_decodes
+        );
     }
 }
 

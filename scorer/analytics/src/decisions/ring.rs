@@ -151,7 +151,7 @@ impl DecisionRing {
             .map(|summary| self.entries[&summary.position].encoded.clone())
             .collect();
 
-        if !wanted.is_empty() {
+        if !wanted.is_empty() && encoded.len() < limit {
             let shortened = self.entries.range(..self.first_whole).rev();
             let matching = shortened
                 .filter(|(_, entry)| entry.names.include(&hashes))

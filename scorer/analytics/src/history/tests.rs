@@ -43,7 +43,7 @@ fn served_by(address: &str) -> Decision {
 }
 
 #[test]
-fn a_request_counts_at_the_engines_that_served_it_and_not_at_the_first_choice() {
+fn a_request_counts_at_the_engines_that_served_it_and_as_a_retry_at_the_first_choice() {
     let mut retried = served_by("second");
     retried.endpoints[0].address = "first".to_owned();
     retried.prefill = Some("prefill".to_owned());
@@ -56,7 +56,11 @@ fn a_request_counts_at_the_engines_that_served_it_and_not_at_the_first_choice() 
     history.count(1, &begun, true);
     history.count(2, &retried, false);
 
-    assert_eq!(of_engine(&history, "first").requests, 0);
+    let first = of_engine(&history, "first");
+    assert_eq!(
+        (first.requests, first.retried, first.prompt_tokens),
+        (1, 1, 0)
+    );
     for address in ["second", "prefill"] {
         let traffic = of_engine(&history, address);
         assert_eq!((traffic.requests, traffic.cached_tokens), (1, 800));

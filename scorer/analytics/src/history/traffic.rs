@@ -12,6 +12,8 @@ pub(super) struct Traffic {
     pub(super) failed: u64,
     /// Other 4xx.
     pub(super) rejected: u64,
+    /// Only for an engine: requests that went to it first, and ended at another engine.
+    pub(super) retried: u64,
     pub(super) prompt_tokens: u64,
     pub(super) cached_tokens: u64,
     /// The part of `prompt_tokens` of which no engine said how much it reused.
@@ -45,7 +47,10 @@ impl Traffic {
         if is_new {
             self.requests += 1;
         }
+        self.count_result(decision);
+    }
 
+    pub(super) fn count_result(&mut self, decision: &Decision) {
         let Some(result) = &decision.result else {
             return;
         };
@@ -96,6 +101,7 @@ impl Traffic {
         self.requests += other.requests;
         self.failed += other.failed;
         self.rejected += other.rejected;
+        self.retried += other.retried;
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
         self.unreported_tokens += other.unreported_tokens;

@@ -37,7 +37,7 @@ pub enum ScoreError {
     )]
     KeysNeedContent { model: String },
     #[error(
-        "model {model} is indexed by engine hashes; configure models[].engine (algorithm, seed \
+        "model {model} is indexed by engine hashes; configure models[].engine (algorithm, hash_seed \
          and version as on the engine)"
     )]
     HashRulesMissing { model: String },

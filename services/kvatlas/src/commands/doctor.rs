@@ -168,10 +168,12 @@ fn as_text(answer: &FindingsAnswer) -> String {
             let name = escaped(&model.name);
             text += &format!("model {name}: files of commit {}\n", escaped(&model.commit));
         }
+
+        let models = index.models.len();
+        let noun = if models == 1 { "model" } else { "models" };
         text += &format!(
-            "{} endpoints in the index, {} models, ",
-            index.endpoints,
-            index.models.len()
+            "{} endpoints in the index, {models} {noun}, ",
+            index.endpoints
         );
     }
     text + &format!("{} findings\n", answer.findings.len())

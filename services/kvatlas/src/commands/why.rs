@@ -132,15 +132,20 @@ fn predicted(decision: &Decision) -> Option<u32> {
     if let Some(counted) = decision.tokens.filter(|tokens| tokens.estimated) {
         return counted.cached;
     }
-    if let Some(result) = &decision.result
-        && result.predicted_tokens.is_some()
-    {
-        return result.predicted_tokens;
-    }
 
-    let endpoint = decision.serving_endpoint().or_else(|| choice(decision))?;
-    let held = decision.tokens_held_by(endpoint, prompt_tokens(decision));
-    Some(held.saturating_add(decision.fetched_tokens))
+    let by_index = decision
+        .result
+        .as_ref()
+        .and_then(|result| result.predicted_tokens);
+    let endpoint = decision.serving_endpoint().or_else(|| choice(decision));
+    let held = endpoint.map(|endpoint| decision.tokens_held_by(endpoint, prompt_tokens(decision)));
+
+    match by_index {
+        Some(_) if decision.exact || decision.prefill.is_some() => by_index,
+        // Without exact events, the index lacks what the picker remembers of the prompts that it has sent.
+        Some(_) => by_index.max(held),
+        None => Some(held?.saturating_add(decision.fetched_tokens)),
+    }
 }
 
 /// As in the table of decisions, where `~` marks an estimate.
@@ -419,6 +424,21 @@ mod tests {
             text.ends_with("model \nrejected with status 503: no_endpoint\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn an_engine_without_events_has_the_estimate_that_the_choice_used() {
+        let mut decision = Decision {
+            prompt_tokens: 900,
+            endpoints: vec![Default::default()],
+            result: Some(DecisionResult {
+                predicted_tokens: Some(0),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        decision.endpoints[0].cached_tokens = 794;
+        assert_eq!(predicted(&decision), Some(794));
     }
 
     #[test]

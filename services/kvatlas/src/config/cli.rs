@@ -49,7 +49,7 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
                   request by cached prefix and load to lower the time to first token (TTFT). It runs as a\n\
                   gateway, as an endpoint picker behind Envoy, or beside your own scheduler.",
     after_help = "Start here:\n  \
-                  kvatlas demo                         real recordings, checked against vLLM's own figures\n  \
+                  kvatlas demo --serve                 watch it route to simulated engines, without a GPU\n  \
                   kvatlas gateway --endpoint IP:PORT   route requests to your engines, on port 8080\n  \
                   kvatlas standalone                   run without the proxy, for Envoy or your own scheduler\n  \
                   kvatlas doctor                       diagnose a running deployment"

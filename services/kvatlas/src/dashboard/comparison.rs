@@ -19,8 +19,10 @@ pub(crate) struct Comparison {
     started_at: Instant,
     /// A shell command that sends a request through the demo's gateway.
     curl: String,
-    requests: Mutex<Timeline<Pair<Measurement>>>,
-    incidents: Mutex<Timeline<String>>,
+    /// `None` where the request failed.
+    requests: Mutex<Timeline<Pair<Option<Measurement>>>>,
+    /// Each with its letter in the charts.
+    incidents: Mutex<Timeline<(char, String)>>,
 }
 
 /// A value for each of the two routers.
@@ -41,21 +43,24 @@ pub(crate) struct Measurement {
 #[derive(Debug, Serialize)]
 pub(super) struct ComparisonFigures {
     curl: String,
-    now: Pair<Option<RouterFigures>>,
+    now: Pair<RouterFigures>,
     /// One for each second, oldest first.
-    steps: Vec<Pair<Option<RouterFigures>>>,
+    steps: Vec<Pair<RouterFigures>>,
     incidents: Vec<PastIncident>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
 struct RouterFigures {
-    requests: usize,
-    hit_rate: f64,
-    mean_ttft_seconds: f64,
+    served: usize,
+    failed: usize,
+    /// `None` if no request was served, like the next field.
+    hit_rate: Option<f64>,
+    mean_ttft_seconds: Option<f64>,
 }
 
 #[derive(Debug, Serialize)]
 struct PastIncident {
+    letter: char,
     text: String,
     age_seconds: u64,
 }
@@ -70,12 +75,12 @@ impl Comparison {
         }
     }
 
-    pub(crate) fn add_request(&self, request: Pair<Measurement>) {
+    pub(crate) fn add_request(&self, request: Pair<Option<Measurement>>) {
         self.requests.lock().add(self.second(), request);
     }
 
-    pub(crate) fn add_incident(&self, text: String) {
-        self.incidents.lock().add(self.second(), text);
+    pub(crate) fn add_incident(&self, letter: char, text: String) {
+        self.incidents.lock().add(self.second(), (letter, text));
     }
 
     pub(super) fn figures(&self) -> ComparisonFigures {
@@ -84,7 +89,8 @@ impl Comparison {
         let incidents = self.incidents.lock();
         let incidents = incidents
             .window(now, SPAN_S)
-            .map(|(second, text)| PastIncident {
+            .map(|(second, (letter, text))| PastIncident {
+                letter: *letter,
                 text: text.clone(),
                 age_seconds: now - second,
             });
@@ -113,22 +119,21 @@ impl Comparison {
 }
 
 impl RouterFigures {
-    /// `None` without requests.
-    fn of(requests: impl Iterator<Item = Measurement>) -> Option<Self> {
+    fn of(requests: impl Iterator<Item = Option<Measurement>>) -> Self {
         let requests: Vec<_> = requests.collect();
-        if requests.is_empty() {
-            return None;
+        let measured = || requests.iter().flatten();
+
+        let served = measured().count();
+        let prompt_tokens: u64 = measured().map(|request| request.prompt_tokens).sum();
+        let cached_tokens: u64 = measured().map(|request| request.cached_tokens).sum();
+        let waited: Duration = measured().map(|request| request.ttft).sum();
+
+        Self {
+            served,
+            failed: requests.len() - served,
+            hit_rate: (served > 0).then(|| cached_tokens as f64 / prompt_tokens as f64),
+            mean_ttft_seconds: (served > 0).then(|| waited.as_secs_f64() / served as f64),
         }
-
-        let prompt_tokens: u64 = requests.iter().map(|request| request.prompt_tokens).sum();
-        let cached_tokens: u64 = requests.iter().map(|request| request.cached_tokens).sum();
-        let waited: Duration = requests.iter().map(|request| request.ttft).sum();
-
-        Some(Self {
-            requests: requests.len(),
-            hit_rate: cached_tokens as f64 / prompt_tokens as f64,
-            mean_ttft_seconds: waited.as_secs_f64() / requests.len() as f64,
-        })
     }
 }
 
@@ -160,41 +165,46 @@ mod tests {
 
     use super::*;
 
-    fn request(cached_tokens: u64, ttft_s: u64) -> Pair<Measurement> {
+    fn request(cached_tokens: u64, ttft_s: u64) -> Pair<Option<Measurement>> {
         let miss = Measurement {
             prompt_tokens: 100,
             cached_tokens: 0,
             ttft: Duration::from_secs(ttft_s),
         };
         Pair {
-            kvatlas: Measurement {
+            kvatlas: Some(Measurement {
                 cached_tokens,
                 ..miss
-            },
-            round_robin: miss,
+            }),
+            round_robin: Some(miss),
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn figures_begin_with_the_first_second_and_expire() {
         let comparison = Comparison::new(String::new());
-        comparison.add_incident("engine-1 crashed".to_owned());
+        comparison.add_incident('A', "engine-1 crashed".to_owned());
         for (cached_tokens, ttft_s) in [(0, 9), (90, 1), (60, 2)] {
             comparison.add_request(request(cached_tokens, ttft_s));
         }
+        comparison.add_request(Pair {
+            kvatlas: None,
+            round_robin: None,
+        });
 
         let figures = comparison.figures();
         let expected = |hit_rate| RouterFigures {
-            requests: 3,
-            hit_rate,
-            mean_ttft_seconds: 4.0,
+            served: 3,
+            failed: 1,
+            hit_rate: Some(hit_rate),
+            mean_ttft_seconds: Some(4.0),
         };
-        assert_eq!(figures.steps[0].kvatlas, Some(expected(0.5)));
-        assert_eq!(figures.now.round_robin, Some(expected(0.0)));
+        assert_eq!(figures.steps[0].kvatlas, expected(0.5));
+        assert_eq!(figures.now.round_robin, expected(0.0));
 
         advance(Duration::from_secs(RECENT_S)).await;
         let figures = comparison.figures();
-        assert_eq!(figures.now.kvatlas, None);
+        assert_eq!(figures.now.kvatlas.hit_rate, None);
         assert_eq!(figures.incidents[0].age_seconds, RECENT_S);
 
         advance(Duration::from_secs(SPAN_S)).await;

@@ -49,6 +49,9 @@ export const clock = (ms) => new Date(ms - 60_000 * new Date(ms).getTimezoneOffs
 /** @param {number} number @param {string} noun */
 export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`;
 
+/** @param {string} endpoint Such as `[fd00::1]:8000`. */
+export const hostOf = (endpoint) => endpoint.replace(/:\d+$/, '').replace(/[[\]]/g, '');
+
 /** The view and its parameters, from an address such as `#requests?id=7`. */
 export function place() {
   const [view, ...query] = location.hash.slice(1).split('?');
@@ -69,6 +72,13 @@ export const changed = (changes) => address(place().view || 'overview', { ...Obj
 
 /** @param {string} href @param {string} text */
 export const link = (href, text) => make('a', { href }, plain(text));
+
+/** An item of a list of members. @param {import('./overview.js').Member} member @param {boolean} hasView Whether it links to an engine's view. */
+export function memberItem({ name, address: engine, state, disagreement }, hasView) {
+  const label = hasView ? link(engineView(engine), name) : box('span', '', plain(name));
+  const text = plain(disagreement ? `${state}, disputed` : state);
+  return box('li', '', label, make('span', { className: `state ${toneOf(state)}`, title: plain(disagreement, 300) }, text));
+}
 
 /** @param {HTMLElement} element @param {Record<string, number>} shares Set as `--name: 50%`. */
 export function sized(element, shares) {

@@ -1,7 +1,7 @@
 // @ts-check
 // One engine's view: its state, findings, cache and figures. `requests.js` adds its latest requests.
 
-import { box, counted, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
+import { box, counted, hostOf, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
 import { enginePanels, showPanels, sourceNote } from './panels.js';
 import { ago, count, find, MEDIA, plain, some } from './table.js';
 import { article } from './trouble.js';
@@ -13,19 +13,36 @@ import { article } from './trouble.js';
  * An entry of `GET /v1/pools`, and one of `GET /v1/endpoints` with it; `openapi.yaml` describes both.
  * @typedef {{kind: string, version: string | null, role?: string, models: string[], requests: number, conversations: number,
  *   load: {kv_usage: number} | null, disagreement?: string, peer?: {region: string | null}}} PooledEngine
- * @typedef {{pooled?: PooledEngine, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>}} Rank
+ * @typedef {{pooled?: PooledEngine, rank?: number, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>}} Rank
  */
+
+/** The address of the engine whose data the view has. @type {string | undefined} */
+let shownAddress;
+
+/** Empties the view if it has another engine's data, which would stay until the next responses come. */
+export function enterEngineView() {
+  const address = place().wanted.get('address') ?? '';
+  if (address === shownAddress) return;
+
+  shownAddress = address;
+  redraw(find('#engine h2'), plain(address));
+  for (const part of document.querySelectorAll('#engine :is(dl, .findings, .panels, tbody)')) redraw(part);
+}
 
 /** @param {Overview} overview With the figures of this engine. */
 export function showEngine(overview) {
-  const address = place().wanted.get('address') ?? '';
-  const engine = [...overview.engines, ...overview.peers].find((member) => member.address === address);
-  const name = engine?.name ?? address;
+  const address = shownAddress ?? '';
+  // Engines of different clusters may share an address, and then have one history.
+  const engines = [...overview.engines, ...overview.peers].filter((member) => member.address === address);
 
-  const state = engine ? box('span', `state ${toneOf(engine.state)}`, plain(engine.state)) : box('span', 'state idle', 'unknown, or no longer in the pool');
-  redraw(find('#engine h2'), plain(name), name !== address && box('span', 'faint', ` ${plain(address)}`), ' ', state);
+  const titles = engines.flatMap(({ name, state }, index) =>
+    [index > 0 && ' together with ', plain(name), name !== address && box('span', 'faint', ` ${plain(address)}`), ' ', box('span', `state ${toneOf(state)}`, plain(state))]);
+  const unknown = [plain(address), ' ', box('span', 'state idle', 'unknown, or no longer in the pool')];
+  redraw(find('#engine h2'), ...(engines.length ? titles : unknown));
 
-  const findings = overview.findings.filter((finding) => isAbout(finding, [name, address]));
+  // The topic of an engine's events may have its host without the port.
+  const names = [address, hostOf(address), ...engines.map((engine) => engine.name)];
+  const findings = overview.findings.filter((finding) => isAbout(finding, names));
   redraw(find('#engine .findings'), ...findings.map((finding) => article([finding])));
 
   redraw(find('#engine .source'), sourceNote(overview));
@@ -67,11 +84,12 @@ function cacheFacts(ranks) {
     return blocks && `${count(blocks)} on ${tier.replace(/^.pu$/, (name) => name.toUpperCase())}`;
   });
   const trust = joined(...new Set(ranks.map((rank) => rank.trust)));
+  const rankCount = new Set(ranks.map((row) => row.rank ?? 0)).size;
   const lastEventUs = Math.max(...ranks.map((rank) => rank.last_event_us ?? 0));
 
   return [
     ['Cached blocks', joined(...tiers) || 'none known'],
     ['KV events', lastEventUs ? `trust ${trust}, the latest ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago` : 'none received'],
-    ['Data-parallel ranks', ranks.length > 1 && count(ranks.length)],
+    ['Data-parallel ranks', rankCount > 1 && count(rankCount)],
   ];
 }

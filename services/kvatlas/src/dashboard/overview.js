@@ -2,7 +2,7 @@
 // The first view: the fleet's figures with their history, the models, and the state of every member and process.
 
 import { showComparison } from './comparison.js';
-import { box, changed, duration, engineView, link, percent, place, rankOf, redraw, short, toneOf, written } from './draw.js';
+import { box, changed, duration, link, memberItem, percent, place, rankOf, redraw, short, toneOf, written } from './draw.js';
 import { errors, fleetPanels, hits, showPanels, sourceNote, typical } from './panels.js';
 import { showProcesses } from './processes.js';
 import { count, find, make, plain, sortKey, Table } from './table.js';
@@ -11,7 +11,7 @@ import { enginesOf } from './trouble.js';
 /**
  * The answer of `GET /v1/overview`; `openapi.yaml` describes it.
  * @typedef {{mean: number, p50: number | null, p95: number | null} | null} Latency
- * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number,
+ * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number, retried: number,
  *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number,
  *   saved_seconds: number, first_token: Latency, answer: Latency}} Figures
  * @typedef {{name: string, address: string, state: string, models: string[], disagreement?: string}} Member
@@ -52,9 +52,7 @@ function group(title, members, hasViews) {
   if (members.length === 0) return false;
   const isLarge = members.length > NAMED;
   const keyed = members.filter((it) => !isLarge || toneOf(it.state) !== 'good' || it.disagreement).map((it) => ({ ...it, key: `${rankOf(it.state)}${sortKey(it.name)}` }));
-  const named = keyed.sort((a, b) => (a.key < b.key ? -1 : 1)).slice(0, NAMED).map(({ name, address, state, disagreement }) =>
-    box('li', '', hasViews ? link(engineView(address), name) : box('span', '', plain(name)),
-      make('span', { className: `state ${toneOf(state)}`, title: plain(disagreement, 300) }, plain(disagreement ? `${state}, disputed` : state))));
+  const named = keyed.sort((a, b) => (a.key < b.key ? -1 : 1)).slice(0, NAMED).map((member) => memberItem(member, hasViews));
   const kinds = [...new Set(members.map((it) => it.state))].sort().sort((a, b) => rankOf(a) - rankOf(b));
   const states = kinds.map((state) => ({ state, number: members.filter((it) => it.state === state).length }));
   // Characters, because thousands of elements would slow the page.
@@ -70,7 +68,7 @@ function group(title, members, hasViews) {
 export function showOverview(overview) {
   const { index, source } = overview;
   const model = place().wanted.get('model') ?? '';
-  showComparison(overview.demo);
+  showComparison(overview);
   showPanels(find('#panels'), overview, fleetPanels(overview, model));
 
   const names = new Set(['', ...overview.models.map((it) => it.name), model]);

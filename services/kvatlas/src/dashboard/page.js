@@ -1,5 +1,5 @@
-import { address, changed, engineView, place, rankOf, toneOf } from './draw.js';
-import { showEngine, showEngineFacts } from './engine.js';
+import { address, changed, engineView, hostOf, place, rankOf, toneOf } from './draw.js';
+import { enterEngineView, showEngine, showEngineFacts } from './engine.js';
 import { showOverview } from './overview.js';
 import { ago, bar, count, find, make, MEDIA, plain, some, Table } from './table.js';
 import { showTrouble, showVerdict } from './trouble.js';
@@ -45,6 +45,7 @@ async function send(path, body) {
 async function get(path) {
   const answer = await send(path).catch(() => Promise.reject(new Error(`${location.host} does not answer`)));
   if (answer.status === 404) return null;
+  if (answer.status === 400 && /[?&]engine=/.test(path)) throw new Error('the scorers’ release has no figures for a single engine, so upgrade them');
   if (!answer.ok) throw new Error(`${path.split('?')[0]} answers ${answer.status}`);
   return answer.json();
 }
@@ -97,8 +98,7 @@ async function listed() {
 
 // Engines often name themselves without a port.
 function byAddress(entries) {
-  const host = (address) => address.replace(/:\d+$/, '').replace(/[[\]]/g, '');
-  return new Map(entries.flatMap(([address, value]) => [[host(address), value], [address, value]]));
+  return new Map(entries.flatMap(([address, value]) => [[hostOf(address), value], [address, value]]));
 }
 
 async function showEndpoints(overview) {
@@ -151,8 +151,9 @@ const filterRequests = async () => (await import('./requests.js')).showRequests(
 // The query whose answer the list shows. Another filter replaces even a paused list.
 let listedQuery;
 
-async function followRequests() {
-  const { decisionsQuery, explain, listed: listedRequest, showRequests } = await import('./requests.js');
+async function followRequests(overview) {
+  const { decisionsQuery, explain, learnNames, listed: listedRequest, showRequests, showRequestsOfEngine } = await import('./requests.js');
+  learnNames(await overview);
   const { wanted } = place();
   const id = wanted.get('id');
   if (id !== null) {
@@ -169,7 +170,7 @@ async function followRequests() {
   const latest = await get(`v1/decisions?${query}`);
   if (query !== decisionsQuery()) return;
   listedQuery = query;
-  showRequests(latest?.decisions ?? []);
+  (shown() === 'engine' ? showRequestsOfEngine : showRequests)(latest?.decisions ?? []);
 }
 
 // The question box.
@@ -288,7 +289,7 @@ function afterFirstPaint() {
 
 async function followOverview() {
   const [hash, { wanted }] = [location.hash, place()];
-  const query = new URLSearchParams([...wanted].filter(([name, value]) => name === 'model' || (name === 'range' && /^(10m|1h)$/.test(value))));
+  const query = new URLSearchParams([...wanted].filter(([name, value]) => (name === 'model' && shown() !== 'engine') || (name === 'range' && /^(10m|1h)$/.test(value))));
   if (shown() === 'engine') query.set('engine', wanted.get('address') ?? '');
   const overview = await get(`v1/overview?${query}`);
   if (!overview) throw new Error('v1/overview answers 404');
@@ -328,6 +329,7 @@ function go() {
   for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === (view === 'engine' ? '#endpoints' : `#${view}`) ? 'page' : null;
   for (const field of document.querySelectorAll(`#${view} .tools [name]`)) field.value = place().wanted.get(field.name) ?? '';
   if (!place().wanted.has('id')) find('#why').close();
+  if (view === 'engine') enterEngineView();
   if (view === 'requests') filterRequests();
   fetchedAt.clear();
   return refresh();

@@ -48,7 +48,7 @@ export function fleetPanels(overview, model) {
 export function enginePanels(overview) {
   return [
     hitsPanel(overview), latencyPanel(overview), ratePanel(overview),
-    { ...waitingPanel(overview, false), note: '' }, { ...runningPanel(overview), note: '' }, errorsPanel(overview),
+    { ...waitingPanel(overview, false), note: '' }, { ...runningPanel(overview), note: '' }, engineErrorsPanel(overview),
   ];
 }
 
@@ -129,6 +129,20 @@ function errorsPanel({ now, total, source }) {
   };
 }
 
+/** A retry hides an engine's failure from the client, but should not from the operator. @param {Overview} overview @returns {Panel} */
+function engineErrorsPanel(overview) {
+  const { total } = overview;
+  const panel = errorsPanel(overview);
+  if (!total.retried) return panel;
+
+  return {
+    ...panel,
+    name: 'Errors and retries', tone: 'errors past',
+    lines: [(figures) => ratio(figures.failed + figures.retried, figures.requests)],
+    note: `${short(total.failed)} failed and ${short(total.retried)} retried elsewhere ${within(total)}`,
+  };
+}
+
 /** @param {Overview} overview @returns {Panel} */
 function hitsPanel({ total }) {
   return {
@@ -182,6 +196,7 @@ let pointedAt;
 
 /** @param {Element} parent @param {Overview} overview @param {Panel[]} panels */
 export function showPanels(parent, overview, panels) {
+  if (shown?.parent !== parent) pointedAt = undefined;
   shown = { parent, overview, panels, span: spanOf(overview) };
   draw();
 }

@@ -38,7 +38,21 @@ const REQUESTER = /** @type {const} */ (['key', 'tenant', 'conversation']);
 
 /** @type {Decision[]} */
 let latest = [];
+/** @type {Decision[]} */
+let latestOfEngine = [];
 let longest = 1;
+/** The engines' names, by their addresses. @type {Map<string, string>} */
+let names = new Map();
+
+/** @param {import('./overview.js').Overview} overview */
+export function learnNames({ engines, peers }) {
+  names = new Map();
+  // Engines of different clusters may share an address, which then names none of them.
+  for (const member of [...engines, ...peers]) names.set(member.address, names.has(member.address) ? member.address : member.name);
+}
+
+/** @param {string} engine An address. */
+const nameOf = (engine) => names.get(engine) ?? engine;
 
 /** The kinds are those of the overview's counts. @param {Decision} row @returns {{kind: string, tone: string, text: string}} */
 function statusOf({ result }) {
@@ -56,9 +70,16 @@ const time = (micros) => (typeof micros === 'number' ? duration(micros / 1e6) : 
 /** @param {Decision} row */
 const engineOf = (row) => row.result?.served_by || row.endpoints[0]?.address;
 /** @param {Decision} row */
-const predictedOf = (row) => (row.tokens?.estimated ? row.tokens.cached : null) ?? row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
-/** @param {Decision} row */
 const promptOf = (row) => row.tokens?.prompt ?? row.prompt_tokens;
+
+/** Without exact events, the index lacks what the picker remembers of the prompts that it has sent. @param {Decision} row */
+function predictedOf(row) {
+  if (row.tokens?.estimated && row.tokens.cached !== null) return row.tokens.cached;
+
+  const held = (row.endpoints.find((candidate) => candidate.address === engineOf(row)) ?? row.endpoints[0])?.cached_tokens;
+  const byIndex = row.result?.predicted_tokens ?? held;
+  return row.exact || row.prefill || !held ? byIndex : Math.max(byIndex, held);
+}
 
 /** The server counts the tokens of an answered request. An open one has only its prediction. @param {Decision} row */
 function shareOf(row) {
@@ -91,7 +112,7 @@ const columns = [
     text: (row) => (shareOf(row) === undefined ? '' : `${(row.tokens?.estimated ?? !row.exact) ? '~' : ''}${percent(shareOf(row) ?? 0)}`),
     paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
   },
-  { name: 'engine', of: engineOf, link: (row) => engineView(engineOf(row)) },
+  { name: 'engine', of: (row) => nameOf(engineOf(row)), link: (row) => engineView(engineOf(row)) },
   { name: 'reason', of: (row) => row.reason },
   { name: 'model', of: (row) => row.model },
   ...REQUESTER.map(requesterColumn),
@@ -104,7 +125,7 @@ const requestsOfEngine = new Table(find('#engine .rows'), columns.map((column) =
 const seconds = (name, hint) => ({ name, hint, of: (row) => row[name], text: (row) => row[name].toFixed(3) });
 /** @type {Column<Candidate>[]} */
 const costs = [
-  { name: 'endpoint', of: (row) => (row.peer ? `peer ${row.peer.name}` : row.address) },
+  { name: 'endpoint', of: (row) => (row.peer ? `peer ${row.peer.name}` : nameOf(row.address)) },
   { name: 'cached', of: (row) => row.cached_tokens, hint: 'tokens of the prompt that need not be computed there' },
   { name: 'cost', of: costOf, text: (row) => `${costOf(row).toFixed(3)} s`, hint: 'what the request costs its user and the others there' },
   seconds('wait', 'seconds for earlier prompts, room in the cache and the adapter'),
@@ -120,8 +141,9 @@ const candidates = new Table(find('#why .rows'), costs, 2, true);
 /** The query of `GET /v1/decisions` for the filters in the page's address. */
 export function decisionsQuery() {
   const { view, wanted } = place();
+  if (view === 'engine') return String(new URLSearchParams({ limit: '50', engine: wanted.get('address') ?? '' }));
+
   const query = new URLSearchParams({ limit: wanted.has('q') || wanted.has('status') ? '1000' : '200' });
-  if (view === 'engine') query.set('engine', wanted.get('address') ?? '');
   for (const name of REQUESTER) {
     const value = wanted.get(name)?.trim();
     if (value) query.set(name, value);
@@ -129,24 +151,31 @@ export function decisionsQuery() {
   return String(query);
 }
 
+/** @param {Table} table @param {Decision[]} rows */
+function fill(table, rows) {
+  longest = Math.max(1, ...rows.map((row) => row.result?.duration_us ?? 0));
+  table.show(rows);
+}
+
+/** @param {Decision[]} decisions */
+export function showRequestsOfEngine(decisions) {
+  latestOfEngine = decisions;
+  fill(requestsOfEngine, decisions);
+  redraw(find('#engine-requests .faint'), decisions.length === 0 && 'none');
+}
+
 /** @param {Decision[]} decisions The newest first. */
 export function showRequests(decisions = latest) {
   latest = decisions;
-  const { view, wanted } = place();
+  const { wanted } = place();
   const words = (wanted.get('q') ?? '').toLowerCase().split(/\s+/);
   const rows = latest.filter((row) => {
     const { kind, text } = statusOf(row);
     const requester = REQUESTER.map((name) => row[name]).join(' ');
-    const all = `${row.request_id} ${text} ${engineOf(row)} ${row.reason} ${row.model} ${row.picker} ${requester}`.toLowerCase();
+    const all = `${row.request_id} ${text} ${engineOf(row)} ${nameOf(engineOf(row))} ${row.reason} ${row.model} ${row.picker} ${requester}`.toLowerCase();
     return kind === (wanted.get('status') ?? kind) && words.every((word) => all.includes(word));
   });
-  longest = Math.max(1, ...rows.map((row) => row.result?.duration_us ?? 0));
-  if (view === 'engine') {
-    requestsOfEngine.show(rows);
-    return redraw(find('#engine-requests .faint'), rows.length ? '' : 'none');
-  }
-
-  requests.show(rows);
+  fill(requests, rows);
   const compared = rows.filter(({ result }) => typeof result?.predicted_tokens === 'number' && result.cached_tokens !== null);
   const right = compared.filter(({ result }) => result?.predicted_tokens === result?.cached_tokens);
   const exact = compared.length ? ` · cached tokens exactly as predicted in ${count(right.length)} of ${count(compared.length)}` : '';
@@ -155,7 +184,7 @@ export function showRequests(decisions = latest) {
 }
 
 /** A request without an id is named by its time. @param {string} id */
-export const listed = (id) => latest.find((row) => (row.request_id || String(row.decided_at_ms)) === id);
+export const listed = (id) => [...latest, ...latestOfEngine].find((row) => (row.request_id || String(row.decided_at_ms)) === id);
 
 /** @param {string} id @param {Decision | undefined} row */
 export function explain(id, row) {
@@ -181,10 +210,10 @@ function facts(row) {
     ['Time', joined(clock(row.decided_at_ms), row.queue_us && `${time(row.queue_us)} in the queue`, choice && `decided in ${time(row.decision_us)}`,
       result?.first_token_us && `first token after ${time(result.first_token_us)}`, result?.duration_us && `ended after ${time(result.duration_us)}`)],
     ['Model', plain(row.model)],
-    ['Choice', choice && `${plain(choice.address)}, one of ${count(row.eligible)}: ${REASONS[row.reason] ?? plain(row.reason)}`],
-    ['Last tried', choice && engineOf(row) !== choice.address && plain(engineOf(row))],
-    ['Prefill', plain(row.prefill)],
-    ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(row.source)}`],
+    ['Choice', choice && `${plain(nameOf(choice.address))}, one of ${count(row.eligible)}: ${REASONS[row.reason] ?? plain(row.reason)}`],
+    ['Last tried', choice && engineOf(row) !== choice.address && plain(nameOf(engineOf(row)))],
+    ['Prefill', row.prefill && plain(nameOf(row.prefill))],
+    ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(nameOf(row.source))}`],
     ['Prompt', choice && joined(`${count(promptOf(row))} tokens`, `${count(predictedOf(row))} ${row.exact ? 'predicted' : 'estimated'} to be cached`,
       typeof result?.cached_tokens === 'number' && `${count(result.cached_tokens)} reported`, row.fallback && `tokens not compared: ${plain(row.fallback)}`)],
     ['Cache misses', causes && joined(causes.new && `${count(causes.new)} new`, causes.held_elsewhere && `${count(causes.held_elsewhere)} held elsewhere`,

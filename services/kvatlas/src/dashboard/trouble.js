@@ -65,6 +65,7 @@ export function showTrouble(overview) {
   showScope(overview);
   const { findings, now, peers, stores } = overview;
   const { up, all } = enginesOf(overview);
+  const drained = overview.engines.length - all;
   const peersUp = peers.filter((peer) => peer.state === 'up').length;
   const quorums = stores.map((nodes) => nodes.filter((node) => !node.state.endsWith('learner')))
     .map((voters) => ({ all: voters.length, up: voters.filter((node) => !/^(silent|foreign)$/.test(node.state)).length }));
@@ -77,7 +78,7 @@ export function showTrouble(overview) {
   /** @type {Check[]} */
   const checks = [
     [all === 0 && peers.length === 0, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
-    [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}`],
+    [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more drained` : ''}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],
@@ -90,7 +91,6 @@ export function showTrouble(overview) {
   const isBad = errors.length > 0 || troubles.some(([, tone]) => tone === 'bad');
   const tone = isBad ? 'bad' : troubles.length || findings.length ? 'warn' : 'good';
   const kinds = alike(findings);
-  const drained = overview.engines.length - all;
   const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
   const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} drained` : working;
   const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
@@ -136,5 +136,5 @@ export function article(findings) {
   const text = (/** @type {string} */ name, /** @type {string} */ value) => box('p', '', box('span', 'faint', `${name} `), plain(value, 1_000));
   return box('article', '',
     box('span', `state ${level === 'error' ? 'bad' : 'warn'}`, level),
-    box('div', '', box('h3', '', plain(seen, 700)), box('p', '', some(subjects), box('span', 'faint', right)), text('To do:', advice)));
+    box('div', '', box('h3', '', plain(seen, 700)), box('p', '', some(subjects), box('span', 'faint', right)), text('Fix:', advice)));
 }

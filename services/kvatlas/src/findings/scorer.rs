@@ -177,9 +177,9 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         seen: model.token_difference.clone(),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),
         advice: format!(
-            "set models[].chat_template and chat_template_kwargs as the engines have them, and give \
-             models[].server no version that they do not run; \
-             --engine http://ENGINE --model {} compares known prompts",
+            "check that models[].source has the engines' tokenizer, that models[].chat_template and \
+             chat_template_kwargs equal the engines' own, and that models[].server names no other version; \
+             `kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
             model.name
         ),
     })

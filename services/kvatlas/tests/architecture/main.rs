@@ -1,5 +1,5 @@
 //! The shape of the project as a test: who may import whom, and who owns which library. The reasons
-//! are in `docs/ARCHITECTURE.md`.
+//! are in `docs/contributing/architecture.md`.
 //!
 //! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
 //! settings anew after a wanted change.
@@ -265,7 +265,7 @@ fn a_step_of_a_decision_imports_only_earlier_steps() {
 
 #[test]
 fn the_architecture_page_names_files_that_exist() {
-    let page = fs::read_to_string(root().join("docs/ARCHITECTURE.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/contributing/architecture.md")).unwrap();
     let folders = [
         "common/",
         "proto/",
@@ -285,7 +285,10 @@ fn the_architecture_page_names_files_that_exist() {
     assert!(paths.len() > 20, "the page names {} paths", paths.len());
     let missing = paths.iter().filter(|path| !root().join(path).exists());
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
-    assert_none("in docs/ARCHITECTURE.md, but not there", &missing);
+    assert_none(
+        "in docs/contributing/architecture.md, but not there",
+        &missing,
+    );
 }
 
 #[test]

@@ -179,19 +179,13 @@ fn the_usual_terms_find_their_pages() {
 
 #[test]
 fn guides_show_the_example_files_as_they_are() {
-    // A code block in a list is indented.
-    let unindented = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-
     for (file, page) in SHOWN_FILES {
         let example = read(&format!("deploy/{file}"));
         let lines = example.split_inclusive('\n');
         let content: String = lines.skip_while(|line| line.starts_with('#')).collect();
 
-        let shown = unindented(&read(&format!("docs/{page}")));
-        assert!(
-            shown.contains(&unindented(content.trim())),
-            "{page} differs from {file}"
-        );
+        let shown = read(&format!("docs/{page}"));
+        assert!(shown.contains(content.trim()), "{page} differs from {file}");
     }
 }
 

@@ -183,7 +183,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         // Engines know the wires only.
         "simulator" => (&[], &[]),
         "loadtest-engines" => (&["simulator"], &[]),
-        "loadtest-chaos" => (&["proto-api", "loadtest-engines"], &[]),
+        "loadtest-chaos" => (&["proto-api", "loadtest-engines", "simulator"], &[]),
         // Steps of the product are measured one by one, and run in virtual time.
         "loadtest-bench" => (ANYTHING, &[]),
         _ => return None,

@@ -99,7 +99,7 @@ fn the_served_demo_routes_beside_round_robin_through_a_crash_and_a_drain() {
 
     let comparison = wait_for("40 compared requests", || {
         let comparison = json_at(&format!("{dashboard}/v1/overview"))?["demo"].take();
-        (comparison["now"]["kvatlas"]["requests"].as_u64()? >= 40).then_some(comparison)
+        (comparison["now"]["kvatlas"]["served"].as_u64()? >= 40).then_some(comparison)
     });
     let hit_rate = |router: &str| {
         comparison["now"][router]["hit_rate"]

@@ -1,10 +1,10 @@
-//! The scheduler and timing of `loadtest_engines::sim::engine` for traces. That engine hashes every
+//! The scheduler and timing of `simulator::engine` for traces. That engine hashes every
 //! token and takes every step, which is a hundred times too slow for hours of agents' prompts. This
 //! one works on numbered blocks, and takes steps that only decode together. A test compares the two.
 
 use std::collections::VecDeque;
 
-use loadtest_engines::sim::engine::{Calibration, EngineConfig};
+use simulator::engine::{Calibration, EngineConfig};
 
 use super::cache::{Allocation, Cache};
 use super::trace::{Request, Trace};

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::f64::consts::TAU;
 
-use loadtest_engines::sim::engine::EngineConfig;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
+use simulator::engine::EngineConfig;
 
 use super::engine::prefill_seconds;
 use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};

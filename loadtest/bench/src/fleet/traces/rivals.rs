@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
-use loadtest_engines::sim::engine::Calibration;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use simulator::engine::Calibration;
 
 use super::engine::{Output, OutputKind, prefill_seconds};
 use super::router::{Arrival, EngineView, Router};

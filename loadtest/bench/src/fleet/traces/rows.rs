@@ -3,7 +3,7 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use loadtest_engines::sim::engine::{Calibration, EngineConfig};
+use simulator::engine::{Calibration, EngineConfig};
 
 use super::setup::{PAUSE_MAX, Setup};
 use crate::fleet::FleetOptions;

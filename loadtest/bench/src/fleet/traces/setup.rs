@@ -1,7 +1,7 @@
 //! The fleet, the load and the clients of one replay.
 
 use anyhow::{Result, ensure};
-use loadtest_engines::sim::engine::EngineConfig;
+use simulator::engine::EngineConfig;
 
 use super::trace::{Request, Timing, Trace, hash_of};
 use crate::fleet::live_view::NewsOptions;

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use loadtest_engines::sim::engine::{self as sim, EngineConfig};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::json;
+use simulator::engine::{self as sim, EngineConfig};
 
 use super::compare::{ours, theirs};
 use super::engine::{Engine, OutputKind};

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use loadtest_engines::sim::engine::Calibration;
 use serde_json::json;
+use simulator::engine::Calibration;
 use tokio::task::JoinSet;
 
 use crate::Report;

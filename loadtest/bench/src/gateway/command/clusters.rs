@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use loadtest_engines::Quality;
-use loadtest_engines::sim::Faults;
+use simulator::Faults;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

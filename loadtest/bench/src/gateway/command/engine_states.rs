@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use loadtest_engines::sim::{EngineSim, Faults};
 use serde_json::json;
+use simulator::{EngineSim, Faults};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use loadtest_engines::sim::Truth;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
+use simulator::Truth;
 use tokio::task::JoinSet;
 
 use crate::Report;

@@ -22,6 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use common_server::config::ListenAddress;
 use common_server::drain::cancel_on_signal;
+use tokio_util::sync::CancellationToken;
 
 use self::fleets::Fleets;
 use self::users::Users;
@@ -41,9 +42,8 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     warn_of_unused_flags(args);
     tune_system(Role::Gateway);
 
-    let process = Process::new();
-    let overview = Arc::clone(&process.overview);
-    cancel_on_signal(process.draining.clone())?;
+    let interrupted = CancellationToken::new();
+    cancel_on_signal(interrupted.clone())?;
 
     // The engines and the gateway use the recordings' tokenizer.
     let recordings = recording::unpack()?;
@@ -54,6 +54,10 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let fleets = Fleets::start(&model_files).await?;
     let users = Users::with_cached_histories(&fleets).await?;
     config.epp.endpoints = fleets.gateway_endpoints();
+
+    // The dashboard's history begins with the process, so the caches are filled first.
+    let process = Process::new();
+    let overview = Arc::clone(&process.overview);
     let gateway = RunningStandalone::start(&config, process, FrontEnd::Gateway).await?;
     drop(progress);
 
@@ -72,6 +76,7 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     print_welcome(&local_url(&gateway.addresses.http_url), &curl);
 
     tokio::select! {
+        () = interrupted.cancelled() => {}
         () = gateway.draining.cancelled() => {}
         () = users.chat(&base_url, &fleets, comparison) => {}
         () = incidents::repeat(&fleets, &pool.admin, comparison) => {}

@@ -11,10 +11,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use loadtest_engines::sim::engine::Generation;
-use loadtest_engines::sim::{Apart, EngineSim};
-use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
+use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::{Value, json};
+use simulator::engine::Generation;
+use simulator::{Apart, EngineSim, EventsEndpoint};
 use tempfile::TempDir;
 
 use super::traffic::PREFILL_THRESHOLD;

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use loadtest_engines::sim::MEDIA_DELAY_HEADER;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use serde_json::json;
+use simulator::MEDIA_DELAY_HEADER;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

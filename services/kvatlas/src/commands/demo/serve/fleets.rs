@@ -41,6 +41,7 @@ impl Fleets {
             let with_events = SimConfig {
                 events: Some(EventsEndpoint::Bind(any_port)),
                 replay: Some(any_port),
+                replay_steps: 1_000,
                 ..without_events.clone()
             };
             engines.push(Pair {

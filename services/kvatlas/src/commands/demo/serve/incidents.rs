@@ -10,12 +10,16 @@ use tokio::time::sleep;
 use super::fleets::{Fleets, engine_name};
 use crate::dashboard::comparison::Comparison;
 
-/// Each incident with its engine's index, after a pause of so many seconds.
-const SCRIPT: [(u64, Incident, usize); 4] = [
-    (20, Incident::Crash, 1),
-    (10, Incident::Drain, 4),
-    (10, Incident::Restart, 1),
-    (20, Incident::EndOfDrain, 4),
+/// The indexes of `engine-2` and `engine-5`.
+const CRASHING: usize = 1;
+const DRAINED: usize = 4;
+
+/// Each incident, after a pause of so many seconds.
+const SCRIPT: [(u64, Incident); 4] = [
+    (20, Incident::Crash),
+    (10, Incident::Drain),
+    (10, Incident::Restart),
+    (20, Incident::EndOfDrain),
 ];
 
 /// The pause before the script begins again.
@@ -33,15 +37,15 @@ enum Incident {
 #[expect(clippy::print_stdout, reason = "incidents are this command's output")]
 pub(super) async fn repeat(fleets: &Fleets, pool: &PoolAdmin, comparison: &Comparison) {
     loop {
-        for (pause_s, incident, index) in SCRIPT {
+        for (letter, (pause_s, incident)) in ('A'..).zip(SCRIPT) {
             sleep(Duration::from_secs(pause_s)).await;
 
-            let name = engine_name(index);
-            match incident.apply(index, fleets, pool).await {
+            let name = engine_name(incident.engine());
+            match incident.apply(fleets, pool).await {
                 Ok(()) => {
                     let text = format!("{name} {}", incident.description());
                     println!("Simulated: {text}");
-                    comparison.add_incident(text);
+                    comparison.add_incident(letter, text);
                 }
                 // The user may have changed the pool.
                 Err(error) => println!("Skipped an incident of {name}: {error:#}"),
@@ -52,6 +56,13 @@ pub(super) async fn repeat(fleets: &Fleets, pool: &PoolAdmin, comparison: &Compa
 }
 
 impl Incident {
+    fn engine(self) -> usize {
+        match self {
+            Self::Crash | Self::Restart => CRASHING,
+            Self::Drain | Self::EndOfDrain => DRAINED,
+        }
+    }
+
     fn description(self) -> &'static str {
         match self {
             Self::Crash => "crashed",
@@ -62,7 +73,8 @@ impl Incident {
     }
 
     /// The gateway is told of a drain, as by `kvatlas pool`. It has to notice a crash by itself.
-    async fn apply(self, index: usize, fleets: &Fleets, pool: &PoolAdmin) -> Result<()> {
+    async fn apply(self, fleets: &Fleets, pool: &PoolAdmin) -> Result<()> {
+        let index = self.engine();
         match self {
             Self::Crash => {
                 for engine in fleets.both(index) {

@@ -71,22 +71,20 @@ impl User {
 
             let request = self.conversation.request(&mut self.random);
             let engine_url = base_url(fleets.next_by_round_robin());
-            let replies = tokio::join!(
+            let (kvatlas, round_robin) = tokio::join!(
                 self.client.send(gateway_url, &request),
                 self.client.send(&engine_url, &request),
             );
 
-            // A crash breaks the streams that have begun. The user then sends the turn again.
-            let (Ok(kvatlas), Ok(round_robin)) = replies else {
-                continue;
-            };
             comparison.add_request(Pair {
-                kvatlas: kvatlas.measurement,
-                round_robin: round_robin.measurement,
+                kvatlas: kvatlas.as_ref().ok().map(|reply| reply.measurement),
+                round_robin: round_robin.as_ref().ok().map(|reply| reply.measurement),
             });
 
-            // Simulated engines give equal replies to equal prompts.
-            self.conversation.advance(&kvatlas.text, &mut self.random);
+            // Simulated engines give equal replies to equal prompts, so either reply will do.
+            if let Ok(reply) = kvatlas.or(round_robin) {
+                self.conversation.advance(&reply.text, &mut self.random);
+            }
         }
     }
 }
