@@ -1,7 +1,7 @@
 // @ts-check
 // The demo's card: the cache hit rate and the TTFT of the same requests under KVAtlas and under round robin.
 
-import { box, chart, counted, duration, memberItem, percent, redraw, written } from './draw.js';
+import { box, chart, counted, memberItem, percent, redraw, written } from './draw.js';
 import { ago, find } from './table.js';
 
 /**
@@ -16,9 +16,12 @@ const ROUTERS = /** @type {const} */ ([
   { key: 'round_robin', legend: '╍╍ round robin', look: 'baseline' },
 ]);
 
+/** Both routers get the same unit. @param {number} value */
+const seconds = (value) => `${value.toFixed(2)} s`;
+
 const MEASURES = /** @type {const} */ ([
   { field: 'hit_rate', name: 'Cache hit rate', note: 'of prompt tokens in the last 30 s', unit: percent, least: 1 },
-  { field: 'mean_ttft_seconds', name: 'Time to first token (TTFT)', note: 'mean of the last 30 s', unit: duration, least: 0.1 },
+  { field: 'mean_ttft_seconds', name: 'Time to first token (TTFT)', note: 'mean of the last 30 s', unit: seconds, least: 0.1 },
 ]);
 
 /** @param {import('./overview.js').Overview} overview */

@@ -164,13 +164,14 @@ function basisOf({ prompt_tokens: all, unreported_tokens: unreported, estimated_
 function savedPanel({ total }) {
   /** The engines that the saved prefill would keep busy. @type {Measure} */
   const busy = total.prompt_tokens ? (figures) => ratio(figures.saved_seconds, figures.seconds) : unknown;
+  const engines = (/** @type {number} */ number) => (short(number) === '1' ? '1 engine' : `${short(number)} engines`);
   const saved = total.prompt_tokens ? total.saved_seconds : undefined;
 
   return {
     name: 'Prefill time saved',
     lines: [busy], unit: short, least: 0.01, tone: 'saving',
-    figure: (figures, isStep) => (isStep ? written(busy(figures), (value) => `${short(value)} engines`) : written(saved, duration)),
-    note: saved ? `estimated ${within(total)}, the work of ${short(busy(total) ?? 0)} engines` : '',
+    figure: (figures, isStep) => (isStep ? written(busy(figures), engines) : written(saved, duration)),
+    note: saved ? `estimated ${within(total)}, the work of ${engines(busy(total) ?? 0)}` : '',
     hint: saved ? `Estimated from the cached tokens, at ${short(total.cached_tokens / saved)} tokens/s. The chart shows how many engines this work would keep busy.` : '',
   };
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use common_server::config::ListenAddress;
 use common_server::drain::cancel_on_signal;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use self::fleets::Fleets;
@@ -36,6 +37,9 @@ use crate::roles::{Process, tune_system};
 
 /// The model that the simulated engines serve.
 const MODEL: &str = "demo";
+
+/// The users chat for this long before the dashboard is announced, so that it opens with a history.
+const HEAD_START: Duration = Duration::from_secs(3);
 
 /// Runs until a signal arrives. The dashboard is at `address`.
 pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
@@ -59,7 +63,6 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let process = Process::new();
     let overview = Arc::clone(&process.overview);
     let gateway = RunningStandalone::start(&config, process, FrontEnd::Gateway).await?;
-    drop(progress);
 
     let base_url = gateway
         .addresses
@@ -73,13 +76,18 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let comparison = overview
         .comparison
         .get_or_init(|| Arc::new(Comparison::new(curl.clone())));
-    print_welcome(&local_url(&gateway.addresses.http_url), &curl);
+    let show = async {
+        sleep(HEAD_START).await;
+        drop(progress);
+        print_welcome(&local_url(&gateway.addresses.http_url), &curl);
+        incidents::repeat(&fleets, &pool.admin, comparison).await;
+    };
 
     tokio::select! {
         () = interrupted.cancelled() => {}
         () = gateway.draining.cancelled() => {}
         () = users.chat(&base_url, &fleets, comparison) => {}
-        () = incidents::repeat(&fleets, &pool.admin, comparison) => {}
+        () = show => {}
     }
     gateway.stop().await
 }
