@@ -68,9 +68,9 @@ pub(crate) struct Args {
 enum Command {
     /// Situations that fleets know, with ours and simpler strategies: one table.
     Situations(situations::Args),
-    /// Public traces, with ours and with published policies: one table.
+    /// Public traces, with ours and with published policies: all rows and a summary.
     Traces(Box<traces::TableArgs>),
-    /// Generated traffic of many shapes, with ours and with published policies: one table.
+    /// Generated traffic of many shapes, with ours and with published policies: all rows and a summary.
     Families(traces::families::Args),
     /// A load that rises fourfold and falls again, with autoscalers that start and stop engines.
     Scaling(traces::scaling::Args),
@@ -91,18 +91,22 @@ const COLUMNS: &[&str] = &[
     "predictions off by tokens",
 ];
 
-pub(crate) fn run(args: &Args) -> Result<Report> {
-    match &args.command {
-        Some(Command::Situations(args)) => return situations::run(args),
-        Some(Command::Traces(args)) => return traces::run_table(args),
-        Some(Command::Families(args)) => return traces::families::run(args),
-        Some(Command::Scaling(args)) => return traces::scaling::run(args),
-        Some(Command::Clusters(args)) => return traces::clusters::run(args),
+pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
+    Ok(match &args.command {
+        Some(Command::Situations(args)) => vec![situations::run(args)?],
+        Some(Command::Traces(args)) => traces::run_table(args)?,
+        Some(Command::Families(args)) => traces::families::run(args)?,
+        Some(Command::Scaling(args)) => vec![traces::scaling::run(args)?],
+        Some(Command::Clusters(args)) => vec![traces::clusters::run(args)?],
         None if args.trace.trace.is_some() => {
-            return traces::run_one(&args.trace, &args.seed, args.engines, args.kv_tokens);
+            let report = traces::run_one(&args.trace, &args.seed, args.engines, args.kv_tokens)?;
+            vec![report]
         }
-        None => {}
-    }
+        None => vec![run_published(args)?],
+    })
+}
+
+fn run_published(args: &Args) -> Result<Report> {
     let kv_tokens = args.options(0).kv_tokens;
     let title = format!("{} simulated engines of {kv_tokens} tokens", args.engines);
     if args.costs {

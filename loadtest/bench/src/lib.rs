@@ -1,6 +1,6 @@
 //! Every benchmark of KVAtlas and the gateway suite, one subcommand of `loadtest-bench` each.
 //!
-//! `docs/benchmarks/README.md` and `docs/contributing/testing.md` have the commands and what they found. Each
+//! `docs/benchmarks/` and `docs/contributing/testing.md` have the commands and their results. Each
 //! subcommand starts the real processes on loopback, compares what they answer with what
 //! simulated engines hold, and gives its figures as a [`Report`].
 
@@ -69,7 +69,7 @@ enum Benchmark {
 pub fn run() -> Result<ExitCode> {
     let args = Args::parse();
     let reports = match &args.benchmark {
-        Benchmark::Fleet(fleet) => vec![fleet::run(fleet)?],
+        Benchmark::Fleet(fleet) => fleet::run(fleet)?,
         others => {
             let work = Box::pin(reports(others, args.kvatlas.as_deref()));
             Runtime::new()?.block_on(until_interrupted(work))?

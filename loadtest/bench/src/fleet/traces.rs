@@ -10,6 +10,7 @@
 
 mod admission;
 mod cache;
+mod chart;
 mod clients;
 pub(super) mod clusters;
 mod compare;
@@ -27,6 +28,7 @@ mod router;
 mod rows;
 pub(super) mod scaling;
 mod setup;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -37,8 +39,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use simulator::engine::EngineConfig;
 
+use self::compare::{Comparison, Contenders};
 use self::rows::{EngineModel, ROWS};
 use self::setup::{ClientOptions, PAUSE_MAX, PickerOptions, Setup};
+use self::summary::Group;
 use self::trace::Timing;
 use crate::Report;
 
@@ -100,9 +104,8 @@ struct Routers {
     pickers: PickerOptions,
     #[command(flatten)]
     clients: ClientOptions,
-    /// With a trace: leaves the rivals out, which take nearly all of the time.
-    #[arg(long)]
-    no_rivals: bool,
+    #[command(flatten)]
+    contenders: Contenders,
 }
 
 impl Routers {
@@ -149,8 +152,8 @@ pub(crate) fn run_one(
     }
 
     let name = format!("{engines} engines, {load:.2}");
-    let is_alone = args.routers.no_rivals;
-    compare::add_rows(&mut report, &name, &trace, &setup, seeds, is_alone)?;
+    let comparison = Comparison::measure(&trace, &setup, seeds, args.routers.contenders)?;
+    comparison.add_to(&mut report, &name);
     Ok(report)
 }
 
@@ -180,22 +183,35 @@ fn own_load(trace: &Trace, path: &Path, engine: &EngineConfig, engines: usize) -
     Ok(rate)
 }
 
-pub(crate) fn run_table(args: &TableArgs) -> Result<Report> {
+pub(crate) fn run_table(args: &TableArgs) -> Result<Vec<Report>> {
     let mut rows = ROWS.to_vec();
     rows.retain(|row| row.name().contains(&args.only));
     ensure!(!rows.is_empty(), "no row's name contains {:?}", args.only);
     if args.fetching.fetching.is_some() {
-        return fetching::run(args, rows);
+        return Ok(vec![fetching::run(args, rows)?]);
     }
 
-    let (seeds, is_alone) = (&args.seed, args.routers.no_rivals);
+    let seeds = &args.seed;
     let mut report = compare::report(format!("Public traces, means of {} seeds", seeds.len()));
+    let mut groups = Vec::new();
     for rows in rows.chunk_by(|a, b| a.source == b.source) {
-        let trace = Trace::read(&args.folder.join(rows[0].source.1), None)?;
+        let (name, path) = rows[0].source;
+        let trace = Trace::read(&args.folder.join(path), None)?;
+
+        let mut comparisons = Vec::new();
         for row in rows {
             let setup = args.routers.apply(row.setup());
-            compare::add_rows(&mut report, &row.name(), &trace, &setup, seeds, is_alone)?;
+            let comparison = Comparison::measure(&trace, &setup, seeds, args.routers.contenders)?;
+            comparison.add_to(&mut report, &row.name());
+            comparisons.push(comparison);
         }
+        groups.push(Group {
+            name,
+            rows: comparisons,
+        });
     }
-    Ok(report)
+    Ok([report]
+        .into_iter()
+        .chain(summary::report(&groups))
+        .collect())
 }

@@ -16,7 +16,7 @@ use crate::Report;
 /// Rivals are tuned on these seeds, and everything is measured on others.
 const TUNING_SEEDS: [u64; 2] = [1, 2];
 
-/// An empty report for [`add_rows`].
+/// An empty report for [`Comparison::add_to`].
 pub(super) fn report(title: String) -> Report {
     let names = ["trace, engines, load", "policy"];
     Report::new(
@@ -25,37 +25,91 @@ pub(super) fn report(title: String) -> Report {
     )
 }
 
-/// Adds a row for KVAtlas, and unless `is_alone` one for each rival.
-pub(super) fn add_rows(
-    report: &mut Report,
-    name: &str,
-    trace: &Trace,
-    setup: &Setup,
-    seeds: &[u64],
-    is_alone: bool,
-) -> Result<()> {
-    setup.validate(trace)?;
-    let mut add = |policy: &str, setting: String, figures: Figures| {
-        let names = [name, policy].map(str::to_owned).into_iter();
-        report.row(names.chain(figures.columns()).chain([setting]));
-    };
+/// The policies that are measured beside KVAtlas.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct Contenders {
+    /// With a trace: leaves the rivals out, which take nearly all of the time.
+    #[arg(long)]
+    no_rivals: bool,
+    /// With a trace: also measures KVAtlas with two pickers, and with admission by cache.
+    #[arg(long)]
+    variants: bool,
+}
 
-    add("KVAtlas", "defaults".into(), ours(trace, setup, seeds));
-    if setup.engines > router_cost::COMPARED_WHOLE_MAX {
-        let figures = mean_of(setup, seeds, |setup| {
-            let mut pickers = Pickers::new(trace, setup);
-            pickers.all_candidates = true;
-            replay(trace, setup, &mut pickers)
-        });
-        add("KVAtlas", "all candidates".into(), figures);
+/// The figures of all policies on one trace and fleet.
+#[derive(Debug, Clone)]
+pub(super) struct Comparison {
+    pub(super) ours: Figures,
+    /// KVAtlas with one setting changed, by the name of the change.
+    pub(super) variants: Vec<(&'static str, Figures)>,
+    pub(super) rivals: Vec<(Rival, Figures)>,
+}
+
+impl Comparison {
+    pub(super) fn measure(
+        trace: &Trace,
+        setup: &Setup,
+        seeds: &[u64],
+        contenders: Contenders,
+    ) -> Result<Self> {
+        setup.validate(trace)?;
+
+        let mut variants = Vec::new();
+        if setup.engines > router_cost::COMPARED_WHOLE_MAX {
+            let figures = mean_of(setup, seeds, |setup| {
+                let mut pickers = Pickers::new(trace, setup);
+                pickers.all_candidates = true;
+                replay(trace, setup, &mut pickers)
+            });
+            variants.push(("all candidates", figures));
+        }
+        if contenders.variants {
+            let mut replicated = setup.clone();
+            replicated.pickers.count = 2;
+            variants.push(("two pickers", ours(trace, &replicated, seeds)));
+
+            let mut admitting = setup.clone();
+            admitting.pickers.admit_by_cache = true;
+            variants.push(("admission by cache", ours(trace, &admitting, seeds)));
+        }
+
+        let rivals = if contenders.no_rivals {
+            Vec::new()
+        } else {
+            tuned_rivals(trace, setup, seeds)
+        };
+        Ok(Self {
+            ours: ours(trace, setup, seeds),
+            variants,
+            rivals,
+        })
     }
 
-    if !is_alone {
-        for (rival, figures) in tuned_rivals(trace, setup, seeds) {
-            add(rival.name(), format!("{rival:?}"), figures);
+    /// The variants and the rivals, with their names.
+    pub(super) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
+        let variants = self.variants.iter().map(|(name, figures)| (*name, figures));
+        let rivals = self
+            .rivals
+            .iter()
+            .map(|(rival, figures)| (rival.name(), figures));
+        variants.chain(rivals)
+    }
+
+    /// Adds a line for each policy.
+    pub(super) fn add_to(&self, report: &mut Report, row_name: &str) {
+        let mut add = |policy: &str, setting: &str, figures: &Figures| {
+            let names = [row_name, policy].map(str::to_owned).into_iter();
+            report.row(names.chain(figures.columns()).chain([setting.to_owned()]));
+        };
+
+        add("KVAtlas", "defaults", &self.ours);
+        for (change, figures) in &self.variants {
+            add("KVAtlas", change, figures);
+        }
+        for (rival, figures) in &self.rivals {
+            add(rival.name(), &format!("{rival:?}"), figures);
         }
     }
-    Ok(())
 }
 
 pub(super) fn ours(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
@@ -71,7 +125,7 @@ pub(super) fn theirs(rival: Rival, trace: &Trace, setup: &Setup, seeds: &[u64]) 
 }
 
 /// Each rival in its best setting, the best rival first.
-pub(super) fn tuned_rivals(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Vec<(Rival, Figures)> {
+fn tuned_rivals(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Vec<(Rival, Figures)> {
     let lateness = |figures: &Figures| figures.ttft_mean * figures.ttft_p90;
     let best_of = |settings: Vec<Rival>| {
         if let [only] = settings[..] {

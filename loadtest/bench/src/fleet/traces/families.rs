@@ -4,16 +4,21 @@
 //! the load from a seed. Both sets have many short requests, small agents in full caches, prompts of mixed
 //! sizes in small caches, and slow prefill.
 
+use std::fs;
+use std::path::PathBuf;
+
 use anyhow::{Result, ensure};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::compare::{ours, tuned_rivals};
-use super::figures::Figures;
+use super::Routers;
+use super::chart::Chart;
+use super::compare::{self, Comparison};
 use super::generator::{Shape, load_of_engine};
 use super::rows::EngineModel::{self, Base, Fast, Large, Moe, Slow, Small};
-use super::setup::{ClientOptions, PickerOptions, Setup};
+use super::setup::Setup;
+use super::summary::{self, Group};
 use super::trace::{Timing, Trace, hash_of};
 use crate::Report;
 
@@ -40,10 +45,14 @@ pub(crate) struct Args {
     /// Only families whose name contains this.
     #[arg(long, default_value = "")]
     only: String,
+    /// Multiplies the users or the rate of each row, for example to study overload.
+    #[arg(long, default_value_t = 1.0)]
+    load_factor: f64,
+    /// Writes a bar chart of the mean time to first token to this SVG file.
+    #[arg(long, value_name = "FILE", conflicts_with = "no_rivals")]
+    chart: Option<PathBuf>,
     #[command(flatten)]
-    clients: ClientOptions,
-    #[command(flatten)]
-    pickers: PickerOptions,
+    routers: Routers,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -247,7 +256,7 @@ struct Row {
 }
 
 impl Family {
-    fn row(&self, number: u64) -> Row {
+    fn row(&self, number: u64, load_factor: f64) -> Row {
         let mut random = SmallRng::seed_from_u64(hash_of((self.name, number)));
         let model = *self.models.choose(&mut random).expect("it has models");
         let engines = *ENGINES.choose(&mut random).expect("there are sizes");
@@ -275,7 +284,7 @@ impl Family {
         let context_max = (engine.kv_tokens / 2).min(131_072) as u32;
         let trace = shape.generate(requests, context_max, &mut random);
 
-        let load_of_engine = load_of_engine(&trace, &engine, busy, filled);
+        let load_of_engine = load_factor * load_of_engine(&trace, &engine, busy, filled);
         let (engines, load) = match trace.timing {
             Timing::Sessions => {
                 let most = REQUESTS.1 as f64 / REQUESTS_OF_USER / load_of_engine;
@@ -300,10 +309,7 @@ impl Family {
     }
 }
 
-/// The figures that are compared, each with the rival that is best at it.
-const COMPARED: [fn(&Figures) -> f64; 2] = [|it| it.ttft_mean, |it| it.ttft_p90];
-
-pub(crate) fn run(args: &Args) -> Result<Report> {
+pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
     let is_wanted = |family: &&Family| family.set == args.set && family.name.contains(&args.only);
     let families: Vec<_> = FAMILIES.iter().filter(is_wanted).collect();
     ensure!(
@@ -312,66 +318,41 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         args.only
     );
 
+    let load_factor = args.load_factor;
+    ensure!(
+        (0.1..=10.0).contains(&load_factor),
+        "--load-factor is {load_factor}; give 0.1 to 10"
+    );
+
     let seeds = &args.seed;
-    let title = format!("Generated traffic, means of {} seeds", seeds.len());
-    let mut report = Report::new(title, &COLUMNS);
-    let mut all_ratios = Vec::new();
-
+    let mut report = compare::report(format!("Generated traffic, means of {} seeds", seeds.len()));
+    let mut groups = Vec::new();
     for family in families {
+        let mut rows = Vec::new();
         for number in (args.first_row..).take(args.rows as usize) {
-            let mut row = family.row(number);
-            row.setup.clients = args.clients;
-            row.setup.pickers = args.pickers;
-            row.setup.validate(&row.trace)?;
-
-            let ours = ours(&row.trace, &row.setup, seeds);
-            let rivals = tuned_rivals(&row.trace, &row.setup, seeds);
-            let (best, best_figures) = rivals[0];
-            let [mean, p90] = COMPARED.map(|of| {
-                let theirs = rivals.iter().map(|(_, figures)| of(figures));
-                of(&ours) / theirs.fold(f64::INFINITY, f64::min)
-            });
-            let ratios = [mean, p90, ours.answer_mean / best_figures.answer_mean];
-            all_ratios.push(ratios);
-
-            let own = [
-                ours.ttft_mean,
-                ours.ttft_p90,
-                ours.ttft_p99,
-                ours.answer_mean,
-            ];
-            let numbers = own.into_iter().chain(ratios).map(|it| format!("{it:.3}"));
-            report.row(
-                [row.name, best.name().to_owned()]
-                    .into_iter()
-                    .chain(numbers),
-            );
+            let Row { name, trace, setup } = family.row(number, load_factor);
+            let setup = args.routers.apply(setup);
+            let comparison = Comparison::measure(&trace, &setup, seeds, args.routers.contenders)?;
+            comparison.add_to(&mut report, &name);
+            rows.push(comparison);
         }
+        groups.push(Group {
+            name: family.name,
+            rows,
+        });
     }
 
-    let geometric_mean = |at: usize| {
-        let logarithms = all_ratios.iter().map(|ratios| ratios[at].ln());
-        format!(
-            "{:.3}",
-            (logarithms.sum::<f64>() / all_ratios.len() as f64).exp()
-        )
-    };
-    let names = ["geometric mean", "", "", "", "", ""].map(str::to_owned);
-    report.row(names.into_iter().chain([0, 1, 2].map(geometric_mean)));
-    Ok(report)
+    // The study takes minutes, so its tables are printed even if the chart cannot be written.
+    if let Some(path) = &args.chart
+        && let Err(error) = fs::write(path, Chart(&groups).to_string())
+    {
+        report.finding(format!("cannot write {}: {error}", path.display()));
+    }
+    Ok([report]
+        .into_iter()
+        .chain(summary::report(&groups))
+        .collect())
 }
-
-const COLUMNS: [&str; 9] = [
-    "family, engines, load",
-    "best rival",
-    "TTFT mean s",
-    "P90 s",
-    "P99 s",
-    "answer s",
-    "mean over best rival's",
-    "P90 over best rival's",
-    "answer over that rival's",
-];
 
 #[cfg(test)]
 mod tests {
@@ -380,7 +361,7 @@ mod tests {
     #[test]
     fn a_row_follows_from_its_number_and_fits_its_engines() {
         let tenants = &FAMILIES[1];
-        let [first, again, other] = [0, 0, 1].map(|number| tenants.row(number));
+        let [first, again, other] = [0, 0, 1].map(|number| tenants.row(number, 1.0));
 
         assert!(first.trace == again.trace && first.name == again.name);
         assert!(first.trace != other.trace);

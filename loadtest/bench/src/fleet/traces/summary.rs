@@ -1,0 +1,150 @@
+//! Sums up the rows of a study. Every figure is a multiple of KVAtlas's figure in the same row, and
+//! rows are combined by the geometric mean, so that slow rows weigh no more than fast ones.
+
+use std::collections::BTreeSet;
+
+use super::compare::Comparison;
+use super::figures::Figures;
+use super::rivals::Rival;
+use crate::Report;
+
+/// A time of a replay. Less is better.
+pub(super) type Latency = fn(&Figures) -> f64;
+
+pub(super) const TTFT_MEAN: Latency = |figures| figures.ttft_mean;
+const TTFT_P90: Latency = |figures| figures.ttft_p90;
+const RESPONSE_MEAN: Latency = |figures| figures.answer_mean;
+
+const COLUMNS: [&str; 5] = ["rows", "policy", "TTFT mean", "TTFT P90", "response"];
+
+/// What KVAtlas is compared with.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Baseline {
+    /// In each row and for each latency, the rival that is best at that latency.
+    BestRival,
+    /// A rival or a variant of KVAtlas, by its name.
+    Policy(&'static str),
+}
+
+impl Baseline {
+    pub(super) fn round_robin() -> Self {
+        Self::Policy(Rival::RoundRobin.name())
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::BestRival => "best rival of each row",
+            Self::Policy(name) => name,
+        }
+    }
+
+    fn seconds(self, row: &Comparison, latency: Latency) -> Option<f64> {
+        match self {
+            Self::BestRival => {
+                let seconds = row.rivals.iter().map(|(_, figures)| latency(figures));
+                seconds.min_by(f64::total_cmp)
+            }
+            Self::Policy(wanted) => {
+                let (_, figures) = row.others().find(|(name, _)| *name == wanted)?;
+                Some(latency(figures))
+            }
+        }
+    }
+}
+
+/// The rows of one trace or of one family.
+pub(super) struct Group {
+    pub(super) name: &'static str,
+    pub(super) rows: Vec<Comparison>,
+}
+
+impl Group {
+    pub(super) fn union(groups: &[Self]) -> Self {
+        let rows = groups.iter().flat_map(|group| &group.rows);
+        Self {
+            name: "all",
+            rows: rows.cloned().collect(),
+        }
+    }
+
+    /// Above 1, KVAtlas is faster than the baseline. `None` if the baseline was not measured.
+    pub(super) fn multiple(&self, baseline: Baseline, latency: Latency) -> Option<f64> {
+        let mut logarithms = 0.0;
+        for row in &self.rows {
+            logarithms += (baseline.seconds(row, latency)? / latency(&row.ours)).ln();
+        }
+        Some((logarithms / self.rows.len() as f64).exp())
+    }
+
+    fn add_to(&self, report: &mut Report, baseline: Baseline) {
+        let mut cells = vec![self.name.to_owned(), baseline.name().to_owned()];
+        for latency in [TTFT_MEAN, TTFT_P90, RESPONSE_MEAN] {
+            let Some(multiple) = self.multiple(baseline, latency) else {
+                return;
+            };
+            cells.push(format!("{multiple:.3}"));
+        }
+        report.row(cells);
+    }
+}
+
+/// The best rival and round robin in each group, and then every policy in all rows.
+/// `None` if KVAtlas was measured alone.
+pub(super) fn report(groups: &[Group]) -> Option<Report> {
+    let all = Group::union(groups);
+    let policies = all.rows.iter().flat_map(Comparison::others);
+    let names: BTreeSet<_> = policies.map(|(name, _)| name).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let mut report = Report::new("Times as multiples of KVAtlas's, geometric means", &COLUMNS);
+    for group in groups {
+        group.add_to(&mut report, Baseline::BestRival);
+        group.add_to(&mut report, Baseline::round_robin());
+    }
+
+    all.add_to(&mut report, Baseline::BestRival);
+    for name in names {
+        all.add_to(&mut report, Baseline::Policy(name));
+    }
+    Some(report)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// A row with these mean times to the first token.
+    pub(in crate::fleet::traces) fn row(ours: f64, mooncake: f64, round_robin: f64) -> Comparison {
+        let figures = |ttft_mean| Figures {
+            ttft_mean,
+            ..Figures::default()
+        };
+        Comparison {
+            ours: figures(ours),
+            variants: Vec::new(),
+            rivals: vec![
+                (Rival::Mooncake, figures(mooncake)),
+                (Rival::RoundRobin, figures(round_robin)),
+            ],
+        }
+    }
+
+    #[test]
+    fn the_best_rival_is_chosen_in_each_row() {
+        let group = Group {
+            name: "chats",
+            rows: vec![row(1.0, 2.0, 8.0), row(10.0, 45.0, 5.0)],
+        };
+        let percent = |baseline| {
+            let multiple = group.multiple(baseline, TTFT_MEAN)?;
+            Some((100.0 * multiple).round() as u32)
+        };
+
+        assert_eq!(percent(Baseline::BestRival), Some(100));
+        assert_eq!(percent(Baseline::round_robin()), Some(200));
+        assert_eq!(percent(Baseline::Policy("Mooncake")), Some(300));
+        assert_eq!(percent(Baseline::Policy("Preble")), None);
+    }
+}
