@@ -12,13 +12,13 @@ store:
   addresses: [10.0.0.1:7400, 10.0.0.2:7400, 10.0.0.3:7400]
   # The Raft members, by node ID.
   peers: {1: 10.0.0.1:7400, 2: 10.0.0.2:7400, 3: 10.0.0.3:7400}
-  # Node 1 creates the store once it reaches all other nodes and none has data.
+  # Node 1 creates the store when all nodes are up and empty. This can stay on.
   bootstrap: true
   data: /var/lib/kvatlas
 
 # Routing settings. They apply to gateways as well as to endpoint pickers (EPP).
 epp:
-  # The engines. A DNS name stands for all its addresses.
+  # The engines. Each address of a DNS name becomes one engine.
   endpoints: [10.0.1.1:8000, 10.0.1.2:8000]
   # Every scorer's own address, never a load balancer.
   scorers: [10.0.0.1:50051, 10.0.0.2:50051]

@@ -300,7 +300,7 @@ impl LeaseKeeper {
         } else if entry.is_heard() {
             entry.unheard_since = Some(entry.heard_at);
             entry.is_loss_logged = true;
-            tracing::info!(%publisher, "this ingestor does not hear the engine any more");
+            tracing::info!(%publisher, "this ingestor has stopped receiving the engine's KV events; another may have taken over");
         }
     }
 

@@ -16,7 +16,7 @@ spec:
         selector: {matchLabels: {role: decode}}
       target: {type: AverageValue, averageValue: "1"}
   behavior:
-    # One pod at a time, so that the deletion costs follow the conversations that move.
+    # One pod at a time, so that KVAtlas can update the deletion costs between removals.
     scaleDown:
       stabilizationWindowSeconds: 300
       policies: [{type: Pods, value: 1, periodSeconds: 120}]

@@ -182,7 +182,7 @@ async fn connect(engine: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
 impl ReceiveContext {
     fn report_not_connected(&self, subject: &str, resolver: &PublisherResolver, error: &dyn Error) {
         let advice = if resolver.is_pooled() {
-            "the engine names this port itself: let KVAtlas reach it, under the same number"
+            "check that the engine runs, and that this port is open to KVAtlas without a port mapping"
         } else {
             "start the engine with publisher zmq and an endpoint tcp://*:PORT, or correct \
              --connect (ingest.connect)"

@@ -170,7 +170,7 @@ fn of_events(sums: &ModelSavings) -> String {
     };
 
     let mut text = format!(
-        "\nEngines computed {} tokens by their events, which count whole blocks, replies and all clients.\n{:>6}  {} tokens while another engine held them\n",
+        "\nEngines computed {} tokens according to their KV events, including replies and other clients' requests.\n{:>6}  {} tokens while another engine held them\n",
         events.computed_tokens,
         percent(events.share),
         events.held_elsewhere_tokens,
@@ -247,7 +247,7 @@ Too few.
   0.0%  0 tokens computed: new
         \u{1b}[2J
 
-Engines computed 800 tokens by their events, which count whole blocks, replies and all clients.
+Engines computed 800 tokens according to their KV events, including replies and other clients' requests.
  10.0%  80 tokens while another engine held them
  25.0%  200 tokens again, on average 3 min after their eviction
 
