@@ -186,7 +186,8 @@ impl AskArgs {
 
         let _progress = Progress::of(format!("connecting to {url}"));
         let channel = endpoint.connect().await.map_err(|error| {
-            let otherwise = "is a gateway, standalone or scorer running there? --server names another address";
+            let otherwise =
+                "is a gateway, standalone or scorer running there? --server names another address";
             not_reached(url, &with_causes(&error), otherwise)
         })?;
         Ok(InterceptedService::new(channel, AddToken(token)))

@@ -32,11 +32,11 @@ export function showComparison({ demo: comparison, engines }) {
   const byName = [...engines].sort((one, other) => (one.name < other.name ? -1 : 1));
   const incidents = comparison.incidents.map(({ letter, text, age_seconds: age }) =>
     box('li', '', box('b', '', letter), ` ${text} `, box('span', 'faint', `${ago(age)} ago`)));
-  const notice = box('li', 'faint', 'In a few seconds an engine crashes in both fleets, and then another one is drained.');
+  const notice = box('li', 'faint', 'In a few seconds the demo crashes an engine in both fleets, and then drains another one.');
 
   redraw(find('#comparison .charts'), ...MEASURES.map((measure) => compared(comparison, measure)));
   redraw(find('#comparison .members'), ...byName.map((engine) => memberItem(engine, true)));
-  redraw(find('#comparison .incidents'), ...(incidents.length ? incidents : [notice]));
+  redraw(find('#comparison .incidents'), ...(incidents.length ? [box('li', 'faint', 'Scripted, in both fleets:'), ...incidents] : [notice]));
   redraw(find('#comparison pre'), comparison.curl);
 }
 

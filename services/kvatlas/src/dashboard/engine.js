@@ -4,7 +4,7 @@
 import { box, counted, hostOf, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
 import { enginePanels, showPanels, sourceNote } from './panels.js';
 import { ago, count, find, MEDIA, plain, some } from './table.js';
-import { article } from './trouble.js';
+import { alike, article } from './trouble.js';
 
 /**
  * @import { Fact } from './draw.js'
@@ -43,17 +43,17 @@ export function showEngine(overview) {
   // The topic of an engine's events may have its host without the port.
   const names = [address, hostOf(address), ...engines.map((engine) => engine.name)];
   const findings = overview.findings.filter((finding) => isAbout(finding, names));
-  redraw(find('#engine .findings'), ...findings.map((finding) => article([finding])));
+  redraw(find('#engine .findings'), ...alike(findings).map(article));
 
   redraw(find('#engine .source'), sourceNote(overview));
   showPanels(find('#engine .panels'), overview, enginePanels(overview));
   find('#engine-requests').hidden = !overview.index;
 }
 
-/** A subject is such as `endpoint NAME`, or `CLUSTER/ADDRESS#RANK`. @param {Finding} finding @param {string[]} names */
+/** A subject is such as `endpoint NAME` or `CLUSTER/ADDRESS#RANK (KIND)`. @param {Finding} finding @param {string[]} names */
 function isAbout({ subject }, names) {
-  const words = subject.split(/[\s#,()]+/);
-  return names.some((name) => words.some((word) => word === name || word.endsWith(`/${name}`)));
+  const forms = [subject, subject.replace(/(#\d+|, port \d+)?( \(.*\))?$/, '')];
+  return names.some((name) => forms.some((form) => form === name || form.endsWith(` ${name}`) || form.endsWith(`/${name}`)));
 }
 
 /** @param {Rank[]} ranks The engine's rows in the list of engines. */
@@ -71,7 +71,7 @@ function poolFacts({ kind, version, role, models, requests, conversations, load,
   return [
     ['Kind', plain(peer ? joined('peer cluster', peer.region) : joined(`${kind} ${version ?? ''}`.trim(), role))],
     ['Models', some(models)],
-    ['Load', `${counted(requests, 'request')} in flight, ${counted(conversations, 'active conversation')}`],
+    ['Sent by KVAtlas', `${counted(requests, 'request')} in flight, ${counted(conversations, 'active conversation')}`],
     ['KV cache usage', load ? `${percent(load.kv_usage)}, by running requests` : 'unknown, because no metrics were read'],
     ['Pickers disagree', plain(disagreement, 300)],
   ];
@@ -89,7 +89,7 @@ function cacheFacts(ranks) {
 
   return [
     ['Cached blocks', joined(...tiers) || 'none known'],
-    ['KV events', lastEventUs ? `trust ${trust}, the latest ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago` : 'none received'],
+    ['KV events', lastEventUs ? `last one ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago (trust: ${trust})` : 'none received'],
     ['Data-parallel ranks', rankCount > 1 && count(rankCount)],
   ];
 }

@@ -68,22 +68,22 @@ let states = new Map();
 const onlyHere = new Map();
 
 const fleet = new Table(find('#endpoints .rows'), [
-  { name: 'endpoint', of: nameOf, link: (row) => engineView(addressOf(row)) },
-  { name: 'state', of: (row) => stateOf(row) && `${rankOf(stateOf(row))} ${nameOf(row)}`, text: (row) => stateOf(row) ?? '', look: 'state', paint: (cell, row) => (cell.className = `state ${toneOf(stateOf(row))}`) },
+  { name: 'engine', of: nameOf, link: (row) => engineView(addressOf(row)) },
+  { name: 'state', of: (row) => stateOf(row) && `${rankOf(stateOf(row))} ${row.pooled?.name ?? ''} ${nameOf(row)}`, text: (row) => stateOf(row) ?? '', look: 'state', paint: (cell, row) => (cell.className = `state ${toneOf(stateOf(row))}`) },
+  { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
   { name: 'blocks', of: blocksOf, look: 'bar', paint: (cell, row) => bar(cell, row.blocks, largest) },
   { name: 'trust', of: (row) => row.trust, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: events were lost; estimated: known from requests only' },
   { name: 'last event', of: secondsSince, text: (row) => (row.last_event_us ? ago(secondsSince(row)) : '') },
-  { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the endpoint' },
+  { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the engine' },
   { name: 'requests/s', of: (row) => rates.get(row.address), hint: 'from all pickers, over the last 10 s' },
   { name: 'in flight', of: (row) => row.pooled?.requests, hint: 'requests that pickers have sent and that are not finished' },
   load('waiting', 'waiting', 'requests, as the engine says'),
   load('running', 'running', 'requests, as the engine says'),
   { name: 'KV cache usage', of: (row) => row.pooled?.load?.kv_usage, text: (row) => (row.pooled?.load ? `${Math.round(100 * row.pooled.load.kv_usage)} %` : '') },
   { name: 'model', of: modelOf },
-  { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
   { name: 'pool', of: (row) => (hasSeveralPools ? row.pooled?.pool : undefined) },
   { name: 'pickers disagree', of: (row) => row.pooled?.disagreement, look: 'long' },
-  { name: 'kind', of: (row) => (row.pooled?.peer ? `peer ${row.pooled.peer.region ?? ''}` : row.pooled && `${row.pooled.kind} ${row.pooled.version ?? ''}`) },
+  { name: 'kind', of: (row) => (row.pooled?.peer ? `peer ${row.pooled.peer.region ?? ''}` : row.pooled && `${row.pooled.kind} ${row.pooled.version ?? ''} ${row.pooled.role ?? ''}`) },
 ], 1, true);
 
 async function listed() {
@@ -126,13 +126,13 @@ async function followEngine(overview) {
 function filter() {
   const wanted = (place().wanted.get('q') ?? '').toLowerCase();
   const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''}`.toLowerCase().includes(wanted));
-  find('#endpoints .faint').textContent = `${count(rows.length)} of ${count(endpoints.length)}`;
+  find('#endpoints .faint').textContent = `${count(rows.length)} of ${count(endpoints.length)}${endpoints.some((row) => row.rank) ? ' data-parallel ranks' : ''}`;
   fleet.show(rows);
 }
 
 const groups = new Table(find('#sharing .rows'), [
   { name: 'blocks', of: (row) => row.blocks },
-  { name: 'endpoints', of: (row) => row.endpoints },
+  { name: 'engines', of: (row) => row.endpoints },
   { name: 'held by', of: (row) => row.named.join(), text: (row) => some([...row.named, ...Array(row.endpoints - row.named.length)]), look: 'long' },
 ], 0);
 
@@ -152,14 +152,14 @@ const filterRequests = async () => (await import('./requests.js')).showRequests(
 let listedQuery;
 
 async function followRequests(overview) {
-  const { decisionsQuery, explain, learnNames, listed: listedRequest, showRequests, showRequestsOfEngine } = await import('./requests.js');
+  const { decisionsQuery, explain, isAtWantedTime, learnNames, listed: listedRequest, showRequests, showRequestsOfEngine } = await import('./requests.js');
   learnNames(await overview);
   const { wanted } = place();
   const id = wanted.get('id');
   if (id !== null) {
     const known = listedRequest(id);
     const found = known?.result ? null : await get(`v1/decisions?request_id=${encodeURIComponent(id)}`);
-    if (place().wanted.get('id') === id) explain(id, found?.decisions[0] ?? known);
+    if (place().wanted.get('id') === id) explain(id, found?.decisions.find(isAtWantedTime) ?? known);
   }
   // If the list changed under the pointer or the focus, a click would open the wrong request.
   const isInList = matchMedia('(hover)').matches && find(`#${shown()} tbody`)?.matches(':hover') || find(`#${shown()} tbody`)?.matches(':has(:focus-visible)');
@@ -195,7 +195,7 @@ function ending(row) {
 }
 
 const holders = new Table(find('#ask .rows'), [
-  { name: 'endpoint', of: nameOf },
+  { name: 'engine', of: nameOf },
   { name: 'reusable tokens', of: (row) => row.reusable_tokens },
   {
     name: 'blocks', of: (row) => row.matched_blocks, text: (row) => `${count(row.matched_blocks)} of ${count(wholeBlocks(row))}`,
@@ -240,7 +240,7 @@ async function ask(event) {
     warnings.push(...scores.warnings);
     rows = scores.endpoints.map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
     const holding = rows.filter((row) => row.matched_blocks > 0).length;
-    said.textContent = `${count(holding)} of ${count(rows.length)} endpoints of ${plain(scores.model)} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
+    said.textContent = `${count(holding)} of ${count(rows.length)} engines of ${plain(scores.model)} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
   } catch (error) {
     said.textContent = plain(error.message, 500);
   }
@@ -322,8 +322,9 @@ async function refresh() {
 }
 
 function go() {
-  // A released name of the view.
-  if (place().view === 'decisions') return location.replace(address('requests'));
+  // A released name of a view, and the titles of two tabs.
+  const meant = new Map([['decisions', 'requests'], ['engines', 'endpoints'], ['lookup', 'ask']]).get(place().view);
+  if (meant) return location.replace(address(meant));
   const view = shown();
   for (const section of document.querySelectorAll('main > section')) section.hidden = section.id !== view;
   for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === (view === 'engine' ? '#endpoints' : `#${view}`) ? 'page' : null;

@@ -184,7 +184,7 @@ function latencyPanel({ now, total }) {
   return {
     name: kind === 'answer' ? 'Response time' : 'Time to first token (TTFT)',
     lines: [(figures) => typical(figures[kind]), (figures) => figures[kind]?.p95 ?? undefined], unit: duration, least: 0.01,
-    note: p95 ? `median · P95 (dashed): ${duration(p95)}` : total[kind] ? 'mean' : '',
+    note: p95 ? `median; P95 is ${duration(p95)} (dashed)` : total[kind] ? 'mean' : '',
   };
 }
 

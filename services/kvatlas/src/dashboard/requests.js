@@ -98,7 +98,7 @@ const requesterColumn = (name) => ({ name, of: (row) => row[name], link: (row) =
 
 /** @type {Column<Decision>[]} */
 const columns = [
-  { name: 'request', of: (row) => row.request_id || '(no id)', look: 'id', link: (row) => changed({ id: row.request_id || String(row.decided_at_ms) }) },
+  { name: 'request', of: (row) => row.request_id || '(no id)', look: 'id', link: (row) => changed({ id: row.request_id || String(row.decided_at_ms), at: String(row.decided_at_ms) }) },
   { name: 'status', of: (row) => statusOf(row).text, look: 'state', paint: (cell, row) => (cell.className = `state ${statusOf(row).tone}`) },
   {
     name: 'duration', of: (row) => row.result?.duration_us, text: (row) => time(row.result?.duration_us), look: 'span', hint: 'the darker part is the time to first token',
@@ -113,6 +113,7 @@ const columns = [
     paint: (cell, row) => sized(cell, { first: 0, whole: shareOf(row) ?? 0 }),
   },
   { name: 'engine', of: (row) => nameOf(engineOf(row)), link: (row) => engineView(engineOf(row)) },
+  { name: 'prefill engine', of: (row) => row.prefill && nameOf(row.prefill), link: (row) => engineView(row.prefill ?? '') },
   { name: 'reason', of: (row) => row.reason },
   { name: 'model', of: (row) => row.model },
   ...REQUESTER.map(requesterColumn),
@@ -125,7 +126,7 @@ const requestsOfEngine = new Table(find('#engine .rows'), columns.map((column) =
 const seconds = (name, hint) => ({ name, hint, of: (row) => row[name], text: (row) => row[name].toFixed(3) });
 /** @type {Column<Candidate>[]} */
 const costs = [
-  { name: 'endpoint', of: (row) => (row.peer ? `peer ${row.peer.name}` : nameOf(row.address)) },
+  { name: 'engine', of: (row) => (row.peer ? `peer ${row.peer.name}` : nameOf(row.address)) },
   { name: 'cached', of: (row) => row.cached_tokens, hint: 'tokens of the prompt that need not be computed there' },
   { name: 'cost', of: costOf, text: (row) => `${costOf(row).toFixed(3)} s`, hint: 'what the request costs its user and the others there' },
   seconds('wait', 'seconds for earlier prompts, room in the cache and the adapter'),
@@ -161,7 +162,7 @@ function fill(table, rows) {
 export function showRequestsOfEngine(decisions) {
   latestOfEngine = decisions;
   fill(requestsOfEngine, decisions);
-  redraw(find('#engine-requests .faint'), decisions.length === 0 && 'none');
+  redraw(find('#engine-requests .faint'), decisions.length === 0 && 'none routed by KVAtlas');
 }
 
 /** @param {Decision[]} decisions The newest first. */
@@ -183,8 +184,11 @@ export function showRequests(decisions = latest) {
   redraw(find('#requests .tools .faint'), latest.length ? `${count(rows.length)} of the latest ${count(latest.length)}${exact}` : none);
 }
 
+/** Clients may use an id twice, so a row's link has the request's time too. @param {Decision} row */
+export const isAtWantedTime = (row) => [null, String(row.decided_at_ms)].includes(place().wanted.get('at'));
+
 /** A request without an id is named by its time. @param {string} id */
-export const listed = (id) => [...latest, ...latestOfEngine].find((row) => (row.request_id || String(row.decided_at_ms)) === id);
+export const listed = (id) => [...latest, ...latestOfEngine].find((row) => (row.request_id || String(row.decided_at_ms)) === id && isAtWantedTime(row));
 
 /** @param {string} id @param {Decision | undefined} row */
 export function explain(id, row) {
@@ -197,7 +201,7 @@ export function explain(id, row) {
 
 /** @param {Decision | undefined} row @returns {import('./draw.js').Fact[]} */
 function facts(row) {
-  if (!row) return [['Not found', 'It is more than ten minutes old, or its picker does not report to this process.']];
+  if (!row) return [['Not found', 'The request has not been sent yet, is more than ten minutes old, or its picker does not report to this process.']];
   const { result, causes, endpoints: [choice] } = row;
   const { tone, text } = statusOf(row);
   /** @param {typeof REQUESTER[number]} name */
@@ -226,7 +230,7 @@ function facts(row) {
   ];
 }
 
-find('#why').addEventListener('close', () => place().wanted.has('id') && location.replace(changed({ id: '' })));
+find('#why').addEventListener('close', () => place().wanted.has('id') && location.replace(changed({ id: '', at: '' })));
 find('#why').addEventListener('click', (/** @type {Event} */ { target }) => target === find('#why') && find('#why').close());
 find('#requests form').addEventListener('submit', (/** @type {Event} */ event) => {
   event.preventDefault();

@@ -38,7 +38,7 @@ function requesterLine(attribute, requesters = []) {
 function causeRow({ label, share, tokens, detail, remedy, example, keys, tenants, conversations }) {
   const requesters = [requesterLine('key', keys), requesterLine('tenant', tenants), requesterLine('conversation', conversations)].filter(Boolean);
   const facts = box('span', 'faint', `${short(tokens)} tokens${detail ? `, ${plain(detail, 300)}` : ''}. `);
-  return row(plain(label), share, percent(share), facts, `${plain(remedy, 600)} `, example ? link(address('requests', { id: example }), 'Example') : '', ...requesters);
+  return row(plain(label), share, percent(share), facts, `${plain(remedy, 600).replace(/`(.*?)`/g, '“$1”')} `, example ? link(address('requests', { id: example }), 'Example') : '', ...requesters);
 }
 
 /** What events alone show, beside another router. @param {Events} events @param {string | null} [note] */

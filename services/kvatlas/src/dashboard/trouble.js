@@ -78,7 +78,7 @@ export function showTrouble(overview) {
   /** @type {Check[]} */
   const checks = [
     [all === 0 && peers.length === 0, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
-    [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more drained` : ''}`],
+    [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more draining` : ''}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],
@@ -92,7 +92,7 @@ export function showTrouble(overview) {
   const tone = isBad ? 'bad' : troubles.length || findings.length ? 'warn' : 'good';
   const kinds = alike(findings);
   const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
-  const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} drained` : working;
+  const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} draining` : working;
   const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
   const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether the engines work, and none reports to this process.';
   const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (kinds.length ? `${fine}.` : calm);
@@ -118,7 +118,7 @@ export function showVerdict(tone, text, aside) {
 }
 
 /** Many engines often have the same finding. Errors come first. @param {Finding[]} findings */
-function alike(findings) {
+export function alike(findings) {
   /** @type {Map<string, Finding[]>} */
   const kinds = new Map();
   for (const finding of findings) {

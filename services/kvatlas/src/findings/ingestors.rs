@@ -85,7 +85,7 @@ pub(super) fn diagnose(reports: &[Arc<IngestReport>]) -> Vec<Diagnosis> {
             found.push(Diagnosis {
                 level: Level::Warning,
                 subject: publisher.to_owned(),
-                seen: "no connection delivers its messages any more".to_owned(),
+                seen: "no connection delivers its KV events any more".to_owned(),
                 expected: "a connection for as long as the engine runs".to_owned(),
                 advice: "if the engine is gone: kvatlas forget CLUSTER/ADDRESS, or wait for \
                          ingest.forget_after"

@@ -162,7 +162,8 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
         Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),
         None => (
             seen,
-            "start SGLang with --enable-metrics, llama-server with --metrics, TensorRT-LLM with \
+            "start vLLM without --disable-log-stats, SGLang with --enable-metrics, \
+             llama-server with --metrics, TensorRT-LLM with \
              return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the \
              engines' API key",
         ),

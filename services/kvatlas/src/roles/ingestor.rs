@@ -155,7 +155,9 @@ impl IngestorRole {
 
             match self.writer.unavailable_reason() {
                 Some(reason) => self.gate.not_ready(reason),
-                None if !self.ingestor.ready() => self.gate.not_ready("the store accepts no writes"),
+                None if !self.ingestor.ready() => {
+                    self.gate.not_ready("the store accepts no writes")
+                }
                 None => self.gate.ready(),
             }
         }

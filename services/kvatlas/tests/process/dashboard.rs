@@ -60,7 +60,7 @@ fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
     });
     browser.write("#ask textarea", &last["prompt_token_ids"].to_string());
     browser.click("#ask button");
-    browser.shows("#ask .said", "1 of 1 endpoints of Qwen3-32B hold a part");
+    browser.shows("#ask .said", "1 of 1 engines of Qwen3-32B hold a part");
     browser.shows("#ask tbody", "it holds every whole block");
     browser.write("#ask textarea", "]");
     browser.click("#ask button");
@@ -132,7 +132,7 @@ fn requests_are_counted_and_each_has_a_row_and_a_link() {
 fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
     let working = engine();
     let dead = format!("127.0.0.1:{}", free_port());
-    let gateway = gateway(&[&format!("{working}=first"), &dead]);
+    let gateway = gateway(&[&format!("{working}=first"), &format!("{dead}=my engine")]);
     for id in ["one", "two"] {
         assert_eq!(send(&gateway, id, CHAT), 200);
     }
@@ -147,12 +147,23 @@ fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
     browser.shows("#why h2", "Request two");
 
     browser.run(&format!("location.hash = '#engine?address={dead}'"));
-    browser.shows("#engine .findings", &dead);
+    browser.shows("#engine .findings", "my engine");
     browser.shows("#engine .panel:nth-child(3)", "0 in the last");
     browser.shows("#engine-requests h2", "none");
 
     browser.run("location.hash = '#engine?address=<b>'");
     browser.shows("#engine h2", "<b> unknown");
+}
+
+#[test]
+fn a_row_opens_its_own_request_although_another_has_the_same_id() {
+    let gateway = gateway(&[&engine()]);
+    assert_eq!(send(&gateway, "twice", CHAT), 200);
+    assert_eq!(send(&gateway, "twice", "{"), 400);
+
+    let browser = Browser::open(&format!("{}/#requests", gateway.at("http")));
+    browser.click("#requests tr:nth-child(2) td a");
+    browser.shows("#why .state", "200");
 }
 
 #[test]

@@ -119,6 +119,12 @@ async fn gateway_config(args: &DemoArgs, dashboard: &str, model_files: &Path) ->
         Some(address) => free_address("--listen", address).await?,
         None => beside(&config.scorer.http, config.gateway.http.port()).await?,
     };
+
+    // Commands such as `kvatlas score` then find the demo without a flag.
+    let usual = Config::default().scorer;
+    if config.scorer.http.port() == usual.http.port() {
+        config.scorer.grpc = beside(&config.scorer.grpc, usual.grpc.port()).await?;
+    }
     Ok(config)
 }
 
@@ -136,15 +142,15 @@ async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
     Ok(address)
 }
 
-/// The dashboard's host with `port`, or with any port if that one is in use.
-async fn beside(dashboard: &ListenAddress, port: u16) -> Result<ListenAddress> {
-    // While the dashboard's port is held here, `port` cannot be the same one.
-    let _dashboard = dashboard.bind().await?;
+/// The host of `other` with `port`, or with any port if that one is in use.
+async fn beside(other: &ListenAddress, port: u16) -> Result<ListenAddress> {
+    // While the other port is held here, `port` cannot be the same one.
+    let _held = other.bind().await?;
 
-    let wanted = dashboard.with_port(port);
+    let wanted = other.with_port(port);
     Ok(match wanted.bind().await {
         Ok(_) => wanted,
-        Err(_) => dashboard.with_port(0),
+        Err(_) => other.with_port(0),
     })
 }
 
