@@ -37,7 +37,7 @@ async fn a_date_in_the_system_text_is_a_change_only_within_one_salt() {
     );
     let causes = sums["causes"].as_array().unwrap();
     let changed = causes.iter().find(|it| it["cause"] == "changed").unwrap();
-    assert_eq!(changed["detail"], "most in the system text");
+    assert_eq!(changed["detail"], "most in the system prompt");
     assert!(
         (0.47..0.5).contains(&changed["share"].as_f64().unwrap()),
         "{sums}"

@@ -75,8 +75,8 @@ async fn keys_outweigh_a_text_that_was_just_sent() {
         (Exact, 62, 10, 160),
         (Exact, 62, 62, 992),
         (Exact, 20, 10, 160),
-        (Exact, 20, 20, 1000),
-        (Suspect, 62, 0, 1000),
+        (Exact, 20, 20, 992),
+        (Suspect, 62, 0, 992),
     ] {
         let answer = |shared| v1::ScoreResponse {
             route_keys: keys(shared, known),

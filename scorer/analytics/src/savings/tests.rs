@@ -243,7 +243,7 @@ fn the_example_has_its_change_where_most_are() {
         decision("s1 u9 a1 u2", 20_000, [1, 0]),
     ]);
     let changed = &savings.causes[0];
-    assert_eq!(changed.detail.as_deref(), Some("most in the system text"));
+    assert_eq!(changed.detail.as_deref(), Some("most in the system prompt"));
     assert_eq!(changed.example.as_deref(), Some("10000"));
 }
 
