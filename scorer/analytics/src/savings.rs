@@ -318,7 +318,7 @@ fn caveats(sums: &Sums) -> Vec<String> {
 fn detail(reason: Reason, sums: &Sums, remembered: Duration) -> Option<String> {
     let text = reason.text();
     Some(match reason {
-        Reason::New => format!("compared with the last {}", span(remembered)),
+        Reason::New => format!("not seen in the last {}", span(remembered)),
         Reason::Removed => {
             let mean = span(Duration::from_secs(mean_unused_seconds(sums)?));
             format!("last used {mean} before, on average")

@@ -26,7 +26,7 @@ pub struct FlowControlSettings {
     /// The maximum total size of queued request bodies. Further requests get status 429.
     #[serde(with = "byte_size")]
     pub bytes: usize,
-    /// How long a request may be queued before it gets status 429.
+    /// How long a request may be queued before it gets status 429, or 503 if its model has no engine.
     #[serde(with = "human_duration")]
     pub timeout: Duration,
 }

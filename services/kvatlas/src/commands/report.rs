@@ -186,7 +186,7 @@ fn of_events(sums: &ModelSavings) -> String {
         return text;
     };
     text += &format!(
-        "{:>6}  {} tokens again, on average {} after their eviction\n\n\
+        "{:>6}  {} tokens recomputed, on average {} after their eviction\n\n\
          With more cache, estimated from a sample of the evicted blocks:\n",
         percent((events.evicted_tokens as f64 / events.computed_tokens as f64).min(1.0)),
         events.evicted_tokens,
@@ -249,7 +249,7 @@ Too few.
 
 Engines computed 800 tokens according to their KV events, including replies and other clients' requests.
  10.0%  80 tokens while another engine held them
- 25.0%  200 tokens again, on average 3 min after their eviction
+ 25.0%  200 tokens recomputed, on average 3 min after their eviction
 
 With more cache, estimated from a sample of the evicted blocks:
 cache    tokens saved  hit rate

@@ -350,6 +350,14 @@ fn explain_answer(decision: &Decision) -> String {
         or_dash(result.cached_tokens),
     );
 
+    let assumed = decision
+        .serving_endpoint()
+        .map(|endpoint| endpoint.cached_tokens);
+    if decision.exact && decision.prefill.is_none() && assumed > predicted(decision) {
+        text += "the column `cached` also counts prompts that had just been sent there; \
+                 the prediction counts only KV events\n";
+    }
+
     let is_counted = decision.tokens.is_none_or(|tokens| tokens.reported);
     if result.cached_tokens.is_some() && !is_counted {
         text +=
@@ -427,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_without_events_has_the_estimate_that_the_choice_used() {
+    fn the_memory_of_sent_prompts_is_the_estimate_unless_events_are_exact() {
         let mut decision = Decision {
             prompt_tokens: 900,
             endpoints: vec![Default::default()],
@@ -439,6 +447,11 @@ mod tests {
         };
         decision.endpoints[0].cached_tokens = 794;
         assert_eq!(predicted(&decision), Some(794));
+        assert!(!explained(&decision).contains("had just been sent"));
+
+        decision.exact = true;
+        assert_eq!(predicted(&decision), Some(0));
+        assert!(explained(&decision).contains("had just been sent"));
     }
 
     #[test]

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct AccessSection {
     /// `true` (`--private`) [restricts all ports to this
     /// machine](../guides/deploy/security.md#restrict-access-to-the-local-machine), except the
-    /// client port, probes and metrics. The scorers in `epp.scorers` still show this process's pool
-    /// and findings to their own callers. `false` leaves the ports open. If unset, they are open
+    /// client port, probes and metrics. The scorers in `epp.scorers` still expose this process's
+    /// status, so secure them too. `false` leaves the ports open. If unset, they are open
     /// too, but a process that requires API keys or listens on loopback logs a warning.
     pub(crate) private: Option<bool>,
     /// This process's [TLS certificate](../guides/deploy/security.md#enable-tls-and-permissions),

@@ -38,9 +38,10 @@ pub(crate) struct StoreSection {
     pub(crate) copy_from: Option<String>,
     /// The memory for recent changes, from which a scorer catches up after it reconnects.
     pub(crate) history: ByteSize,
-    /// The maximum number of blocks in the index, summed over all engines, at 48 bytes each. The
+    /// The maximum number of blocks in the index, summed over all engines. The
     /// [highest value applies](store.md) if store nodes, or processes that share a Redis store,
-    /// disagree. An embedded store allows more if they fit into a quarter of its memory. Default:
+    /// disagree. An embedded store allows more if they fit into a quarter of its memory, counting 48
+    /// bytes for each. Default:
     /// 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
     /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)

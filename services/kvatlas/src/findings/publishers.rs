@@ -97,7 +97,8 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
         seen: "no publisher has been heard".to_owned(),
         expected: "at least one engine with KV events on".to_owned(),
         advice: format!(
-            "{START_WITH_EVENTS}; also check the network between the engines and KVAtlas"
+            "if `kvatlas pool` lacks your engines, check their addresses or their pods' labels. Otherwise \
+             {START_WITH_EVENTS}; also check the network between the engines and KVAtlas"
         ),
     })
 }
