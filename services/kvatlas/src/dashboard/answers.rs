@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::relay::NoScorer;
 use crate::cluster::{ClusterProcess, Processes};
 
+/// The span of the figures that stand for the present, without the step that has begun.
+pub(super) const RECENT_S: u64 = 30;
+
 /// Whether an answer covers the cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Scope {

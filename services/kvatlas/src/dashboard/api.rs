@@ -14,7 +14,7 @@ use proto_api::Failure;
 use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
 use serde::{Deserialize, Serialize};
 
-use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
+use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, RECENT_S, Scope};
 use super::comparison::ComparisonFigures;
 use super::fleet::{Component, Fleet};
 use super::overview::Overview;
@@ -23,9 +23,6 @@ use crate::cluster::relay::{
 };
 use crate::cluster::{RequestFigures, SaturatedModel};
 use crate::findings::examine;
-
-/// The span of the figures that stand for the present, without the step that has begun.
-pub(super) const RECENT_S: u64 = 30;
 
 type HttpError = (StatusCode, String);
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::api::RECENT_S;
+use super::answers::RECENT_S;
 
 /// How far back the charts reach, in seconds.
 const SPAN_S: u64 = 120;
