@@ -23,7 +23,7 @@ CHROMIUM = [
     "--disable-lcd-text",
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-    "--window-size=1200,860",
+    "--window-size=1200,956",
     "--virtual-time-budget=900",
 ]
 
