@@ -1,4 +1,4 @@
-//! Packs the recordings that `kvatlas demo` plays (`src/commands/demo/recording.rs` unpacks
+//! Packs the recordings that `kvatlas demo` plays (`src/demo/recording.rs` unpacks
 //! them), and finds the commit that `kvatlas --version` names.
 
 use std::error::Error;
@@ -13,8 +13,9 @@ use flate2::write::GzEncoder;
 const RECORDINGS: &str = "../../testdata/vllm";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rustc-env=KVATLAS_COMMIT={}", commit()?);
-    pack_recordings(&PathBuf::from(std::env::var("OUT_DIR")?).join("recordings.gz"))
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    println!("cargo:rustc-env=KVATLAS_COMMIT={}", commit(&out_dir)?);
+    pack_recordings(&out_dir.join("recordings.gz"))
 }
 
 /// Writes for each file a line with its name and length, and then its content.
@@ -48,14 +49,19 @@ fn pack_recordings(archive: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 /// The build's commit. `KVATLAS_COMMIT` supplies it where there is no repository, such as in a
-/// container. Only release builds ask git, because every commit would recompile this crate.
-fn commit() -> Result<String, Box<dyn Error>> {
+/// container. Development builds do not ask git, because every commit would recompile this crate.
+fn commit(out_dir: &Path) -> Result<String, Box<dyn Error>> {
     println!("cargo:rerun-if-env-changed=KVATLAS_COMMIT");
     let given = std::env::var("KVATLAS_COMMIT").unwrap_or_default();
     if !given.is_empty() {
         return Ok(format!("commit {given}"));
     }
-    if std::env::var("PROFILE")? != "release" {
+
+    // Cargo calls all optimised profiles `release`. Only the folder has the profile's name.
+    let is_measuring = out_dir
+        .ancestors()
+        .any(|folder| folder.ends_with("measure/build"));
+    if is_measuring || std::env::var("PROFILE")? != "release" {
         return Ok("development build".to_owned());
     }
 

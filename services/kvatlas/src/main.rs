@@ -1,27 +1,35 @@
-//! The program `kvatlas`. It reads the command line and the configuration, and then either runs one
-//! of the `commands` or starts one of the `roles`.
+//! The program `kvatlas`. It reads the command line, and then starts one of the `roles`, plays the
+//! `demo`, or runs a command.
 
-mod cluster;
-mod commands;
-mod compat;
-mod config;
-mod dashboard;
-mod findings;
+mod demo;
 mod roles;
 
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
-use crate::config::Role;
-use crate::config::cli::{Cli, Command, StoreArgs};
+use services_commands::{Cli, Command, StoreArgs, run_client_command, run_store_action};
+use services_config::Role;
 
 /// The system allocator retains memory that one thread frees for another. Under churn, the process
 /// then grows although its data does not.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// With the commit and the formats of stored data, which decide whether a downgrade is possible.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "{} ({}; stored formats: standalone {}, Raft {}, Redis {})",
+        env!("CARGO_PKG_VERSION"),
+        env!("KVATLAS_COMMIT"),
+        indexer_store::FORMAT,
+        indexer_store_raft::disk::FORMAT,
+        indexer_store_redis::FORMAT,
+    )
+});
+
 fn main() -> ExitCode {
     exit_on_broken_pipe();
-    let cli = Cli::read();
+    let cli = Cli::read(LONG_VERSION.as_str());
 
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -32,7 +40,6 @@ fn main() -> ExitCode {
 }
 
 async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
-    let succeeded = |()| ExitCode::SUCCESS;
     match command {
         Command::Standalone(args) => {
             roles::run(Role::Standalone, &args, flags, roles::standalone::start).await
@@ -47,18 +54,13 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
         Command::Epp(args) => roles::run(Role::Epp, &args, flags, roles::epp::start).await,
         Command::Store(StoreArgs { action, source }) => match action {
             None => roles::store::run(&source, flags).await,
-            Some(action) => commands::store::run(action, flags.settings).await,
+            Some(action) => run_store_action(action, flags.settings).await,
         },
-        Command::Config { action } => commands::config::run(&action).await,
-        Command::Completion { shell } => Ok(Cli::print_completion(shell)),
-        Command::Why(args) => commands::why::run(args).await,
-        Command::Report(args) => commands::report::run(args).await.map(succeeded),
-        Command::Forget(args) => commands::forget::run(args).await,
-        Command::Doctor(args) => commands::doctor::run(args).await,
-        Command::Demo(args) => Box::pin(commands::demo::run(&args)).await.map(succeeded),
-        Command::Score(args) => commands::score::run(args).await.map(succeeded),
-        Command::Endpoints(args) => commands::endpoints::run(args).await.map(succeeded),
-        Command::Pool(args) => commands::pool::run(args).await,
+        Command::Demo(args) => {
+            Box::pin(demo::run(&args)).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Client(command) => run_client_command(command).await,
     }
 }
 

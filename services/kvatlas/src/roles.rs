@@ -14,6 +14,7 @@ pub(crate) mod epp;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
 mod open_store;
+mod overview;
 mod picker;
 mod process;
 pub(crate) mod scorer;
@@ -21,5 +22,4 @@ pub(crate) mod standalone;
 pub(crate) mod store;
 mod warm_up;
 
-pub(crate) use picker::{FIXED_POOL, Pool, host_name};
 pub(crate) use process::{Process, run, tune_system};

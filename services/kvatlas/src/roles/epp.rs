@@ -11,15 +11,15 @@ use std::sync::Arc;
 use anyhow::Result;
 use router_decision::Scorers;
 use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
+use services_config::{Config, Role};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::Process;
+use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::warm_up::once_warm;
-use crate::config::{Config, Role};
-use crate::{cluster, dashboard};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let pool = Pool::open(config).await?;
@@ -31,8 +31,13 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_http(config, &config.epp.http).await?;
     let http_url = bound_url(&http)?;
-    cluster::join(config, process, Role::Epp, http.address()?.port());
-    let page = dashboard::routes(config, process);
+    let parts = RoleParts {
+        picker: Some(&epp.picker),
+        ..RoleParts::default()
+    };
+    let overview = overview::join(config, process, Role::Epp, http.address()?.port(), parts);
+
+    let page = overview::routes(config, process, &overview);
     process.serve_http(http, epp.picker.routes().merge(page));
     let grpc = epp.picker.serve_grpc(config, process).await?;
 

@@ -17,16 +17,16 @@ use common_server::tls::TlsSource;
 use router_decision::{PickerSettings, Scorers};
 use router_gateway::{Gateway, GatewaySettings, KeyCollector, Keys, PROTOCOLS};
 use router_monitor::Engines;
+use services_config::{Config, Role};
 use tokio::signal::ctrl_c;
 use tokio_util::sync::CancellationToken;
 
+use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::scorer::Tokenizers;
 use super::warm_up::{WarmUp, wait_briefly};
 use super::{Process, standalone};
-use crate::config::{Config, Role};
-use crate::{cluster, dashboard};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -43,8 +43,19 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_http(config, &config.scorer.http).await?;
     let http_url = bound_url(&http)?;
-    cluster::join(config, process, Role::Gateway, http.address()?.port());
-    let page = dashboard::routes(config, process);
+    let parts = RoleParts {
+        picker: Some(&gateway.picker),
+        ..RoleParts::default()
+    };
+    let overview = overview::join(
+        config,
+        process,
+        Role::Gateway,
+        http.address()?.port(),
+        parts,
+    );
+
+    let page = overview::routes(config, process, &overview);
     process.serve_http(http, gateway.picker.routes().merge(page));
     let grpc = gateway.picker.serve_grpc(config, process).await?;
 
@@ -144,7 +155,7 @@ impl GatewayRole {
             async move {
                 // Meanwhile clients wait in the port's backlog.
                 wait_briefly(is_warm).await;
-                router_gateway::serve(port, Arc::new(gateway), shutdown).await
+                router_gateway::serve(port, Arc::new(gateway), Box::pin(shutdown)).await
             }
         });
     }

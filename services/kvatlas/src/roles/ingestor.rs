@@ -13,14 +13,14 @@ use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
+use services_config::{Config, Role};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pool_engines::follow_engines;
 use super::Process;
 use super::open_store::OpenStore;
+use super::overview::{self, RoleParts};
 use super::process::ports::{bind_http, bound_url};
-use crate::config::{Config, Role, wiring};
-use crate::{cluster, dashboard};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.
@@ -43,7 +43,7 @@ enum IngestorError {
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let settings = wiring::ingest(config)?;
+    let settings = services_config::ingest_settings(config)?;
     let http = bind_http(config, &config.ingest.http).await?;
     let http_url = bound_url(&http)?;
 
@@ -51,10 +51,19 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
     let ingestor = IngestorRole::start(settings, store, None, &process.metrics, gate).await?;
 
-    process.overview.ingestor.get_or_init(|| ingestor.monitor());
-    cluster::join(config, process, Role::Ingestor, http.address()?.port());
+    let parts = RoleParts {
+        ingestor: Some(ingestor.monitor()),
+        ..RoleParts::default()
+    };
+    let overview = overview::join(
+        config,
+        process,
+        Role::Ingestor,
+        http.address()?.port(),
+        parts,
+    );
 
-    let page = dashboard::routes(config, process);
+    let page = overview::routes(config, process, &overview);
     let routes = ingestor.routes().merge(indexer_ingest::claims_route());
     process.serve_http(http, routes.merge(page));
     if config.epp.is_used() {

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use axum::Router;
@@ -13,16 +12,10 @@ use indexer_store::{
     Backend, EmbeddedStore, IndexWatch, IndexWriter, JournalSettings, LoadProgress, StoreSource,
     backup_route, copy_index,
 };
-use indexer_store_raft::{MemberFindings, StatusClient, learn_members};
+use indexer_store_raft::{StatusClient, learn_members};
 use indexer_store_redis::LazyRedis;
-use tokio::time::{sleep, timeout};
-
-use crate::config::Config;
-use crate::config::wiring::{self, stores};
-use crate::dashboard::Overview;
-
-/// How often a store's members are checked while the operators' page is open.
-const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
+use services_config::Config;
+use services_overview::StoreNodes;
 
 /// An open store. Clones share it.
 #[derive(Clone)]
@@ -63,7 +56,7 @@ impl OpenStore {
     }
 
     async fn open_embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
-        let settings = wiring::store(config);
+        let settings = services_config::embedded_settings(config);
         let store = match config.store.data.clone() {
             None => {
                 tracing::info!(
@@ -103,7 +96,7 @@ impl OpenStore {
     }
 
     async fn raft(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
-        let settings = stores::remote(source)?;
+        let settings = services_config::remote_settings(source)?;
         if let Some(tls) = &settings.tls {
             tls.check().await.context("store.tls")?;
         }
@@ -125,7 +118,7 @@ impl OpenStore {
 
         let metrics = metrics.clone();
         let cluster = source.cluster.clone();
-        let store = LazyRedis::connect(stores::redis(source)?, move |store| {
+        let store = LazyRedis::connect(services_config::redis_settings(source)?, move |store| {
             metrics.register(|registry| store.register(labelled(registry, cluster.as_deref())));
         })
         .await
@@ -168,33 +161,14 @@ async fn copy_from_predecessor(config: &Config) -> Option<PathBuf> {
 
 /// Periodically checks the members of a Raft store, for this process's findings and its page. Does
 /// nothing for other stores.
-pub(super) fn watch_members(source: &StoreSource, overview: &Arc<Overview>) -> Result<()> {
+pub(super) fn watch_members(source: &StoreSource, nodes: &Arc<StoreNodes>) -> Result<()> {
     if source.backend != Backend::Raft {
         return Ok(());
     }
 
-    let tls = stores::client_tls(&source.tls)?;
+    let tls = services_config::store_client_tls(&source.tls)?;
     let client = StatusClient::new(&source.addresses, tls.as_ref());
-    let addresses = source.addresses.clone();
-    let overview = Arc::clone(overview);
-
-    tokio::spawn(async move {
-        let mut findings = MemberFindings::default();
-        loop {
-            sleep(WATCHED_INTERVAL).await;
-            let rest_of_interval = MemberFindings::CHECK_INTERVAL - WATCHED_INTERVAL;
-            timeout(rest_of_interval, overview.looked_at.notified())
-                .await
-                .ok();
-
-            // Without an answer the findings stay. The replica reports an unreachable store.
-            let status = client.best_status().await;
-            if let Some(status) = &status {
-                findings.update(status);
-            }
-            overview.note_store(&addresses, status.as_ref());
-        }
-    });
+    Arc::clone(nodes).watch(source.addresses.clone(), client);
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use axum::Router;
+use common_live::Member;
 use common_server::admin::ReadyGate;
 use common_server::drain::RoleEnd;
 use indexer_ingest::Monitor;
@@ -19,14 +20,14 @@ use router_discovery::Departure;
 use router_ext_proc::StreamStats;
 use router_pick_api::{PICK_CHOICES, PickService, Picks};
 use scorer_server::{GrpcSettings, MoreServices};
+use services_config::Config;
+use services_overview::PoolParts;
 use tokio::sync::{mpsc, watch};
 
 pub(super) use self::pick_http::routes_without_picker;
-pub(crate) use self::pool::{FIXED_POOL, Pool};
+pub(crate) use self::pool::Pool;
 use super::Process;
 use super::process::ports::{bind_grpc, bound_url};
-use crate::cluster::PoolParts;
-use crate::config::Config;
 
 pub(super) struct Picker {
     pool: Pool,
@@ -37,6 +38,7 @@ pub(super) struct Picker {
     pick_service: PickService,
     pool_gate: ReadyGate,
     takes_candidates: bool,
+    prefill_rate: u32,
     cluster: Option<String>,
 }
 
@@ -53,11 +55,7 @@ impl Picker {
             tracing::warn!("{note}");
         }
 
-        scorers.count_into(Arc::clone(&process.overview.counter) as _);
-        if !section.scorers.is_empty() {
-            let member = &process.overview.member;
-            member.get_or_init(|| Arc::clone(scorers.member()));
-        }
+        scorers.count_into(Arc::clone(&process.counter) as _);
         let scorers = Arc::new(scorers);
 
         let decider_settings = PickerSettings {
@@ -87,10 +85,6 @@ impl Picker {
             engines: Arc::clone(&pool.engines),
             operators: section.operator_networks.clone(),
         });
-        process.overview.pool.get_or_init(|| PoolParts {
-            admin: Arc::clone(&admin),
-            prefill_rate: section.policy.prefill_rate,
-        });
 
         let metrics = &process.metrics;
         metrics.attach(picks.registry());
@@ -119,8 +113,20 @@ impl Picker {
             picks,
             pool_gate: process.readiness.gate("pool"),
             takes_candidates: section.takes_candidates(),
+            prefill_rate: section.policy.prefill_rate,
             cluster: section.cluster.clone(),
         })
+    }
+
+    pub(super) fn pool_parts(&self) -> PoolParts {
+        PoolParts {
+            admin: Arc::clone(&self.admin),
+            prefill_rate: self.prefill_rate,
+        }
+    }
+
+    pub(super) fn member(&self) -> Arc<Member> {
+        Arc::clone(self.scorers.member())
     }
 
     /// The HTTP routes below `/v1/pool` and `/v1/pick`.
@@ -152,7 +158,7 @@ impl Picker {
         let server =
             self.grpc_services()
                 .serve(port, GrpcSettings::default(), process.roles.stop());
-        process.roles.spawn("gRPC of Pick", Box::pin(server));
+        process.roles.spawn("gRPC of Pick", server);
         Ok(Some(url))
     }
 
@@ -272,7 +278,7 @@ pub(super) fn picker_settings(config: &Config) -> PickerSettings {
 }
 
 /// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
-pub(crate) fn host_name() -> String {
+pub(super) fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
 }

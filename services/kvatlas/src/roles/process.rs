@@ -16,12 +16,12 @@ use common_server::listener::BoundPort;
 use common_server::metrics::Metrics;
 use indexer_store::LoadProgress;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use services_commands::{Cli, RoleFlags};
+use services_config::{Config, ConfigArgs, Role};
+use services_overview::HistoryCounter;
 use tokio_util::sync::CancellationToken;
 
 use self::ports::answer_http;
-use crate::config::cli::{ConfigArgs, RoleFlags};
-use crate::config::{self, Config, Role};
-use crate::dashboard::Overview;
 
 /// How often the progress of loading a store is reported.
 const PROGRESS_TICK: Duration = Duration::from_millis(200);
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     flags: RoleFlags,
     start: impl AsyncFnOnce(&Config, &mut Process) -> Result<()>,
 ) -> Result<ExitCode> {
-    let config = config::load(source, flags.settings, Some(role))?;
+    let config = services_config::load(source, flags.settings, Some(role))?;
     let telemetry = common_server::telemetry::init(&config.telemetry, &role.name())?;
 
     let _open_ports_finding = open_ports::report(&config, role);
@@ -45,7 +45,7 @@ pub(crate) async fn run(
             "flags of other pickers and routers that have no effect here"
         );
     }
-    for note in config.notes().await {
+    for note in config.notes(Cli::variables()).await {
         tracing::warn!("{note}");
     }
 
@@ -115,7 +115,8 @@ pub(crate) struct Process {
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Metrics,
     pub(crate) readiness: Readiness,
-    pub(crate) overview: Arc<Overview>,
+    /// Counts the decisions of the picker or the scorer for the dashboard.
+    pub(crate) counter: Arc<HistoryCounter>,
     /// The running roles, and the token that stops them.
     pub(crate) roles: Roles,
 }
@@ -126,7 +127,7 @@ impl Process {
         let readiness = Readiness::until(&draining);
         Self {
             metrics: Metrics::default(),
-            overview: Overview::new(readiness.clone(), draining.clone()),
+            counter: HistoryCounter::start(),
             readiness,
             roles: Roles::new(CancellationToken::new()),
             draining,

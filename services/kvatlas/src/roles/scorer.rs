@@ -23,15 +23,15 @@ use scorer_server::{
     FollowSettings, InstanceNames, ModelCatalog, MoreServices, PeerSamples, Prompts, Replica,
     Replicas, RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
+use services_config::{Config, Role};
+use services_overview::{RelayAdmission, add_relay_service, follow_pickers_engines};
 
 use self::in_process::InProcess;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
+use super::overview::{self, RoleParts};
 use super::picker::routes_without_picker;
 use super::process::ports::{answer_http, bind_grpc, bind_http, bound_url};
-use crate::cluster::{self, relay};
-use crate::config::{Config, Role, wiring};
-use crate::dashboard;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 
@@ -39,20 +39,27 @@ const READINESS_TICK: Duration = Duration::from_millis(100);
 const LOADING_TICK: Duration = Duration::from_millis(10);
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
+    let store_nodes = Arc::default();
     let mut stores = Vec::new();
     for source in sources(config) {
-        watch_members(&source, &process.overview)?;
+        watch_members(&source, &store_nodes)?;
         stores.push(OpenStore::remote(&source, &process.metrics).await?);
     }
 
     let http = bind_http(config, &config.scorer.http).await?;
     let http_port = http.address()?.port();
     let role = ScorerRole::build(config, stores, http, process).await?;
-    cluster::join(config, process, Role::Scorer, http_port);
-    let (grpc, http) = role.urls()?;
-    let scorer = Arc::clone(&role.scorer);
 
-    let routes = dashboard::routes(config, process).merge(routes_without_picker());
+    let parts = RoleParts {
+        scorer: Some(role.scorer()),
+        store_nodes,
+        ..RoleParts::default()
+    };
+    let overview = overview::join(config, process, Role::Scorer, http_port, parts);
+    let (grpc, http) = role.urls()?;
+    let scorer = role.scorer();
+
+    let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
     role.spawn(process, routes, MoreServices::default());
 
     let delay = config.scorer.drain_delay;
@@ -90,7 +97,7 @@ pub(crate) struct ScorerRole {
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
-    admission: relay::Admission,
+    admission: RelayAdmission,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -125,11 +132,9 @@ impl ScorerRole {
             .metrics
             .register(|registry| scorer.register_live_view(registry));
 
-        let overview = &process.overview;
         scorer
             .counter
-            .get_or_init(|| Arc::clone(&overview.counter) as _);
-        overview.scorer.get_or_init(|| Arc::clone(&scorer));
+            .get_or_init(|| Arc::clone(&process.counter) as _);
 
         let (watches, writers): (Vec<_>, Vec<_>) = stores
             .into_iter()
@@ -143,7 +148,7 @@ impl ScorerRole {
         };
 
         let is_on_loopback = http.address()?.ip().to_canonical().is_loopback();
-        let admission = relay::Admission {
+        let admission = RelayAdmission {
             has_clients: config.access.clients.is_some(),
             is_private: config.access.is_private() || is_on_loopback,
         };
@@ -168,6 +173,10 @@ impl ScorerRole {
     /// The URLs of gRPC and HTTP.
     pub(crate) fn urls(&self) -> Result<(String, String)> {
         Ok((bound_url(&self.grpc)?, bound_url(&self.http)?))
+    }
+
+    pub(crate) fn scorer(&self) -> Arc<Scorer> {
+        Arc::clone(&self.scorer)
     }
 
     pub(crate) fn replicas(&self) -> &Replicas {
@@ -225,7 +234,7 @@ impl ScorerRole {
             self.descriptions,
         );
         process.spawn_until_stop("models", loading);
-        let following = cluster::follow_pickers_engines(Arc::clone(&self.scorer));
+        let following = follow_pickers_engines(Arc::clone(&self.scorer));
         process.spawn_until_stop("pickers' engines", following);
         let relaying = self.scorer.hub().relay_drains(self.routes.drains());
         process.spawn_until_stop("drains of the store", relaying);
@@ -241,9 +250,9 @@ impl ScorerRole {
             .merge(process.routes())
             .route("/v1/ports", ports)
             .merge(more_routes);
-        relay::add_service(&mut more_services, router.clone(), self.admission);
+        add_relay_service(&mut more_services, router.clone(), self.admission);
 
-        let grpc = Box::pin(scorer_server::serve_grpc(
+        let grpc = scorer_server::serve_grpc(
             self.grpc,
             self.scorer,
             self.watches,
@@ -251,7 +260,7 @@ impl ScorerRole {
             more_services,
             Default::default(),
             stop.clone(),
-        ));
+        );
         let http_runtime = Arc::new(self.runtime);
         let grpc_runtime = Arc::clone(&http_runtime);
         process
@@ -302,8 +311,9 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
         tracing::warn!("{note}");
     }
 
-    let models = wiring::models(config)?;
-    let library = ModelLibrary::new(models.with_sources(wiring::library(&config.hub)?));
+    let models = services_config::models_settings(config)?;
+    let library =
+        ModelLibrary::new(models.with_sources(services_config::library_settings(&config.hub)?));
     let catalog = Arc::new(ModelCatalog::new(models));
     let prompts = Prompts::new(Arc::new(library), section.request_limits());
 

@@ -14,13 +14,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use axum::Router;
 use common_server::admin::ReadyGate;
 use common_server::listener::BoundPort;
 use indexer_ingest::{Monitor, wait_for_replays};
 use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
+use router_admin::PoolAdmin;
 use router_decision::Scorers;
 use scorer_server::MoreServices;
+use services_config::{Config, Role};
+use services_overview::{Comparison, StoreNodes};
 
 use self::prompts_file::prompts_file;
 use super::Process;
@@ -28,13 +32,11 @@ use super::epp::EppRole;
 use super::gateway::GatewayRole;
 use super::ingestor::{IngestorRole, follow_engines};
 use super::open_store::{OpenStore, watch_members};
+use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
 use super::process::ports::bind_http;
 use super::scorer::{ScorerRole, Tokenizers};
 use super::warm_up::{WarmUp, wait_briefly};
-use crate::config::wiring::{self, policy_model};
-use crate::config::{Config, Role};
-use crate::{cluster, dashboard};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +72,8 @@ impl FrontEnd {
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let addresses = Box::pin(start_all(config, process, FrontEnd::ExtProc)).await?;
+    let standalone = Box::pin(Standalone::build(config, process, FrontEnd::ExtProc)).await?;
+    let addresses = Box::pin(standalone.spawn(process, None)).await;
 
     let (ext_proc, health) = addresses.epp.unzip();
     tracing::info!(
@@ -86,7 +89,8 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
 /// Everything, with a gateway as its front end.
 pub(super) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
-    let addresses = Box::pin(start_all(config, process, FrontEnd::Gateway)).await?;
+    let standalone = Box::pin(Standalone::build(config, process, FrontEnd::Gateway)).await?;
+    let addresses = Box::pin(standalone.spawn(process, None)).await;
 
     tracing::info!(
         listen = addresses.listen,
@@ -98,93 +102,147 @@ pub(super) async fn start_gateway(config: &Config, process: &mut Process) -> Res
     Ok(())
 }
 
-/// Starts everything. On return, every port is bound and queries are answered.
-pub(crate) async fn start_all(
-    configured: &Config,
-    process: &mut Process,
-    front_end: FrontEnd,
-) -> Result<Addresses> {
-    let mut pool = None;
-    if configured.epp.is_used() {
-        pool = Some(Pool::open(configured).await?);
-    }
-    let config = &with_policy_model(configured, pool.as_ref()).await?;
-    let mut ingest_settings = wiring::ingest(config)?;
-    // A gateway's requests run on the ingestor's own threads, so yielding would only delay them.
-    ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
+/// All roles, with their ports bound.
+pub(crate) struct Standalone {
+    pub(crate) addresses: Addresses,
+    /// With the model of the pool's policy.
+    config: Config,
+    role: Role,
+    http_port: u16,
+    store_routes: Router,
+    store_nodes: Arc<StoreNodes>,
+    scorer: ScorerRole,
+    ingestor: IngestorRole,
+    picker: Option<PickerRole>,
+    pooled_engines: usize,
+}
 
-    let ingestor_gate = process.readiness.gate("ingestor");
-    let http = bind_http(config, &config.scorer.http).await?;
-    let http_port = http.address()?.port();
-    let (http, store) = open_store(config, http, &ingestor_gate, process).await?;
-    let store_routes = store.routes();
-
-    let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
-    if matches!(front_end, FrontEnd::ExtProc) && !config.epp.endpoints.is_empty() {
-        // Another router may serve these engines.
-        scorer.expect_no_prompts();
-    }
-    let replica = Arc::clone(scorer.replicas().first());
-
-    let own_replica = store.is_embedded().then(|| Arc::clone(&replica));
-    let ingestor = IngestorRole::start(
-        ingest_settings,
-        store,
-        own_replica,
-        &process.metrics,
-        ingestor_gate,
-    )
-    .await?;
-    let monitor = ingestor.monitor();
-    process.overview.ingestor.get_or_init(|| monitor.clone());
-
-    let mut pooled_engines = 0;
-    let mut picker = None;
-    if let Some(mut pool) = pool {
-        let tokenizers = scorer.follow(pool.descriptions());
-        connect_pool_to_ingestor(config, &mut pool, &monitor, http_port, process);
-        follow_policy_model(configured, config, &pool, &scorer, process);
-
-        pooled_engines = pool.engine_count();
-        picker =
-            Some(PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?);
-    }
-    let addresses = Addresses::of(&ingestor, &scorer, picker.as_ref())?;
-    cluster::join(config, process, front_end.role(), http_port);
-
-    let (picker_routes, picker_services) = match &picker {
-        Some(role) => (role.picker().routes(), role.picker().grpc_services()),
-        None => (routes_without_picker(), MoreServices::default()),
-    };
-    let routes = ingestor
-        .routes()
-        .merge(store_routes)
-        .merge(picker_routes)
-        .merge(dashboard::routes(config, process));
-    scorer.spawn(process, routes, picker_services);
-    ingestor.spawn(config, process);
-
-    // With a picker, the other roles keep running until its last response has ended.
-    match picker {
-        Some(PickerRole::Epp(epp, warm_up)) => {
-            let is_warm = warm_up.spawn(process);
-            epp.spawn(process, Some(is_warm.clone()));
-            process
-                .draining
-                .run_until_cancelled(wait_briefly(is_warm))
-                .await;
+impl Standalone {
+    pub(crate) async fn build(
+        configured: &Config,
+        process: &mut Process,
+        front_end: FrontEnd,
+    ) -> Result<Self> {
+        let mut pool = None;
+        if configured.epp.is_used() {
+            pool = Some(Pool::open(configured).await?);
         }
-        Some(PickerRole::Gateway(gateway)) => {
-            refill_index(config, &monitor, pooled_engines, process).await;
-            gateway.spawn(process);
+        let config = &with_policy_model(configured, pool.as_ref()).await?;
+        let mut ingest_settings = services_config::ingest_settings(config)?;
+        // A gateway's requests run on the ingestor's own threads, so yielding would only delay them.
+        ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
+
+        let ingestor_gate = process.readiness.gate("ingestor");
+        let http = bind_http(config, &config.scorer.http).await?;
+        let http_port = http.address()?.port();
+        let store_nodes = Arc::default();
+        let (http, store) = open_store(config, http, &ingestor_gate, &store_nodes, process).await?;
+        let store_routes = store.routes();
+
+        let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
+        if matches!(front_end, FrontEnd::ExtProc) && !config.epp.endpoints.is_empty() {
+            // Another router may serve these engines.
+            scorer.expect_no_prompts();
         }
-        None => process.stop_after_drain(std::future::ready(())),
+
+        let replica = scorer.replicas().first();
+        let own_replica = store.is_embedded().then(|| Arc::clone(replica));
+        let ingestor = IngestorRole::start(
+            ingest_settings,
+            store,
+            own_replica,
+            &process.metrics,
+            ingestor_gate,
+        )
+        .await?;
+        let monitor = ingestor.monitor();
+
+        let mut pooled_engines = 0;
+        let mut picker = None;
+        if let Some(mut pool) = pool {
+            let tokenizers = scorer.follow(pool.descriptions());
+            connect_pool_to_ingestor(config, &mut pool, &monitor, http_port, process);
+            follow_policy_model(configured, config, &pool, &scorer, process);
+
+            pooled_engines = pool.engine_count();
+            picker = Some(
+                PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?,
+            );
+        }
+
+        Ok(Self {
+            addresses: Addresses::of(&ingestor, &scorer, picker.as_ref())?,
+            config: config.clone(),
+            role: front_end.role(),
+            http_port,
+            store_routes,
+            store_nodes,
+            scorer,
+            ingestor,
+            picker,
+            pooled_engines,
+        })
     }
 
-    // Callers log the addresses, which should not answer "not ready" by then.
-    let loaded = replica.reached(Revision(0));
-    process.draining.run_until_cancelled(loaded).await;
-    Ok(addresses)
+    /// `None` without a picker.
+    pub(crate) fn pool_admin(&self) -> Option<Arc<PoolAdmin>> {
+        Some(self.picker.as_ref()?.picker().pool_parts().admin)
+    }
+
+    /// Starts everything. On return, queries are answered. The dashboard shows the demo's `comparison`.
+    pub(crate) async fn spawn(
+        self,
+        process: &mut Process,
+        comparison: Option<Arc<Comparison>>,
+    ) -> Addresses {
+        let config = &self.config;
+        let monitor = self.ingestor.monitor();
+        let replica = Arc::clone(self.scorer.replicas().first());
+
+        let parts = RoleParts {
+            scorer: Some(self.scorer.scorer()),
+            ingestor: Some(monitor.clone()),
+            picker: self.picker.as_ref().map(PickerRole::picker),
+            store_nodes: self.store_nodes,
+            comparison,
+        };
+        let overview = overview::join(config, process, self.role, self.http_port, parts);
+
+        let (picker_routes, picker_services) = match &self.picker {
+            Some(role) => (role.picker().routes(), role.picker().grpc_services()),
+            None => (routes_without_picker(), MoreServices::default()),
+        };
+        let routes = self
+            .ingestor
+            .routes()
+            .merge(self.store_routes)
+            .merge(picker_routes)
+            .merge(overview::routes(config, process, &overview));
+        self.scorer.spawn(process, routes, picker_services);
+        self.ingestor.spawn(config, process);
+
+        // With a picker, the other roles keep running until its last response has ended.
+        match self.picker {
+            Some(PickerRole::Epp(epp, warm_up)) => {
+                let is_warm = warm_up.spawn(process);
+                epp.spawn(process, Some(is_warm.clone()));
+                process
+                    .draining
+                    .run_until_cancelled(wait_briefly(is_warm))
+                    .await;
+            }
+            Some(PickerRole::Gateway(gateway)) => {
+                refill_index(config, &monitor, self.pooled_engines, process).await;
+                gateway.spawn(process);
+            }
+            None => process.stop_after_drain(std::future::ready(())),
+        }
+
+        // Callers log the addresses, which should not answer "not ready" by then.
+        let loaded = replica.reached(Revision(0));
+        process.draining.run_until_cancelled(loaded).await;
+        self.addresses
+    }
 }
 
 /// Returns the HTTP port too, which answers probes while an embedded store loads.
@@ -192,6 +250,7 @@ async fn open_store(
     config: &Config,
     http: BoundPort,
     gate: &ReadyGate,
+    nodes: &Arc<StoreNodes>,
     process: &Process,
 ) -> Result<(BoundPort, OpenStore)> {
     let source = config.store.source();
@@ -204,7 +263,7 @@ async fn open_store(
                 .await
         }
         Backend::Raft | Backend::Redis => {
-            watch_members(&source, &process.overview)?;
+            watch_members(&source, nodes)?;
             Ok((http, OpenStore::remote(&source, &process.metrics).await?))
         }
     }
@@ -342,7 +401,7 @@ fn follow_policy_model(
     scorer: &ScorerRole,
     process: &mut Process,
 ) {
-    let following = policy_model::follow(
+    let following = services_config::follow_policy_model(
         configured.models.clone(),
         running.models.clone(),
         pool.discovery.views(),
@@ -359,7 +418,7 @@ async fn with_policy_model(config: &Config, pool: Option<&Pool>) -> Result<Confi
     };
 
     let view = pool.view_within(POOL_TIMEOUT).await;
-    if let Some(model) = policy_model::add_to(&mut config.models, &view)? {
+    if let Some(model) = services_config::add_policy_model(&mut config.models, &view)? {
         let engine = model.engine.as_ref();
         tracing::info!(
             model = model.name,

@@ -19,16 +19,15 @@ use common_server::listener::{BoundPort, Listener, ListenerSettings};
 use common_server::telemetry::TraceRequests;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
+use services_commands::RoleFlags;
+use services_config::{Config, ConfigArgs, Role};
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
 use self::peers_file::PeersFile;
 use super::Process;
+use super::overview::{self, RoleParts};
 use super::process::ports::{allowed_clients, bind_http, bound_url};
-use crate::config::cli::{ConfigArgs, RoleFlags};
-use crate::config::wiring::stores;
-use crate::config::{Config, Role};
-use crate::{cluster, dashboard};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.
@@ -58,15 +57,22 @@ async fn start(
     peers_file: Option<PeersFile>,
 ) -> Result<()> {
     let gate = process.readiness.gate("node");
-    let settings = stores::raft(config)?;
+    let settings = services_config::raft_settings(config)?;
 
-    let tls = stores::server_tls(&config.store.tls)?;
+    let tls = services_config::store_server_tls(&config.store.tls)?;
     let access = allowed_clients(config).await?;
     let grpc = BoundPort::bind(&config.store.listen, &["h2"], &tls, access.clone()).await?;
     let http = bind_http(config, &config.store.http).await?;
     let grpc_address = grpc.address()?.to_string();
     let http_url = bound_url(&http)?;
-    cluster::join(config, process, Role::Store, http.address()?.port());
+    let http_port = http.address()?.port();
+    let overview = overview::join(
+        config,
+        process,
+        Role::Store,
+        http_port,
+        RoleParts::default(),
+    );
 
     let (http, node) = process
         .answer_probes_while(http, &gate, &settings.disk.progress, open(&settings))
@@ -81,7 +87,7 @@ async fn start(
         service.register(registry);
     });
 
-    let page = dashboard::routes(config, process);
+    let page = overview::routes(config, process, &overview);
     process.serve_http(http, indexer_store_raft::http_routes(&node).merge(page));
     process.spawn_until_stop("readiness", report_readiness(gate, Arc::clone(&node)));
 
@@ -127,7 +133,7 @@ async fn start(
 }
 
 async fn open(settings: &RaftSettings) -> Result<Arc<RaftStore>> {
-    Box::pin(RaftStore::start(settings.clone()))
+    RaftStore::start(settings.clone())
         .await
         .with_context(|| format!("store.data {}", settings.data.display()))
 }

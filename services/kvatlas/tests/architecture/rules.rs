@@ -36,6 +36,22 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 pub(crate) const DECISION_STEPS: [&str; 6] =
     ["admit", "filter", "prefix", "hold", "choose", "commit"];
 
+/// The modules of `services/overview`. Each imports only those before it.
+pub(crate) const OVERVIEW_MODULES: [&str; 12] = [
+    "compat",
+    "names",
+    "cluster",
+    "findings",
+    "history",
+    "comparison",
+    "fleet",
+    "store_nodes",
+    "overview",
+    "publish",
+    "relay",
+    "dashboard",
+];
+
 /// Which packages of ours a package may import.
 pub(crate) struct Allowed {
     normal: &'static [&'static str],
@@ -138,7 +154,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         "router-ext-proc" => (
             &["router-decision", "router-monitor", "router-openai", SERVER],
-            &[],
+            &[ENGINE],
         ),
         "router-gateway" => (
             &[
@@ -177,8 +193,65 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &[],
         ),
         SERVER => (&[], &[]),
-        ENGINE => (&[SERVER], &[]),
+        ENGINE => (&[SERVER], &[ENGINE]),
         LIVE => (&["proto-api", SERVER], &[]),
+        "services-config" => (
+            &[
+                "proto-api",
+                "proto-model",
+                "indexer-ingest",
+                "indexer-store",
+                "indexer-store-raft",
+                "indexer-store-redis",
+                "router-decision",
+                "router-discovery",
+                "router-gateway",
+                "scorer-prompt",
+                "scorer-server",
+                SERVER,
+            ],
+            &[ENGINE],
+        ),
+        // It is given the parts of a process, and knows neither roles nor the configuration.
+        "services-overview" => (
+            &[
+                "proto-api",
+                "indexer-ingest",
+                "indexer-store",
+                "indexer-store-raft",
+                "router-admin",
+                "router-decision",
+                "router-monitor",
+                "scorer-analytics",
+                "scorer-server",
+                ENGINE,
+                LIVE,
+                SERVER,
+            ],
+            &[],
+        ),
+        "services-commands" => (
+            &[
+                "proto-api",
+                "proto-model",
+                "indexer-ingest",
+                "indexer-store-raft",
+                "router-admin",
+                "router-decision",
+                "router-discovery",
+                "router-gateway",
+                "router-monitor",
+                "router-openai",
+                "scorer-analytics",
+                "scorer-prompt",
+                "scorer-server",
+                "services-config",
+                "services-overview",
+                ENGINE,
+                SERVER,
+            ],
+            &["indexer-store"],
+        ),
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
         "simulator" => (&[], &[]),
@@ -196,10 +269,10 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
     Some(match library {
         "zeromq" => &["indexer-ingest", "kvatlas"],
         "rmp" | "rmp-serde" | "rmpv" => &["indexer-ingest"],
-        "tokenizers" => &["scorer-prompt"],
+        "bitcannon" | "tokenizers" => &["scorer-prompt"],
         "minijinja" | "minijinja-contrib" => &["scorer-prompt"],
-        // The hub's files, and the operator's commands.
-        "ureq" => &["scorer-prompt", "kvatlas"],
+        // The hub's files, the operator's commands, and the demo's users.
+        "ureq" => &["scorer-prompt", "services-commands", "kvatlas"],
         // The picker reads Envoy's messages in bounds of its own.
         "prost" | "prost-types" => &["proto-api", "router-ext-proc"],
         "protox" | "tonic-prost" | "tonic-prost-build" => &["proto-api"],
@@ -219,7 +292,9 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         | "opentelemetry_sdk"
         | "opentelemetry-otlp"
         | "tracing-opentelemetry" => &["common-server"],
-        "clap" | "clap_complete" => &["kvatlas"],
+        // The configuration declares `--config`, `--set` and the values of `--role`.
+        "clap" => &["services-commands", "services-config"],
+        "clap_complete" => &["services-commands"],
         "envoy-types" => &["router-ext-proc"],
         "x509-parser" => &["common-server"],
         "rcgen" => &["common-server", "router-ext-proc"],

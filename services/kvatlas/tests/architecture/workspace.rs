@@ -6,6 +6,9 @@ use std::process::Command;
 
 use serde::Deserialize;
 
+/// This crate has no code, so the rules about imports leave it out.
+const FEATURES: &str = "common-features";
+
 /// All packages of the workspace.
 pub(crate) struct Workspace {
     /// In the order of the root manifest's folders.
@@ -53,27 +56,30 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
+/// What cargo prints in the root.
+pub(crate) fn cargo(arguments: &[&str]) -> String {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let output = Command::new(cargo)
+        .args(arguments)
+        .args(["--locked", "--color=never"])
+        .current_dir(root())
+        .output()
+        .unwrap();
+
+    let complaint = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "cargo {arguments:?}: {complaint}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
 impl Workspace {
     pub(crate) fn read() -> Self {
-        let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let output = Command::new(cargo)
-            .args([
-                "metadata",
-                "--format-version",
-                "1",
-                "--no-deps",
-                "--offline",
-            ])
-            .current_dir(root())
-            .output()
-            .unwrap();
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "cargo metadata: {complaint}");
-        let metadata: Metadata = serde_json::from_slice(&output.stdout).unwrap();
+        let printed = cargo(&["metadata", "--format-version=1", "--no-deps"]);
+        let metadata: Metadata = serde_json::from_str(&printed).unwrap();
         let base = root().canonicalize().unwrap();
         let mut packages: Vec<Package> = metadata
             .packages
             .into_iter()
+            .filter(|raw| raw.name != FEATURES)
             .map(|raw| Package::below(&base, raw))
             .collect();
         packages.sort_by(|a, b| a.name.cmp(&b.name));
@@ -109,6 +115,7 @@ impl Package {
             .dependencies
             .iter()
             .filter(|dependency| dependency.kind() == kind && !anyway(&dependency.name))
+            .filter(|dependency| dependency.name != FEATURES)
             .filter(|dependency| workspace.has(&dependency.name) == ours)
             .map(|dependency| dependency.name.clone())
             .collect();

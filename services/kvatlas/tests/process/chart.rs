@@ -54,27 +54,12 @@ fn every_role_takes_the_configuration_of_the_manifests() {
 }
 
 #[test]
-fn the_manifests_are_what_the_chart_gives() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let render = Command::new(format!("{DEPLOY}/kubernetes/render.sh"))
-        .arg(folder.path())
+fn the_chart_takes_its_values_and_gives_the_manifests() {
+    let checked = Command::new(format!("{DEPLOY}/kubernetes/check.sh"))
         .output()
         .expect("bash");
-    let said = text(&render.stderr);
-    if said.contains("helm: command not found") {
-        eprintln!("skipped: helm is missing");
-        return;
-    }
-    assert!(render.status.success(), "{said}");
-    for (name, _) in MANIFESTS {
-        let read = |folder: &str| fs::read_to_string(format!("{folder}/{name}")).expect("readable");
-        let rendered = read(folder.path().to_str().expect("UTF-8"));
-        let kept = read(&format!("{DEPLOY}/kubernetes"));
-        assert!(
-            rendered == kept,
-            "{name} differs: run deploy/kubernetes/render.sh"
-        );
-    }
+    let said = text(&checked.stdout) + &text(&checked.stderr);
+    assert!(checked.status.success(), "{said}");
 }
 
 #[test]
@@ -150,16 +135,13 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
 
 /// Prometheus' own rules for names, units and help.
 fn lint(metrics: &str) {
-    let promtool = Command::new("promtool")
+    let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn();
-    let Ok(mut promtool) = promtool else {
-        eprintln!("skipped: promtool is missing");
-        return;
-    };
+        .spawn()
+        .expect("promtool: run ./test.sh --prepare, and set the PATH that it prints");
     let mut input = promtool.stdin.take().expect("piped");
     input.write_all(metrics.as_bytes()).expect("it reads");
     drop(input);

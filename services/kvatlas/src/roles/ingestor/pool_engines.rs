@@ -5,9 +5,9 @@ use std::time::Duration;
 use common_engine::{Descriptions, EngineDescription, EngineKind};
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
 use router_monitor::MonitorSettings;
+use services_config::Config;
 
-use crate::config::Config;
-use crate::roles::Pool;
+use crate::roles::picker::Pool;
 
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 ///

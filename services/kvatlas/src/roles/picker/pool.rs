@@ -7,23 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use common_engine::{Descriptions, EngineKey};
 use indexer_ingest::Monitor;
-use router_decision::{PickerSettings, StrategyKind};
+use router_decision::PickerSettings;
 use router_discovery::{
-    DeletionCosts, Departure, Discovery, EndpointLists, EstimatedRouting, FileSettings,
-    KubernetesSettings, PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting,
+    DeletionCosts, Departure, Discovery, EndpointLists, PoolControl, PoolView, SystemResolver,
     follow_files, follow_kubernetes, follow_several,
 };
 use router_monitor::Engines;
+use services_config::{Config, kubernetes_pools, manifest_pools, pool_strategy};
+use services_overview::FIXED_POOL;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::config::Config;
-
-/// The name of a pool without manifests.
-pub(crate) const FIXED_POOL: &str = "default/fixed";
-
-/// The engines' port if `epp.pool.selector` is set and `epp.pool.ports` is not.
-const DEFAULT_ENGINE_PORT: u16 = 8000;
 
 /// A pool's source, and the endpoints that leave it permanently.
 type FollowedSource = (Discovery, mpsc::Receiver<Departure>);
@@ -92,15 +85,6 @@ impl Pool {
         })
     }
 
-    /// Reads the files of `epp.manifests` as [`open`](Self::open) does, and asks no engine.
-    pub(crate) async fn check_files(section: &PickerSettings) -> Result<()> {
-        let (_, manifests) = EndpointLists::among(&section.manifests)?;
-        if !manifests.is_empty() {
-            follow_manifests(section, manifests).await?;
-        }
-        Ok(())
-    }
-
     /// The listed endpoints that are not peers.
     pub(crate) fn engine_count(&self) -> usize {
         let endpoints = self.control.list();
@@ -136,14 +120,14 @@ async fn follow_source(
             .await
             .context("epp.kubernetes")?
     } else if !manifests.is_empty() {
-        follow_manifests(section, manifests)
+        follow_manifests(section, &manifests)
             .await
             .context("epp.manifests")?
     } else {
         let view = PoolView {
             pool: FIXED_POOL.to_owned(),
             synced: true,
-            strategy: strategy(section.strategy),
+            strategy: pool_strategy(section.strategy),
             ..PoolView::default()
         };
         return Ok((Discovery::fixed(view), None));
@@ -151,71 +135,22 @@ async fn follow_source(
     Ok((discovery, Some(departures)))
 }
 
-/// `epp.pool.name`, then those of `epp.pools`.
-fn pool_names(section: &PickerSettings) -> Vec<Option<&str>> {
-    let mut names = vec![section.pool.name.as_deref()];
-    names.extend(section.pools.keys().map(|name| Some(name.as_str())));
-    names
-}
-
 async fn follow_cluster(
     section: &PickerSettings,
     deletion_costs: Option<&watch::Sender<DeletionCosts>>,
 ) -> Result<FollowedSource> {
     let mut pools = Vec::new();
-    for name in pool_names(section) {
-        let settings = KubernetesSettings {
-            deletion_costs: deletion_costs.map(watch::Sender::subscribe),
-            ..kubernetes_settings(section, name.unwrap_or("pods"))
-        };
+    for mut settings in kubernetes_pools(section) {
+        settings.deletion_costs = deletion_costs.map(watch::Sender::subscribe);
         pools.push(follow_kubernetes(settings).await?);
     }
     Ok(follow_several(pools))
 }
 
-fn kubernetes_settings(section: &PickerSettings, name: &str) -> KubernetesSettings {
-    let pool = &section.pool;
-    let ports = if pool.ports.is_empty() {
-        vec![DEFAULT_ENGINE_PORT]
-    } else {
-        pool.ports.clone()
-    };
-    let pods = if pool.selector.is_empty() {
-        None
-    } else {
-        Some((pool.selector.clone(), ports))
-    };
-
-    KubernetesSettings {
-        pods,
-        pool_namespace: pool.namespace.clone(),
-        pool_group: pool.group,
-        strategy: strategy(section.strategy),
-        departure_grace: section.departure_grace,
-        ..KubernetesSettings::new(name)
-    }
-}
-
-async fn follow_manifests(section: &PickerSettings, paths: Vec<PathBuf>) -> Result<FollowedSource> {
+async fn follow_manifests(section: &PickerSettings, paths: &[PathBuf]) -> Result<FollowedSource> {
     let mut pools = Vec::new();
-    for name in pool_names(section) {
-        let settings = FileSettings {
-            paths: paths.clone(),
-            pool_name: name.map(str::to_owned),
-            pool_namespace: section.pool.namespace.clone(),
-            strategy: strategy(section.strategy),
-            departure_grace: section.departure_grace,
-            ..Default::default()
-        };
+    for settings in manifest_pools(section, paths) {
         pools.push(follow_files(settings).await?);
     }
     Ok(follow_several(pools))
-}
-
-fn strategy(kind: StrategyKind) -> Strategy {
-    match kind {
-        StrategyKind::Tracking => Strategy::Tracking(TrackingRouting::default()),
-        StrategyKind::Estimated => Strategy::Estimated(EstimatedRouting::default()),
-        StrategyKind::Load => Strategy::LoadOnly,
-    }
 }

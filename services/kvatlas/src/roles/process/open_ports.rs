@@ -4,8 +4,7 @@ use common_server::access::is_loopback;
 use common_server::config::ListenAddress;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::BindSettings;
-
-use crate::config::{Config, Role};
+use services_config::{Config, Role};
 
 /// Logs what `--private` leaves open. A finding about open ports lasts until the result is dropped.
 pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
@@ -101,8 +100,9 @@ fn open_ports(config: &Config, http: &ListenAddress, has_index: bool) -> Vec<Str
 
 #[cfg(test)]
 mod tests {
+    use services_config::ConfigArgs;
+
     use super::*;
-    use crate::config::cli::ConfigArgs;
 
     /// Of `key=value` pairs between spaces.
     fn config(settings: &str) -> Config {
@@ -111,7 +111,7 @@ mod tests {
             config: None,
             overrides,
         };
-        crate::config::load(&args, Vec::new(), None).unwrap()
+        services_config::load(&args, Vec::new(), None).unwrap()
     }
 
     #[test]

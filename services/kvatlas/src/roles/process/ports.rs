@@ -14,11 +14,10 @@ use common_server::http::with_json_errors;
 use common_server::listener::BoundPort;
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
+use services_config::Config;
+use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::Config;
-use crate::dashboard;
 
 /// The steps of a drain after the picker's HTTP port. Each admits whom that port admits.
 const DRAIN_CALLS: [&str; 2] = [
@@ -123,7 +122,7 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
     let is_http_read = !is_grpc && (method == Method::GET || method == Method::HEAD);
 
     let is_one_of = |paths: &[&str]| paths.iter().any(|known| path.starts_with(known));
-    if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || dashboard::is_file(path) {
+    if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || is_dashboard_file(path) {
         None
     } else if is_http_read || is_one_of(&READS) {
         Some(Right::Ask)

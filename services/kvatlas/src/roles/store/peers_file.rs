@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_store_raft::RaftStore;
-
-use crate::config::cli::{ConfigArgs, RoleFlags};
-use crate::config::{self, Role};
+use services_commands::RoleFlags;
+use services_config::{ConfigArgs, Role};
 
 const READ_EVERY: Duration = Duration::from_secs(2);
 
@@ -58,7 +57,7 @@ impl PeersFile {
         }
         self.last_content = content;
 
-        match config::load(&self.source, self.flags.clone(), Some(Role::Store)) {
+        match services_config::load(&self.source, self.flags.clone(), Some(Role::Store)) {
             Ok(config) => {
                 if node.set_peers(config.store.members().collect()) {
                     tracing::info!(peers = ?config.store.peers, "store.peers has changed");

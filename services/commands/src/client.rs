@@ -1,0 +1,322 @@
+//! The HTTP and gRPC clients of the commands that query a running process.
+
+use std::error::Error;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use common_server::config::{decode_text, entries, read_bounded, read_text};
+use common_server::diagnosis::with_causes;
+use common_server::tls::{TlsSettingNames, system_authorities};
+use futures::future::BoxFuture;
+use proto_api::v1::index_client::IndexClient;
+use proto_api::v1::scorer_client::ScorerClient;
+use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
+use services_config::Config;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig};
+use tonic::{Request, Status};
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+
+use crate::cli::AskArgs;
+use crate::progress::Progress;
+
+/// The largest accepted response, sized for the endpoint list of a whole fleet.
+const ANSWER_LIMIT: usize = 64 << 20;
+
+/// How long an HTTP answer may take.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+
+const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
+    tls: "https://",
+    authority: "--ca",
+    certificate: "store.tls, which `kvatlas store` uses",
+};
+
+/// A gRPC channel that adds the token to each call.
+pub type AuthorizedChannel = InterceptedService<Channel, AddToken>;
+
+#[derive(Clone)]
+pub struct AddToken(Option<AsciiMetadataValue>);
+
+impl Interceptor for AddToken {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &self.0 {
+            request
+                .metadata_mut()
+                .insert("authorization", token.clone());
+        }
+        Ok(request)
+    }
+}
+
+impl AskArgs {
+    pub(crate) fn http_url(&self) -> String {
+        let usual = || url_with_port(None, Config::default().scorer.http.port());
+        self.http.clone().unwrap_or_else(usual)
+    }
+
+    /// With only `--http`, that process is asked for its gRPC port. The usual port of this machine
+    /// applies if the process has none, like a picker, and with a warning if it does not answer.
+    pub(crate) async fn grpc_url(&self) -> Result<String> {
+        if let Some(server) = &self.server {
+            return Ok(server.clone());
+        }
+        let usual = url_with_port(None, Config::default().scorer.grpc.port());
+        let Some(http) = &self.http else {
+            return Ok(usual);
+        };
+
+        let text = match self.get(&format!("{http}/v1/ports")).await {
+            Ok((status @ (401 | 403), text)) => bail!("{http} answers {status}: {}", text.trim()),
+            Ok((_, text)) => text,
+            Err(error) => {
+                eprintln!("kvatlas: {error} Asking {usual}");
+                return Ok(usual);
+            }
+        };
+
+        let ports: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let port = serde_json::from_value::<u16>(ports["grpc"].clone());
+        Ok(port.map_or(usual, |port| url_with_port(Some(http), port)))
+    }
+
+    pub(crate) async fn get(&self, url: &str) -> Result<(u16, String)> {
+        self.http("GET", url, None).await
+    }
+
+    /// Sends an HTTP request and returns the response's status, and its body or its error's message.
+    /// `body` is JSON.
+    pub(crate) async fn http(
+        &self,
+        method: &str,
+        url: &str,
+        body: Option<String>,
+    ) -> Result<(u16, String)> {
+        self.http_within(HTTP_TIMEOUT, method, url, body).await
+    }
+
+    pub(crate) async fn http_within(
+        &self,
+        timeout: Duration,
+        method: &str,
+        url: &str,
+        body: Option<String>,
+    ) -> Result<(u16, String)> {
+        let _progress = Progress::of(format!("asking {url}"));
+        let authorization = self.bearer()?;
+        let (status, text) = self
+            .exchange(timeout, authorization, method, url, body)
+            .await
+            .map_err(|error| not_reached(url, &format!("{error:#}"), "is --http right?"))?;
+
+        if status >= 400
+            && let Ok(failure) = serde_json::from_str::<serde_json::Value>(&text)
+            && let Some(message) = failure["error"].as_str()
+        {
+            return Ok((status, message.to_owned()));
+        }
+        Ok((status, text))
+    }
+
+    async fn exchange(
+        &self,
+        timeout: Duration,
+        authorization: Option<String>,
+        method: &str,
+        url: &str,
+        body: Option<String>,
+    ) -> Result<(u16, String)> {
+        let tls = if url.starts_with("https://") {
+            self.http_tls()?
+        } else {
+            TlsConfig::builder().build()
+        };
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(timeout))
+            .timeout_connect(Some(HTTP_TIMEOUT))
+            .http_status_as_error(false)
+            .tls_config(tls)
+            .build();
+
+        let mut request = ureq::http::Request::builder()
+            .method(method)
+            .uri(url)
+            .header("content-type", "application/json");
+        if let Some(authorization) = authorization {
+            request = request.header("authorization", authorization);
+        }
+        let request = request.body(body.unwrap_or_default())?;
+
+        let send = move || {
+            let mut response = ureq::Agent::from(config).run(request)?;
+            let text = response
+                .body_mut()
+                .with_config()
+                .limit(ANSWER_LIMIT as u64)
+                .read_to_string()
+                .context("the response breaks off")?;
+            Ok((response.status().as_u16(), text))
+        };
+        tokio::task::spawn_blocking(send).await?
+    }
+
+    /// Opens a gRPC channel. The error includes advice.
+    pub fn connect<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<AuthorizedChannel>> {
+        Box::pin(self.open_channel(url))
+    }
+
+    async fn open_channel(&self, url: &str) -> Result<AuthorizedChannel> {
+        let mut endpoint = Channel::from_shared(url.to_owned())
+            .with_context(|| format!("{url:?} is not a URL such as http://127.0.0.1:50051"))?
+            .connect_timeout(HTTP_TIMEOUT)
+            // No request timeout, because a score may wait long for a tokenizer. Pings detect a
+            // hung process.
+            .http2_keep_alive_interval(HTTP_TIMEOUT / 2)
+            .keep_alive_timeout(HTTP_TIMEOUT);
+
+        if url.starts_with("https://") {
+            let tls = match self.authority()? {
+                Some(pem) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)),
+                None => ClientTlsConfig::new().with_enabled_roots(),
+            };
+            endpoint = endpoint.tls_config(tls).context("--ca")?;
+        }
+        let token = self
+            .bearer()?
+            .map(AsciiMetadataValue::try_from)
+            .transpose()
+            .context("--token-file")?;
+
+        let _progress = Progress::of(format!("connecting to {url}"));
+        let channel = endpoint.connect().await.map_err(|error| {
+            let otherwise =
+                "is a gateway, standalone or scorer running there? --server names another address";
+            not_reached(url, &with_causes(&error), otherwise)
+        })?;
+        Ok(InterceptedService::new(channel, AddToken(token)))
+    }
+
+    /// The value of `Authorization`.
+    fn bearer(&self) -> Result<Option<String>> {
+        let Some(path) = &self.token_file else {
+            return Ok(None);
+        };
+        let text = read_text(path, ANSWER_LIMIT as u64)
+            .with_context(|| format!("--token-file {}", path.display()))?;
+
+        // A file of one token may begin with `#`, or be empty where the port is open.
+        let token = match entries(&text).next() {
+            Some((_, token)) => token,
+            None => text.trim(),
+        };
+        Ok(Some(format!("Bearer {token}")))
+    }
+
+    /// The certificates of `--ca`, in PEM.
+    fn authority(&self) -> Result<Option<Vec<u8>>> {
+        let Some(path) = &self.ca else {
+            return Ok(None);
+        };
+        let pem = read_bounded(path, ANSWER_LIMIT as u64)
+            .with_context(|| format!("--ca {}", path.display()))?;
+        Ok(Some(decode_text(&pem).map_or(pem, String::into_bytes)))
+    }
+
+    fn http_tls(&self) -> Result<TlsConfig> {
+        let mut authorities = Vec::new();
+        if let Some(pem) = self.authority()? {
+            for item in parse_pem(&pem) {
+                if let PemItem::Certificate(certificate) = item.context("--ca")? {
+                    authorities.push(certificate);
+                }
+            }
+        } else {
+            for der in system_authorities().iter() {
+                authorities.push(ureq::tls::Certificate::from_der(der).to_owned());
+            }
+        }
+
+        let tls = TlsConfig::builder().root_certs(RootCerts::from(authorities));
+        Ok(tls.build())
+    }
+}
+
+/// Another port of the host of `url`, or of this machine.
+fn url_with_port(url: Option<&str>, port: u16) -> String {
+    let uri: ureq::http::Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
+    let scheme = uri.scheme_str().unwrap_or("http");
+    let host = uri.host().unwrap_or("127.0.0.1");
+    format!("{scheme}://{host}:{port}")
+}
+
+/// A connection error with advice: about TLS if that may be the reason, else `otherwise`.
+fn not_reached(url: &str, seen: &str, otherwise: &str) -> anyhow::Error {
+    let advice = TLS_SETTINGS.advice(seen, url.starts_with("https://"));
+    let advice = advice.as_deref().unwrap_or(otherwise);
+    anyhow!("no response from {url}: {seen}; {advice}")
+}
+
+pub fn scorer_client(connection: AuthorizedChannel) -> ScorerClient<AuthorizedChannel> {
+    ScorerClient::new(connection).max_decoding_message_size(ANSWER_LIMIT)
+}
+
+pub fn index_client(connection: AuthorizedChannel) -> IndexClient<AuthorizedChannel> {
+    IndexClient::new(connection).max_decoding_message_size(ANSWER_LIMIT)
+}
+
+/// All endpoints, page by page. `client` is connected to `url`.
+pub fn list_endpoints<'a>(
+    client: &'a mut IndexClient<AuthorizedChannel>,
+    url: &'a str,
+) -> BoxFuture<'a, Result<Vec<EndpointInfo>>> {
+    Box::pin(async move {
+        let mut all = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let request = ListEndpointsRequest {
+                page_token,
+                ..Default::default()
+            };
+            let page = client
+                .list_endpoints(request)
+                .await
+                .map_err(|status| status_error(&status, url))?
+                .into_inner();
+
+            all.extend(page.endpoints);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(all);
+            }
+        }
+    })
+}
+
+/// Converts the status of a gRPC call to `url` to an error for the terminal.
+pub fn status_error(status: &Status, url: &str) -> anyhow::Error {
+    // Only the transport's own failures have a source.
+    let message = match status.source() {
+        Some(source) => TLS_SETTINGS.explain(&with_causes(source), url.starts_with("https://")),
+        None => status.message().to_owned(),
+    };
+    anyhow!("{:?}: {message}", status.code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unencrypted_connection_is_advised_to_use_https() {
+        let reset = Status::from_error(Box::new(std::io::Error::other("connection reset")));
+        let advises = |url| {
+            status_error(&reset, url)
+                .to_string()
+                .contains("use https://")
+        };
+        assert!(advises("http://scorer:50051"));
+        assert!(!advises("https://scorer:50051"));
+    }
+}

@@ -1,0 +1,240 @@
+//! `kvatlas config`: check or print the configuration.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Error, Result, bail};
+use common_server::access::{check_clients, read_keys};
+use common_server::config::{Mistakes, to_yaml};
+use common_server::tls::{Certificates, TlsSource};
+use router_decision::PickerSettings;
+use router_discovery::{EndpointLists, follow_files};
+use router_gateway::Keys;
+use scorer_prompt::{HubError, LibraryError, ModelLibrary, with_causes};
+use serde_json::{Value, json};
+use services_config::{Config, ConfigArgs, Role};
+
+use crate::cli::{Cli, ConfigAction};
+use crate::progress::Progress;
+
+/// Checks or prints. A wrong configuration is an error that lists every mistake.
+#[expect(
+    clippy::print_stdout,
+    reason = "the configuration is this command's output"
+)]
+pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
+    match action {
+        ConfigAction::Check {
+            source,
+            role,
+            no_files,
+            json,
+        } => {
+            let checked = Box::pin(check(source, *role, *no_files)).await;
+            if *json {
+                let notes = checked.as_deref().unwrap_or_default();
+                let mistakes = checked.as_ref().err().map(mistakes).unwrap_or_default();
+                println!("{}", json!({ "mistakes": mistakes, "notes": notes }));
+                return Ok(ExitCode::from(if checked.is_ok() { 0 } else { 2 }));
+            }
+
+            let notes = checked?;
+            println!("configuration is valid");
+            for note in notes {
+                println!("{note}");
+            }
+        }
+        ConfigAction::Print { source, json } => {
+            let config = services_config::load(source, Vec::new(), None)?;
+            if *json {
+                println!("{}", serde_json::to_string(&config)?);
+            } else {
+                print!("{}", to_yaml(&config)?);
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn mistakes(error: &Error) -> Vec<Value> {
+    let Some(errors) = error.downcast_ref::<Mistakes>() else {
+        return vec![json!({ "seen": format!("{error:#}") })];
+    };
+    let mistakes = errors.list().iter().map(|mistake| {
+        json!({
+            "setting": mistake.path,
+            "seen": mistake.saw,
+            "expected": mistake.want,
+            "from": mistake.origin.as_ref().map(ToString::to_string),
+        })
+    });
+    mistakes.collect()
+}
+
+/// Checks the configuration, and returns notes on settings that are valid but noteworthy.
+async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Result<Vec<String>> {
+    let config = services_config::load(source, Vec::new(), role)?;
+
+    let mut notes = config.notes(Cli::variables()).await;
+    if !no_files {
+        check_files(&config, role, &mut notes).await?;
+    }
+    if role.is_none_or(Role::scores) {
+        notes.extend(check_models(&config)?);
+    }
+    notes.extend(config.scorer.without_effect().map(str::to_owned));
+    notes.extend(config.epp.policy.without_effect());
+    Ok(notes)
+}
+
+/// Reads the files that `role` reads at its start, or those of all roles. A file that the role
+/// starts without is a note.
+async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String>) -> Result<()> {
+    let is_one_of = |roles: &[Role]| role.is_none_or(|role| roles.contains(&role));
+    let epp = &config.epp;
+    let gateway = &config.gateway;
+    let mut results: Vec<(&str, Result<()>)> = Vec::new();
+    let mut certificates = vec![("access.certificate", config.access.server_tls())];
+
+    if let Some(file) = &config.access.clients {
+        let checked = check_clients(file).await;
+        results.push(("access.clients", checked.map(drop).map_err(Error::from)));
+    }
+    if is_one_of(&[Role::Standalone, Role::Epp, Role::Gateway]) {
+        results.push(("epp.manifests", check_manifests(epp).await));
+    }
+    if is_one_of(&[Role::Standalone, Role::Epp]) && epp.is_used() {
+        certificates.push(("epp.serve.certificates", epp.serve.tls_source()));
+    }
+    if is_one_of(&[Role::Store]) {
+        certificates.push((
+            "store.tls",
+            services_config::store_server_tls(&config.store.tls)?,
+        ));
+    }
+    if is_one_of(&[Role::Gateway]) {
+        results.push((
+            "gateway.keys",
+            check_api_keys(gateway.keys.clone(), None, notes),
+        ));
+        results.push((
+            "gateway.engine_key",
+            check_api_keys(None, gateway.engine_key.clone(), notes),
+        ));
+        if let Some(folder) = &gateway.certificates {
+            certificates.push(("gateway.certificates", TlsSource::directory(folder)));
+        }
+    }
+
+    for (setting, source) in certificates {
+        let loaded = Certificates::load(&source, &[], Duration::from_secs(60)).await;
+        results.push((setting, loaded.map(drop).map_err(Error::from)));
+    }
+    notes.extend(unreadable_key_files(config));
+
+    let mut mistakes = Mistakes::new();
+    for (setting, result) in results {
+        if let Err(error) = result {
+            mistakes.push(setting, format!("{error:#}"), "files that can be used");
+        }
+    }
+    Ok(mistakes.into_result()?)
+}
+
+/// Reads the files of `epp.manifests` as a picker does, and asks no engine.
+async fn check_manifests(section: &PickerSettings) -> Result<()> {
+    let (_, manifests) = EndpointLists::among(&section.manifests)?;
+    if manifests.is_empty() {
+        return Ok(());
+    }
+
+    for settings in services_config::manifest_pools(section, &manifests) {
+        follow_files(settings).await?;
+    }
+    Ok(())
+}
+
+fn check_api_keys(
+    of_clients: Option<PathBuf>,
+    of_engines: Option<PathBuf>,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    if let Some(doubt) = Keys::check_files(of_clients, of_engines)? {
+        notes.push(format!(
+            "gateway.keys, {doubt}; the line counts as it is written"
+        ));
+    }
+    Ok(())
+}
+
+/// A note for each unreadable file with a key that this process would send.
+fn unreadable_key_files(config: &Config) -> Vec<String> {
+    let mut files = vec![
+        ("access.token_file", &config.access.token_file),
+        ("epp.scrape.key_file", &config.epp.scrape.key_file),
+        ("gateway.engine_admin_key", &config.gateway.engine_admin_key),
+        ("scorer.engines.key_file", &config.scorer.engines.key_file),
+    ];
+    files.extend(
+        config
+            .peers()
+            .map(|peer| ("epp.peers[].key_file", &peer.key_file)),
+    );
+
+    let mut notes = Vec::new();
+    for (setting, file) in files {
+        if let Some(file) = file
+            && let Err(error) = read_keys(file)
+        {
+            notes.push(format!("{setting}: no key is sent: {error}"));
+        }
+    }
+    notes
+}
+
+/// Loads every model's tokenizer and chat template, as a scorer does, but without
+/// the network.
+fn check_models(config: &Config) -> Result<Vec<String>> {
+    let mut library = services_config::library_settings(&config.hub)?;
+    let offline = std::mem::replace(&mut library.hub.offline, true);
+    let library =
+        ModelLibrary::new(services_config::models_settings(config)?.with_sources(library));
+
+    let mut notes = Vec::new();
+    let mut unusable = Vec::new();
+    for model in config.models.iter().filter(|model| model.source.is_some()) {
+        let name = &model.name;
+        let _progress = Progress::of(format!("loading the tokenizer of {name}"));
+        match library.get(name) {
+            Err(LibraryError::Hub(error))
+                if !offline && matches!(*error, HubError::NotCached { .. }) =>
+            {
+                notes.push(format!(
+                    "model {name}: not checked; scorers fetch it from the hub"
+                ));
+            }
+            Err(error) if config.scorer.engines.prompts => {
+                let reason = with_causes(&error);
+                notes.push(format!("model {name}: left to its engines: {reason}"));
+            }
+            Err(error) => unusable.push(format!("\n  model {name}: {}", with_causes(&error))),
+            Ok(loaded) => {
+                if let Some(reason) = loaded.chat_error() {
+                    notes.push(format!(
+                        "model {name}: KVAtlas cannot tokenize its chats: {reason}"
+                    ));
+                }
+            }
+        }
+    }
+
+    if !unusable.is_empty() {
+        bail!(
+            "{} models cannot be used{}",
+            unusable.len(),
+            unusable.concat()
+        );
+    }
+    Ok(notes)
+}

@@ -1,0 +1,213 @@
+//! `kvatlas doctor`: prints the findings of the cluster.
+//!
+//! A scorer has them all, and any process passes the question on to one. The command collects reports
+//! itself only from what its arguments name, and where no scorer knows the cluster.
+
+mod engine;
+mod processes;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
+use services_overview::{
+    Evidence, FindingsAnswer, IndexSummary, ListedProcess, SILENT_AFTER_S, Scope, examine,
+    examine_scorer,
+};
+
+use crate::cli::{AskArgs, DoctorArgs};
+use crate::client::{index_client, list_endpoints, status_error};
+use crate::progress::Progress;
+use crate::table::escaped;
+
+/// Exits with status 1 if there is any finding.
+#[expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the diagnosis is this command's output"
+)]
+pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
+    let mut answer = match fetch_answer(&args).await {
+        Some(mut answer) if answer.index.is_some() && args.ingestor.is_empty() => {
+            processes::add_named(&args, &mut answer.findings).await;
+            answer
+        }
+        answer => collect(&args, answer).await?,
+    };
+
+    if let Some(url) = &args.engine {
+        let engine = engine::Engine::new(url, args.engine_key_file.clone())?;
+        let scorer_url = args.ask.grpc_url().await?;
+        let connection = args.ask.connect(&scorer_url).await?;
+
+        let _progress = Progress::of(format!("comparing tokens with {url}"));
+        let found = engine::compare(engine, args.model.as_deref(), connection, &scorer_url).await?;
+        answer.findings.extend(found);
+    }
+
+    if args.ask.json {
+        println!("{}", serde_json::to_string(&answer.findings)?);
+    } else {
+        print!("{}", as_text(&answer));
+    }
+    if let Some(note) = note(&args, &answer) {
+        eprintln!("kvatlas: {}", escaped(&note));
+    }
+
+    if answer.findings.is_empty() {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+/// `None` if the process does not answer, or is of a release that knows only itself.
+async fn fetch_answer(args: &DoctorArgs) -> Option<FindingsAnswer> {
+    // With only `--server`, the usual HTTP port may be that of another cluster.
+    if args.ask.server.is_some() && args.ask.http.is_none() {
+        return None;
+    }
+
+    // Ingestors that are named may not report to the scorers, so the command checks their publishers.
+    let checks_publishers = args.ingestor.is_empty();
+    let mut url = format!(
+        "{}/v1/findings?publishers={checks_publishers}",
+        args.ask.http_url()
+    );
+    if let Some(seconds) = args.silent_after {
+        url += &format!("&silent_after={seconds}");
+    }
+
+    let (_status, text) = args.ask.get(&url).await.ok()?;
+    serde_json::from_str(&text).ok()
+}
+
+/// Examines the index and the named processes, and adds what the asked process has answered.
+async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<FindingsAnswer> {
+    let mut evidence = Evidence {
+        silent_after_s: args.silent_after.unwrap_or(SILENT_AFTER_S),
+        ..Evidence::default()
+    };
+    evidence.index = match fetch_index(&args.ask).await {
+        Ok(index) => Some(index),
+        Err(error) if answer.is_none() => return Err(error),
+        // The process has said why it reaches no scorer, and its own part is worth printing.
+        Err(_) => None,
+    };
+
+    let has_scorers_findings = answer.as_ref().is_some_and(|answer| answer.index.is_some());
+    if let Some((_, stats)) = &evidence.index
+        && !has_scorers_findings
+    {
+        evidence.of_processes = examine_scorer(stats);
+    }
+
+    let (listed, scope) = match answer {
+        Some(answer) => {
+            evidence.of_processes.extend(answer.findings);
+            (answer.processes, answer.scope)
+        }
+        None => {
+            processes::add_asked(args, &mut evidence).await;
+            (Vec::new(), Scope::default())
+        }
+    };
+    processes::add_ingestors(args, &mut evidence).await;
+    processes::add_named(args, &mut evidence.of_processes).await;
+
+    // Without any ingestor's report, an idle engine cannot be told from one that has gone.
+    if evidence.ingestors.is_empty() && args.silent_after.is_none() {
+        evidence.silent_after_s = u64::MAX;
+    }
+
+    Ok(FindingsAnswer {
+        findings: examine(&evidence),
+        processes: listed,
+        index: evidence.index.as_ref().map(IndexSummary::of),
+        scope,
+    })
+}
+
+async fn fetch_index(ask: &AskArgs) -> Result<(Vec<EndpointInfo>, StatsResponse)> {
+    let url = ask.grpc_url().await?;
+    let mut index = index_client(ask.connect(&url).await?);
+
+    let _progress = Progress::of("reading the lists of endpoints and models");
+    let endpoints = list_endpoints(&mut index, &url).await?;
+    let stats = index
+        .stats(StatsRequest {})
+        .await
+        .map_err(|status| status_error(&status, &url))?;
+    Ok((endpoints, stats.into_inner()))
+}
+
+/// What the findings do not cover.
+fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
+    let lacks_ingestor = args.ingestor.is_empty()
+        && !answer.processes.is_empty()
+        && !answer.processes.iter().any(|process| process.ingests);
+    let advice = "no ingestor reports to the scorer: start one; if some run, give them --scorer, or \
+                  name each with --ingestor";
+
+    let note = answer.scope.note();
+    note.or_else(|| lacks_ingestor.then(|| advice.to_owned()))
+}
+
+fn as_text(answer: &FindingsAnswer) -> String {
+    let mut text: String = answer.findings.iter().map(format_finding).collect();
+    if answer.processes.len() > 1 {
+        text += &format!(
+            "processes: {}\n",
+            escaped(&count_processes(&answer.processes))
+        );
+    }
+
+    if let Some(index) = &answer.index {
+        for model in index.models.iter().filter(|model| !model.commit.is_empty()) {
+            let name = escaped(&model.name);
+            text += &format!("model {name}: files of commit {}\n", escaped(&model.commit));
+        }
+
+        let models = index.models.len();
+        let noun = if models == 1 { "model" } else { "models" };
+        text += &format!(
+            "{} endpoints in the index, {models} {noun}, ",
+            index.endpoints
+        );
+    }
+    text + &format!("{} findings\n", answer.findings.len())
+}
+
+/// Such as `gateway 2 ready, 1 left; scorer 2 ready`.
+fn count_processes(processes: &[ListedProcess]) -> String {
+    let mut by_role: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
+    for process in processes {
+        let by_state = by_role.entry(&process.role).or_default();
+        *by_state.entry(&process.state).or_default() += 1;
+    }
+
+    let mut roles = Vec::new();
+    for (role, by_state) in by_role {
+        let states = by_state
+            .iter()
+            .map(|(state, count)| format!("{count} {state}"));
+        roles.push(format!("{role} {}", Vec::from_iter(states).join(", ")));
+    }
+    roles.join("; ")
+}
+
+fn format_finding(diagnosis: &Diagnosis) -> String {
+    let level = match diagnosis.level {
+        Level::Warning => "warning",
+        Level::Error => "error",
+    };
+    format!(
+        "{level}: {}\n  seen:     {}\n  expected: {}\n  fix:      {}\n\n",
+        escaped(&diagnosis.subject),
+        escaped(&diagnosis.seen),
+        escaped(&diagnosis.expected),
+        escaped(&diagnosis.advice)
+    )
+}

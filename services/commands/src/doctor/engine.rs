@@ -1,0 +1,223 @@
+//! Compares our tokens with a running engine's: template and tokenizer at once.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use axum::http::{HeaderValue, StatusCode, Uri};
+use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_api::v1::ScoreRequest;
+use proto_api::v1::score_request::Input;
+use scorer_server::{Probe, TokenizeError};
+
+use crate::cli::KEY_VARIABLE;
+use crate::client::{AuthorizedChannel, scorer_client, status_error};
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A running engine.
+pub(super) struct Engine {
+    url: String,
+    key: EngineKey,
+}
+
+struct ProbeAnswer {
+    probe: Probe,
+    address: SocketAddr,
+    tokens: Vec<u32>,
+}
+
+impl Engine {
+    /// Reads the key from a file or the environment, never from an argument: every user of a
+    /// machine can list arguments.
+    pub(super) fn new(url: &str, key_file: Option<PathBuf>) -> Result<Self> {
+        let mut key = EngineKey::from_file("--engine-key-file", key_file.clone());
+        let variable = std::env::var(KEY_VARIABLE).unwrap_or_default();
+
+        if let Some(path) = key_file {
+            let path = path.display();
+            ensure!(
+                key.header().is_some(),
+                "--engine-key-file {path} is empty or cannot be read; write the engine's \
+                 --api-key into it"
+            );
+        } else if !variable.trim().is_empty() {
+            let bearer = format!("Bearer {}", variable.trim());
+            let mut header = HeaderValue::try_from(bearer).context(KEY_VARIABLE)?;
+            header.set_sensitive(true);
+            key = EngineKey::Header(header);
+        }
+
+        Ok(Self {
+            url: url.to_owned(),
+            key,
+        })
+    }
+
+    /// One client for each address of the URL's host.
+    async fn clients(&self) -> Result<Vec<(SocketAddr, EngineClient)>> {
+        let uri: Uri = self.url.parse()?;
+        let url = BaseUrl::of_uri(&uri).context("the URL has no host")?;
+
+        let usual_port = if url.is_https() { 443 } else { 80 };
+        let lookup = tokio::net::lookup_host((url.host(), uri.port_u16().unwrap_or(usual_port)));
+        let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await??;
+
+        let client = |address| {
+            let url = url.clone();
+            let location = EngineLocation { address, url };
+            (address, EngineClient::new(location, self.key.clone()))
+        };
+        Ok(addresses.map(client).collect())
+    }
+
+    /// The engine's tokens of each probe that it accepts. An address without a connection is skipped.
+    async fn tokens(&self, model: &str) -> Result<Vec<ProbeAnswer>> {
+        let mut clients = self.clients().await?.into_iter().peekable();
+        let mut probes = Probe::all(model).into_iter().peekable();
+        let mut answers = Vec::new();
+        let mut failure = None;
+
+        while let (Some((address, client)), Some(probe)) = (clients.peek(), probes.peek()) {
+            match probe.ask(client).await {
+                Ok(tokens) => answers.extend(probes.next().map(|probe| ProbeAnswer {
+                    probe,
+                    address: *address,
+                    tokens,
+                })),
+                Err(TokenizeError::Unauthorized | TokenizeError::Status(StatusCode::FORBIDDEN)) => {
+                    anyhow::bail!(
+                        "the engine wants a key: give its API key with --engine-key-file, or in the \
+                         variable {KEY_VARIABLE}"
+                    )
+                }
+                Err(error @ TokenizeError::Call(CallError::Connect(_))) => {
+                    failure = Some(error);
+                    clients.next();
+                }
+                // Not every model takes tools or a system message.
+                Err(error) if error.is_refusal() => {
+                    failure = Some(error);
+                    probes.next();
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        if answers.is_empty() || probes.peek().is_some() {
+            return Err(failure.map_or_else(|| anyhow!("the host has no address"), Into::into));
+        }
+        Ok(answers)
+    }
+}
+
+/// Asks the engine's `/tokenize` and the scorer for the same prompts' tokens.
+pub(super) async fn compare(
+    engine: Engine,
+    model: Option<&str>,
+    connection: AuthorizedChannel,
+    scorer_url: &str,
+) -> Result<Vec<Diagnosis>> {
+    let model = model.context("--engine needs --model")?;
+    let answers = match engine.tokens(model).await {
+        Ok(answers) => answers,
+        Err(error) => {
+            let error = error.context(format!("POST {}/tokenize", engine.url));
+            return Ok(vec![not_compared(&engine.url, &error)]);
+        }
+    };
+
+    let mut scorer = scorer_client(connection);
+    let mut found = Vec::new();
+    for ProbeAnswer {
+        probe,
+        address,
+        tokens: theirs,
+    } in answers
+    {
+        let input = if probe.is_chat {
+            Input::Chat(probe.body)
+        } else {
+            Input::Completion(probe.body)
+        };
+        let request = ScoreRequest {
+            model: model.to_owned(),
+            input: Some(input),
+            // Selects the engine's own rendering.
+            candidates: vec![address.to_string()],
+            include_token_ids: true,
+            ..Default::default()
+        };
+
+        let ours = scorer
+            .score(request)
+            .await
+            .map_err(|status| status_error(&status, scorer_url))?
+            .into_inner()
+            .token_ids;
+        if ours != theirs {
+            found.push(difference(model, probe.name, &ours, &theirs));
+        }
+    }
+    Ok(found)
+}
+
+fn not_compared(url: &str, error: &anyhow::Error) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("engine {url}"),
+        seen: format!("{error:#}"),
+        expected: "the tokens of a prompt from its /tokenize".to_owned(),
+        advice: "is it vLLM's or SGLang's own address, without a proxy that closes this route?"
+            .to_owned(),
+    }
+}
+
+fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosis {
+    let first = ours
+        .iter()
+        .zip(theirs)
+        .take_while(|(ours, theirs)| ours == theirs)
+        .count();
+    let around = |ids: &[u32]| format!("{:?}", ids.iter().skip(first).take(6).collect::<Vec<_>>());
+
+    Diagnosis {
+        level: Level::Error,
+        subject: format!("model {model}, {name}"),
+        seen: format!(
+            "{} tokens, from position {first}: {}",
+            ours.len(),
+            around(ours)
+        ),
+        expected: format!("the engine's {} tokens: {}", theirs.len(), around(theirs)),
+        advice: if first == 0 || ours.len() == theirs.len() {
+            "is models[].source the directory that the engine serves (--model, --tokenizer)?"
+                .to_owned()
+        } else {
+            "does the engine run with another --chat-template or default chat_template_kwargs?"
+                .to_owned()
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_names_the_first_position() {
+        let found = difference("m", "chat", &[1, 2, 3], &[1, 2, 4, 5]);
+        assert!(
+            found.seen.contains("from position 2: [3]"),
+            "{}",
+            found.seen
+        );
+        assert!(
+            found.expected.contains("4 tokens: [4, 5]"),
+            "{}",
+            found.expected
+        );
+    }
+}

@@ -1,0 +1,141 @@
+//! Fetches the reports of single processes, for those that no scorer speaks for.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use common_server::admin::{ProcessReport, ReadinessReport};
+use common_server::diagnosis::{Diagnosis, Level};
+use indexer_ingest::IngestReport;
+use router_admin::PoolListing;
+use services_overview::{Evidence, examine_pool_troubles, not_ready, refuses_all_requests};
+
+use crate::cli::{AskArgs, DoctorArgs};
+use crate::compat;
+
+/// Adds the findings of the processes of `--process`.
+pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Diagnosis>) {
+    for url in &args.process {
+        add_findings(&args.ask, url, found).await;
+    }
+}
+
+/// Adds the findings and the reports of the processes of `--ingestor`.
+pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut Evidence) {
+    for url in &args.ingestor {
+        if add_findings(&args.ask, url, &mut evidence.of_processes).await {
+            add_ingest_report(&args.ask, url, evidence).await;
+        }
+    }
+}
+
+/// Adds all that the process of `--http` has, route by route.
+pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut Evidence) {
+    let url = args.ask.http_url();
+    if !add_findings(&args.ask, &url, &mut evidence.of_processes).await {
+        return;
+    }
+
+    // Without `--ingestor`, the process is taken for a standalone, which has an ingestor.
+    if args.ingestor.is_empty() {
+        add_ingest_report(&args.ask, &url, evidence).await;
+    }
+
+    evidence.pool = fetch_pool(&args.ask).await;
+    if let Some(pool) = &evidence.pool {
+        let found = &mut evidence.of_processes;
+        found.extend(refuses_all_requests(&pool.endpoints));
+        found.extend(examine_pool_troubles(&pool.troubles));
+    }
+}
+
+/// Returns false if the process does not answer, which is a finding too.
+async fn add_findings(ask: &AskArgs, url: &str, found: &mut Vec<Diagnosis>) -> bool {
+    let of_process = match fetch_findings(ask, url).await {
+        Ok(of_process) => of_process,
+        Err(error) => {
+            found.push(silent_process(url, &error));
+            return false;
+        }
+    };
+
+    // The process may report to the scorers too, whose subjects end with its name.
+    let is_known = |finding: &&Diagnosis| {
+        let mut known = found.iter();
+        known.any(|known| known.subject.starts_with(&finding.subject) && known.seen == finding.seen)
+    };
+    let new = of_process.iter().filter(|finding| !is_known(finding));
+    let new: Vec<_> = new
+        .map(|finding| Diagnosis {
+            subject: format!("{} ({url})", finding.subject),
+            ..finding.clone()
+        })
+        .collect();
+
+    found.extend(new);
+    true
+}
+
+async fn add_ingest_report(ask: &AskArgs, url: &str, evidence: &mut Evidence) {
+    match fetch_ingest_report(ask, url).await {
+        Ok(report) => evidence.ingestors.push(Arc::new(report)),
+        Err(error) => evidence.of_processes.push(silent_ingestor(url, &error)),
+    }
+}
+
+/// `None` if the process has no pool.
+async fn fetch_pool(ask: &AskArgs) -> Option<PoolListing> {
+    let url = format!("{}/v1/pool", ask.http_url());
+    let (_status, text) = ask.get(&url).await.ok()?;
+    serde_json::from_str(&text).ok()
+}
+
+/// A process's unmet readiness conditions and its own findings.
+async fn fetch_findings(ask: &AskArgs, url: &str) -> Result<Vec<Diagnosis>> {
+    let mut found = Vec::new();
+
+    // The status is ignored, because a 503 has a report too.
+    let (_status, text) = ask.get(&format!("{url}/readyz")).await?;
+    if let Ok(readiness) = serde_json::from_str::<ReadinessReport>(&text) {
+        found.extend(readiness.waiting.into_iter().map(not_ready));
+    }
+
+    let (status, text) = ask.get(&format!("{url}/v1/process")).await?;
+    if compat::lacks_process_report(status) {
+        return Ok(found);
+    }
+    ensure!(status == 200, "{status}: {}", text.trim());
+
+    let report: ProcessReport = serde_json::from_str(&text).context("/v1/process")?;
+    found.extend(report.findings);
+    Ok(found)
+}
+
+async fn fetch_ingest_report(ask: &AskArgs, url: &str) -> Result<IngestReport> {
+    let (status, text) = ask.get(&format!("{url}/v1/ingest")).await?;
+    // The address may be that of a scorer, picker or gateway without an ingestor.
+    ensure!(status != 404, "no ingestor runs in that process");
+    ensure!(status == 200, "{status}: {}", text.trim());
+    serde_json::from_str(&text).context("not an ingestor's report")
+}
+
+fn silent_process(url: &str, error: &anyhow::Error) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("process at {url}"),
+        seen: format!("{error:#}"),
+        expected: "its own findings".to_owned(),
+        advice: "start it, or correct --http, --ingestor or --process".to_owned(),
+    }
+}
+
+fn silent_ingestor(url: &str, error: &anyhow::Error) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("ingestor at {url}"),
+        seen: format!("no report: {error:#}"),
+        expected: "the findings of an ingestor, which is where engines connect".to_owned(),
+        advice: "give --ingestor the HTTP address of every ingestor (port 7501), \
+                 or --http that of the standalone"
+            .to_owned(),
+    }
+}

@@ -1,0 +1,23 @@
+//! The command line, and the commands that run once and exit.
+
+mod cli;
+mod client;
+mod compat;
+mod config;
+mod doctor;
+mod endpoints;
+mod forget;
+mod pool;
+mod progress;
+mod report;
+mod run;
+mod score;
+mod store;
+mod table;
+mod why;
+
+pub use cli::{AskArgs, Cli, ClientCommand, Command, DemoArgs, RoleFlags, StoreAction, StoreArgs};
+pub use client::{AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error};
+pub use progress::Progress;
+pub use run::{run_client_command, run_store_action};
+pub use table::Table;

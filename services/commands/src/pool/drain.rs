@@ -1,0 +1,153 @@
+//! `kvatlas pool drain`, and its wait until the engine can be stopped.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use router_admin::{DrainAnswer, EndpointListing};
+
+use super::{PoolAnswer, PoolClient};
+use crate::compat;
+use crate::progress::Progress;
+use crate::table::escaped;
+use crate::why::percent_encoded;
+
+const WAIT_INTERVAL: Duration = Duration::from_millis(500);
+
+impl PoolClient<'_> {
+    pub(super) async fn drain(
+        &self,
+        endpoint: &str,
+        this_picker: bool,
+        wait: bool,
+    ) -> Result<PoolAnswer> {
+        let mut answer = self.begin_drain(endpoint, this_picker).await?;
+        if answer.drain.is_none() && !this_picker {
+            let trouble = compat::DRAINS_ONLY_ITSELF.to_owned();
+            answer.pool.troubles.push(trouble);
+        }
+        if wait {
+            check_reaches_all(&answer)?;
+            answer = self.wait_until_unneeded(endpoint, answer).await?;
+        }
+
+        Ok(PoolAnswer {
+            json: serde_json::to_string(&answer)?,
+            pool: answer.pool,
+        })
+    }
+
+    async fn begin_drain(&self, endpoint: &str, this_picker: bool) -> Result<DrainAnswer> {
+        if this_picker {
+            let url = format!("{}/drain", self.url);
+            let body = serde_json::json!({ "endpoint": endpoint, "this_picker": true });
+            let (status, text) = self.ask.http("POST", &url, Some(body.to_string())).await?;
+            if !compat::lacks_this_picker(status) {
+                return Ok(serde_json::from_str(&self.parse(status, text)?.json)?);
+            }
+        }
+        Ok(serde_json::from_str(
+            &self.change("drain", endpoint).await?.json,
+        )?)
+    }
+
+    /// Polls until no picker has requests at the `drained` endpoints or names them as P2P sources.
+    async fn wait_until_unneeded(&self, id: &str, drained: DrainAnswer) -> Result<DrainAnswer> {
+        let is_shared = drained.drain.as_ref().map(|drain| drain.is_shared);
+        let selected = drained.pool.endpoints.clone();
+        check_drained(&selected)?;
+
+        let mut answer = drained;
+        let mut progress: Option<(String, Progress)> = None;
+
+        while let Some(awaited) = awaited(&answer) {
+            if progress.as_ref().is_none_or(|(shown, _)| *shown != awaited) {
+                drop(progress.take());
+                progress = Some((awaited.clone(), Progress::of(escaped(&awaited))));
+            }
+            tokio::time::sleep(WAIT_INTERVAL).await;
+
+            let before = std::mem::replace(&mut answer, self.progress(id, is_shared).await?).pool;
+            let pool = &mut answer.pool;
+            pool.endpoints.retain(|endpoint| {
+                let mut earlier = selected.iter();
+                earlier.any(|other| other.address == endpoint.address && other.url == endpoint.url)
+            });
+            check_drained(&pool.endpoints)?;
+
+            // Only the first answer says why a drain is not shared.
+            if is_shared != Some(true) {
+                pool.troubles = before.troubles;
+            }
+        }
+        Ok(answer)
+    }
+
+    /// `is_shared` is `None` for a picker of an older release, which has only its list.
+    async fn progress(&self, id: &str, is_shared: Option<bool>) -> Result<DrainAnswer> {
+        let url = match is_shared {
+            Some(is_shared) => {
+                let endpoint: String = id.bytes().map(percent_encoded).collect();
+                let this_picker = !is_shared;
+                format!(
+                    "{}/drains?endpoint={endpoint}&this_picker={this_picker}",
+                    self.url
+                )
+            }
+            None => self.url.clone(),
+        };
+
+        let (status, text) = self.ask.get(&url).await?;
+        Ok(serde_json::from_str(&self.parse(status, text)?.json)?)
+    }
+}
+
+/// Scripts stop the engine when `--wait` succeeds, so it fails if other pickers are known to go on.
+fn check_reaches_all(answer: &DrainAnswer) -> Result<()> {
+    if let Some(drain) = &answer.drain
+        && !drain.unreached.is_empty()
+    {
+        bail!(
+            "{}. Other pickers go on using the engine ({}), so do not stop it. Remove the cause \
+             and repeat the command, or run it with --this-picker at each picker",
+            escaped(&answer.pool.troubles.join("; ")),
+            escaped(&drain.unreached.join("; "))
+        );
+    }
+    Ok(())
+}
+
+fn check_drained(endpoints: &[EndpointListing]) -> Result<()> {
+    if let Some(reopened) = endpoints.iter().find(|endpoint| !endpoint.drained) {
+        bail!(
+            "{} takes requests again: do not stop it, or drain it anew",
+            escaped(&reopened.name)
+        );
+    }
+    Ok(())
+}
+
+/// What the command waits for; `None` if the engine can be stopped.
+fn awaited(answer: &DrainAnswer) -> Option<String> {
+    let endpoints = &answer.pool.endpoints;
+    let pickers = answer
+        .drain
+        .as_ref()
+        .map_or(&[][..], |drain| &drain.awaited);
+
+    let mut text = if endpoints.iter().any(|endpoint| endpoint.is_p2p_source) {
+        "waiting until its requests have ended, and its conversations have moved or \
+         epp.fetch.drain_time has passed"
+            .to_owned()
+    } else if endpoints.iter().any(EndpointListing::is_needed) {
+        "waiting until its requests have ended".to_owned()
+    } else if pickers.is_empty() {
+        return None;
+    } else {
+        "waiting".to_owned()
+    };
+
+    if !pickers.is_empty() {
+        text += &format!(" (for {})", pickers.join("; "));
+    }
+    Some(text)
+}

@@ -1,0 +1,164 @@
+//! The configuration: the list of its sections, and the checks between them.
+//!
+//! Each section is one type with its defaults, checks and descriptions, in the lowest crate that
+//! reads it. Those of this crate are read by several crates, or by the roles only. The mistakes
+//! of all sections are reported together, before any port is bound.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, anyhow};
+use clap::Args;
+use common_server::config::{HumanDuration, Mistakes, Sources};
+use common_server::telemetry::TelemetrySettings;
+use indexer_ingest::IngestSettings;
+use indexer_store::StoreTls;
+use router_decision::PickerSettings;
+use router_discovery::PeerSettings;
+use router_gateway::GatewaySettings;
+use scorer_server::ScorerSettings;
+use serde::{Deserialize, Serialize};
+
+use crate::access::AccessSection;
+use crate::models::{self, HubSection, ModelSection};
+use crate::role::Role;
+use crate::store::StoreSection;
+
+/// Where the configuration comes from.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ConfigArgs {
+    /// The YAML configuration file.
+    #[arg(long, env = "KVATLAS_CONFIG", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Override a setting, as section.key=value. The value is parsed as YAML. May be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub overrides: Vec<String>,
+}
+
+/// Loads the configuration and checks it for `role`. Without a role, only the checks common to all
+/// roles run. The error lists every mistake.
+pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>) -> Result<Config> {
+    let mut overrides = flags;
+    for pair in &args.overrides {
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| anyhow!("--set {pair}: write section.key=value"))?;
+        overrides.push((key.to_owned(), value.to_owned()));
+    }
+
+    let sources = Sources::new(args.config.as_deref(), overrides).with_process_environment();
+    let mut config = sources.load(|config: &Config, mistakes| config.check(role, mistakes))?;
+
+    // A private process takes events from other machines only at sockets that are named.
+    for bind in &mut config.ingest.bind {
+        if bind.is_default && config.access.is_private() {
+            bind.address = bind.address.replace('*', "127.0.0.1");
+        }
+    }
+    Ok(config)
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// The name of the cluster that the engines run in. It is part of every endpoint's name in the
+    /// index.
+    pub cluster: String,
+    /// How long a process that is shutting down waits for in-flight requests.
+    pub drain_timeout: HumanDuration,
+    /// Serve the [dashboard](dashboard.md) at `/` on the HTTP port.
+    pub dashboard: bool,
+    pub telemetry: TelemetrySettings,
+    pub access: AccessSection,
+    pub ingest: IngestSettings,
+    pub store: StoreSection,
+    pub scorer: ScorerSettings,
+    pub epp: PickerSettings,
+    pub gateway: GatewaySettings,
+    pub models: Vec<ModelSection>,
+    pub hub: HubSection,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            cluster: IngestSettings::default().cluster,
+            drain_timeout: HumanDuration::from_secs(30),
+            dashboard: true,
+            telemetry: TelemetrySettings::default(),
+            access: AccessSection::default(),
+            ingest: IngestSettings::default(),
+            store: StoreSection::default(),
+            scorer: ScorerSettings::default(),
+            epp: PickerSettings::default(),
+            gateway: GatewaySettings::default(),
+            models: Vec::new(),
+            hub: HubSection::default(),
+        }
+    }
+}
+
+impl Config {
+    /// Section `epp`, with what a picker needs to know of the section `models`.
+    pub fn picker(&self) -> PickerSettings {
+        PickerSettings {
+            model_names: models::names(&self.models),
+            ..self.epp.clone()
+        }
+    }
+
+    /// `epp.peers` without this cluster.
+    pub fn peers(&self) -> impl Iterator<Item = &PeerSettings> {
+        self.epp
+            .peers
+            .iter()
+            .filter(|peer| peer.name != self.cluster)
+    }
+
+    /// Records the mistakes that apply to every role, and those for `role`.
+    fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
+        if let Some(name) = &self.epp.cluster {
+            check_cluster_name("epp.cluster", name, mistakes);
+        }
+        check_cluster_name("cluster", &self.cluster, mistakes);
+        mistakes.below("telemetry", |mistakes| self.telemetry.validate(mistakes));
+
+        mistakes.below("access", |mistakes| self.access.check(mistakes));
+        let is_plaintext_node = role == Some(Role::Store) && self.store.tls == StoreTls::default();
+        if is_plaintext_node && self.access.clients.is_some() {
+            let want = "store.tls too: a node knows its callers by their certificates";
+            mistakes.push("access.clients", "set, without store.tls", want);
+        }
+
+        let ingests = role.is_none_or(Role::ingests);
+        mistakes.below("ingest", |mistakes| self.ingest.validate(ingests, mistakes));
+
+        let has_own_stores = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
+        mistakes.below("store", |mistakes| {
+            self.store.check(role, has_own_stores, mistakes)
+        });
+        mistakes.below("scorer", |mistakes| self.scorer.validate(mistakes));
+
+        let routes = matches!(role, Some(Role::Epp | Role::Gateway));
+        mistakes.below("epp", |mistakes| self.epp.validate(routes, mistakes));
+        let receives_events = match role {
+            Some(Role::Epp) => false,
+            Some(Role::Gateway) => self.epp.scorers.is_empty(),
+            _ => true,
+        };
+        if self.epp.is_announced() && !receives_events {
+            let want = "addresses: engines do not publish their events to this process";
+            mistakes.push("epp.endpoints", "announced", want);
+        }
+
+        mistakes.below("gateway", |mistakes| self.gateway.validate(mistakes));
+        mistakes.below("models", |mistakes| models::check(&self.models, mistakes));
+        mistakes.below("hub", |mistakes| self.hub.check(mistakes));
+    }
+}
+
+/// A cluster's name must be valid as the first part of an endpoint's name.
+fn check_cluster_name(setting: &str, name: &str, mistakes: &mut Mistakes) {
+    if let Err(error) = proto_model::Endpoint::new(name, "a") {
+        mistakes.push(setting, error, "a name such as `default` or `eu-west-1`");
+    }
+}

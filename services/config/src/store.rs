@@ -1,0 +1,333 @@
+//! Section `store`: where the index is kept, and how a node of the replicated
+//! store runs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+
+use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
+use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
+use indexer_store_raft::{MemberPattern, RaftTuning};
+use serde::{Deserialize, Serialize};
+
+use crate::role::Role;
+
+/// Where `kvatlas store` keeps its data by default.
+pub(crate) const NODE_DATA: &str = "./kvatlas-data";
+
+/// The store that the roles use, and the settings of a store node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StoreSection {
+    /// Where the index is stored: `embedded` (inside `kvatlas standalone` or `kvatlas gateway`),
+    /// `raft` or `redis`.
+    pub backend: Backend,
+    /// The `host:port` addresses of the Raft store's nodes. One reachable node is enough to find
+    /// the leader.
+    #[serde(deserialize_with = "host_port::list")]
+    pub addresses: Vec<String>,
+    pub redis: RedisSource,
+    pub tls: StoreTls,
+    /// The data directory. If unset, `kvatlas store` uses `./kvatlas-data`. An embedded store then
+    /// keeps its index in memory, and rebuilds it from the engines' replay sockets after a restart.
+    pub data: Option<PathBuf>,
+    /// The HTTP address (`host:port` or `https://host:port`) of the standalone process or gateway
+    /// that this process replaces. If `store.data` is empty and that process responds, its index is
+    /// copied at startup.
+    pub copy_from: Option<String>,
+    /// The memory for recent changes, from which a scorer catches up after it reconnects.
+    pub history: ByteSize,
+    /// The maximum number of blocks in the index, summed over all engines. The
+    /// [highest value applies](store.md) if store nodes, or processes that share a Redis store,
+    /// disagree. An embedded store allows more if they fit into a quarter of its memory, counting 48
+    /// bytes for each. Default:
+    /// 134,217,728.
+    pub blocks: Option<NonZeroUsize>,
+    /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)
+    /// can be rolled back. Set it in all upgraded processes.
+    pub keep_format: bool,
+    /// The unique ID of this store node, 1 or higher.
+    pub node_id: Option<u64>,
+    /// A store node's gRPC listen address for ingestors, scorers and other nodes.
+    pub listen: ListenAddress,
+    /// The `host:port` at which other processes reach this store node. Default: from `store.peers`
+    /// or `store.listen`.
+    pub advertise: Option<String>,
+    /// A store node's listen address for metrics and health checks.
+    pub http: ListenAddress,
+    /// All intended store nodes by ID, including this one: `{1: store-1:7400, 2: ...}`. A node uses
+    /// the list to [join the store](../guides/operate/store.md) and to find nodes whose address has
+    /// changed. The leader admits the nodes in its own list. Reloaded when the configuration file
+    /// changes.
+    pub peers: BTreeMap<String, String>,
+    /// A pattern for node addresses, such as `store-{id}.store:7400`. The leader also admits nodes
+    /// without data at matching addresses, even if their ID was removed earlier. Use it only for
+    /// DNS names that disappear with their node, as in a StatefulSet.
+    pub member_pattern: Option<MemberPattern>,
+    /// Create the store automatically. The node with the lowest ID in `store.peers` does so once it
+    /// reaches all other nodes and none has data. If `false`, run `kvatlas store init`.
+    pub bootstrap: bool,
+    pub raft: RaftTuning,
+}
+
+impl Default for StoreSection {
+    fn default() -> Self {
+        Self {
+            backend: Backend::default(),
+            addresses: Vec::new(),
+            redis: RedisSource::default(),
+            tls: StoreTls::default(),
+            data: None,
+            copy_from: None,
+            history: ByteSize(HistorySettings::default().ring_bytes as u64),
+            blocks: None,
+            keep_format: false,
+            node_id: None,
+            listen: ListenAddress::any(7400),
+            advertise: None,
+            http: ListenAddress::any(7401),
+            peers: BTreeMap::new(),
+            member_pattern: None,
+            bootstrap: false,
+            raft: RaftTuning::default(),
+        }
+    }
+}
+
+impl StoreSection {
+    /// The store that the roles of this process use.
+    pub fn source(&self) -> StoreSource {
+        StoreSource {
+            cluster: None,
+            backend: self.backend,
+            addresses: self.addresses.clone(),
+            redis: self.redis.clone(),
+            tls: self.tls.clone(),
+            blocks: self.blocks,
+            keep_format: self.keep_format,
+        }
+    }
+
+    /// `has_own_stores` is set for a scorer with `scorer.stores`, which then does not use this
+    /// section.
+    pub(crate) fn check(&self, role: Option<Role>, has_own_stores: bool, mistakes: &mut Mistakes) {
+        if self.history.bytes() < 1 << 20 {
+            mistakes.push("history", self.history, "at least 1MiB");
+        }
+        if let Some(url) = &self.copy_from {
+            host_port::check_url("copy_from", url, mistakes);
+            if self.data.is_none() {
+                mistakes.push(
+                    "data",
+                    "none, with store.copy_from",
+                    "a directory (--data DIR)",
+                );
+            }
+        }
+
+        match role {
+            Some(Role::Store) => {
+                self.check_node(mistakes);
+                mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
+            }
+            Some(Role::Epp) => {}
+            Some(Role::Ingestor | Role::Scorer) if has_own_stores => {}
+            Some(Role::Ingestor | Role::Scorer) => self.source().validate("store", false, mistakes),
+            Some(Role::Standalone | Role::Gateway) => {
+                self.source().validate("store", true, mistakes)
+            }
+            None => {
+                if self.node_id.is_some() {
+                    self.check_node(mistakes);
+                }
+                self.source().validate("store", true, mistakes);
+            }
+        }
+    }
+}
+
+/// The settings of a node of the replicated store.
+impl StoreSection {
+    /// The address at which other processes reach this node: `advertise`, else its entry in
+    /// `peers`, else `listen` if that names one host and port.
+    pub(crate) fn advertised(&self) -> Option<String> {
+        if let Some(address) = self.advertise.as_ref().or_else(|| self.own_entry()) {
+            return Some(address.clone());
+        }
+
+        let is_wildcard = ["", "0.0.0.0", "::"].contains(&self.listen.host());
+        if is_wildcard || self.listen.port() == 0 {
+            return None;
+        }
+        Some(self.listen.to_string())
+    }
+
+    /// This node's address in `peers`.
+    fn own_entry(&self) -> Option<&String> {
+        self.peers.get(&self.node_id?.to_string())
+    }
+
+    /// The nodes of `peers`, with their ids.
+    pub fn members(&self) -> impl Iterator<Item = (u64, String)> {
+        self.peers
+            .iter()
+            .filter_map(|(id, address)| Some((id.parse().ok()?, address.clone())))
+    }
+
+    fn check_node(&self, mistakes: &mut Mistakes) {
+        match self.node_id {
+            None => mistakes.push(
+                "node_id",
+                "nothing",
+                "a number from 1 that no other node has",
+            ),
+            Some(0) => mistakes.push("node_id", 0, "a number from 1"),
+            Some(_) => {}
+        }
+
+        if let Some(address) = &self.advertise {
+            host_port::check("advertise", address, mistakes);
+        } else if self.advertised().is_none() {
+            mistakes.push(
+                "advertise",
+                format!("nothing, and store.listen is {}", self.listen),
+                "the host:port that other processes reach this node by",
+            );
+        }
+
+        self.check_members(mistakes);
+        self.check_own_entry(mistakes);
+        mistakes.below("raft", |mistakes| self.raft.validate(mistakes));
+
+        let same_port = self.listen.port() == self.http.port() && self.listen.port() != 0;
+        if same_port && self.listen.host() == self.http.host() {
+            mistakes.push("http", &self.http, "another port than store.listen");
+        }
+    }
+
+    fn has_data(&self) -> bool {
+        let data = self.data.as_deref().unwrap_or_else(|| Path::new(NODE_DATA));
+        fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    fn check_members(&self, mistakes: &mut Mistakes) {
+        for (id, address) in &self.peers {
+            if id.parse::<u64>().is_ok_and(|id| id > 0) {
+                host_port::check(format!("peers.{id}"), address, mistakes);
+            } else {
+                mistakes.push("peers", format!("the node {id:?}"), "numbers from 1");
+            }
+        }
+
+        if let Some(pattern) = &self.member_pattern
+            && !pattern.is_valid()
+        {
+            mistakes.push(
+                "member_pattern",
+                format!("{:?}", pattern.0),
+                "host:port with {id} for the node's number, such as store-{id}.store:7400",
+            );
+        }
+
+        if self.bootstrap && self.peers.is_empty() {
+            mistakes.push(
+                "bootstrap",
+                "true, but no store.peers",
+                "the nodes of the first cluster in store.peers",
+            );
+        }
+    }
+
+    fn check_own_entry(&self, mistakes: &mut Mistakes) {
+        let Some(id) = self.node_id else {
+            return;
+        };
+        let Some(listed) = self.own_entry() else {
+            if !self.peers.is_empty() {
+                let saw = format!("no node {id}, which is this one");
+                mistakes.push("peers", saw, "all nodes of the store, this one too");
+            }
+            return;
+        };
+
+        // A node with data may have moved since `peers` was written.
+        if let Some(advertised) = &self.advertise
+            && advertised != listed
+            && !self.has_data()
+        {
+            let saw = format!("{listed}, but store.advertise is {advertised}");
+            mistakes.push(format!("peers.{id}"), saw, "one address for this node");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mistakes_of(section: &StoreSection) -> String {
+        let mut mistakes = Mistakes::new();
+        mistakes.below("store", |mistakes| section.check_node(mistakes));
+        mistakes
+            .into_result()
+            .map_or_else(|errors| errors.to_string(), |()| String::new())
+    }
+
+    #[test]
+    fn a_node_needs_a_number_and_an_address() {
+        let said = mistakes_of(&StoreSection::default());
+        assert!(said.contains("store.node_id"), "{said}");
+        assert!(said.contains("store.advertise"), "{said}");
+        let right = StoreSection {
+            node_id: Some(1),
+            advertise: Some("store-1:7400".to_owned()),
+            ..StoreSection::default()
+        };
+        assert_eq!(mistakes_of(&right), "");
+    }
+
+    #[test]
+    fn a_member_pattern_is_an_address_with_the_number() {
+        for (pattern, is_valid) in [
+            ("store-{id}.store:7400", true),
+            ("127.0.0.1:740{id}", true),
+            ("store:7400", false),
+            ("store-{id}", false),
+        ] {
+            let section = StoreSection {
+                member_pattern: Some(MemberPattern(pattern.to_owned())),
+                ..StoreSection::default()
+            };
+            let is_refused = mistakes_of(&section).contains("store.member_pattern");
+            assert_eq!(is_refused, !is_valid, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn the_address_is_taken_from_the_peers() {
+        let peers = [("1", "a:1"), ("2", "b:2")].map(|(id, to)| (id.to_owned(), to.to_owned()));
+        let section = StoreSection {
+            node_id: Some(2),
+            peers: BTreeMap::from(peers),
+            ..StoreSection::default()
+        };
+        assert_eq!(section.advertised().as_deref(), Some("b:2"));
+        assert_eq!(mistakes_of(&section), "");
+        let other = StoreSection {
+            advertise: Some("c:3".to_owned()),
+            ..section.clone()
+        };
+        assert!(mistakes_of(&other).contains("store.peers.2"));
+        let moved = StoreSection {
+            data: Some(env!("CARGO_MANIFEST_DIR").into()),
+            ..other
+        };
+        assert_eq!(mistakes_of(&moved), "");
+        let stranger = StoreSection {
+            node_id: Some(3),
+            ..section
+        };
+        assert!(mistakes_of(&stranger).contains("no node 3"));
+    }
+}

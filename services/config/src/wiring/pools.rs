@@ -1,0 +1,69 @@
+//! The settings of the sources of the pools that section `epp` names.
+
+use std::path::PathBuf;
+
+use router_decision::{PickerSettings, StrategyKind};
+use router_discovery::{
+    EstimatedRouting, FileSettings, KubernetesSettings, Strategy, TrackingRouting,
+};
+
+/// The engines' port if `epp.pool.selector` is set and `epp.pool.ports` is not.
+const DEFAULT_ENGINE_PORT: u16 = 8000;
+
+pub fn kubernetes_pools(section: &PickerSettings) -> Vec<KubernetesSettings> {
+    let names = pool_names(section).into_iter();
+    names
+        .map(|name| kubernetes_settings(section, name.unwrap_or("pods")))
+        .collect()
+}
+
+/// Each pool is looked for in all of `paths`.
+pub fn manifest_pools(section: &PickerSettings, paths: &[PathBuf]) -> Vec<FileSettings> {
+    let settings = |name: Option<&str>| FileSettings {
+        paths: paths.to_vec(),
+        pool_name: name.map(str::to_owned),
+        pool_namespace: section.pool.namespace.clone(),
+        strategy: pool_strategy(section.strategy),
+        departure_grace: section.departure_grace,
+        ..Default::default()
+    };
+    pool_names(section).into_iter().map(settings).collect()
+}
+
+pub fn pool_strategy(kind: StrategyKind) -> Strategy {
+    match kind {
+        StrategyKind::Tracking => Strategy::Tracking(TrackingRouting::default()),
+        StrategyKind::Estimated => Strategy::Estimated(EstimatedRouting::default()),
+        StrategyKind::Load => Strategy::LoadOnly,
+    }
+}
+
+/// `epp.pool.name`, then those of `epp.pools`.
+fn pool_names(section: &PickerSettings) -> Vec<Option<&str>> {
+    let mut names = vec![section.pool.name.as_deref()];
+    names.extend(section.pools.keys().map(|name| Some(name.as_str())));
+    names
+}
+
+fn kubernetes_settings(section: &PickerSettings, name: &str) -> KubernetesSettings {
+    let pool = &section.pool;
+    let ports = if pool.ports.is_empty() {
+        vec![DEFAULT_ENGINE_PORT]
+    } else {
+        pool.ports.clone()
+    };
+    let pods = if pool.selector.is_empty() {
+        None
+    } else {
+        Some((pool.selector.clone(), ports))
+    };
+
+    KubernetesSettings {
+        pods,
+        pool_namespace: pool.namespace.clone(),
+        pool_group: pool.group,
+        strategy: pool_strategy(section.strategy),
+        departure_grace: section.departure_grace,
+        ..KubernetesSettings::new(name)
+    }
+}

@@ -1,0 +1,120 @@
+//! Converts configuration sections to the stores' settings.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, anyhow};
+use common_server::config::Mistakes;
+use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
+use indexer_store::grpc::RemoteSettings;
+use indexer_store::{HistorySettings, RedisMode, StoreSource, StoreTls};
+use indexer_store_raft::RaftSettings;
+use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
+
+use crate::config::Config;
+use crate::store::NODE_DATA;
+
+pub fn remote_settings(source: &StoreSource) -> Result<RemoteSettings> {
+    let mut settings = RemoteSettings::new(source.addresses.clone());
+    settings.tls = store_client_tls(&source.tls)?;
+    Ok(settings)
+}
+
+/// The default history settings, with what the process asks of its store.
+pub fn history_settings(source: &StoreSource) -> HistorySettings {
+    let mut history = HistorySettings {
+        keep_format: source.keep_format,
+        ..HistorySettings::default()
+    };
+    if let Some(blocks) = source.blocks {
+        history.limits.blocks = blocks.get();
+    }
+    history
+}
+
+pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
+    let section = &config.store;
+
+    // These two have been checked with the rest of the configuration.
+    let node_id = section.node_id.context("store.node_id")?;
+    let advertise = section.advertised().context("store.advertise")?;
+    let data = section.data.clone().unwrap_or_else(|| NODE_DATA.into());
+
+    let mut settings = RaftSettings::new(node_id, advertise, data);
+    settings.peers = section.members().collect();
+    settings.member_pattern = section.member_pattern.clone();
+    settings.history = history_settings(&section.source());
+    settings.history.ring_bytes = section.history.as_usize();
+    settings.tls = store_client_tls(&section.tls)?;
+    settings.tuning = section.raft.clone();
+    Ok(settings)
+}
+
+pub fn redis_settings(source: &StoreSource) -> Result<RedisSettings> {
+    let section = &source.redis;
+    let targets = section.targets();
+    let first = targets.first().context("store.redis.urls")?;
+    let has_tls = first.tls;
+    let database = first.database;
+
+    let addresses: Vec<String> = targets.into_iter().map(|target| target.address).collect();
+    let topology = match section.mode {
+        RedisMode::Standalone => Topology::Standalone {
+            address: addresses.into_iter().next().unwrap_or_default(),
+        },
+        RedisMode::Sentinel => Topology::Sentinel {
+            addresses,
+            master: section.master.clone().context("store.redis.master")?,
+        },
+        RedisMode::Cluster => Topology::Cluster { addresses },
+    };
+
+    let login = |username: &Option<String>, password_file: &Option<PathBuf>| Login {
+        username: username.clone(),
+        password_file: password_file.clone(),
+    };
+    Ok(RedisSettings {
+        topology,
+        login: login(&section.username, &section.password_file),
+        sentinel_login: login(&section.sentinel_username, &section.sentinel_password_file),
+        database,
+        tls: has_tls.then(|| TlsSettings {
+            ca: section.ca.clone(),
+            identity: section.certificate.clone().zip(section.key.clone()),
+        }),
+        prefix: section.prefix.clone(),
+        replicas_min: section.replicas_min,
+        history: history_settings(source),
+        ..RedisSettings::default()
+    })
+}
+
+/// TLS towards the store's nodes, if it is on.
+pub fn store_client_tls(section: &StoreTls) -> Result<Option<TlsClient>> {
+    let mut mistakes = Mistakes::new();
+    mistakes.below("store.tls", |mistakes| section.validate(mistakes));
+    mistakes.into_result()?;
+
+    if section.ca.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(TlsClient::new(ClientTls {
+        authority: section.ca.clone(),
+        identity: section.certificate.clone().zip(section.key.clone()),
+    })))
+}
+
+/// TLS for a node's port. Clients need a certificate from the same authority.
+pub fn store_server_tls(section: &StoreTls) -> Result<TlsSource> {
+    match (&section.certificate, &section.key, &section.ca) {
+        (None, None, None) => Ok(TlsSource::Plaintext),
+        (Some(certificate), Some(key), Some(authority)) => Ok(TlsSource::Files(CertificateFiles {
+            certificate: certificate.clone(),
+            key: key.clone(),
+            client_authority: Some(authority.clone()),
+            anonymous_clients: false,
+        })),
+        _ => Err(anyhow!(
+            "store.tls: give certificate, key and ca, or none of them"
+        )),
+    }
+}

@@ -1,0 +1,90 @@
+//! Makes a process's overview of the parts that its roles return.
+
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use axum::Router;
+use common_live::{Member, ScorerAddresses};
+use indexer_ingest::Monitor;
+use scorer_server::Scorer;
+use services_config::{Config, Role};
+use services_overview::{
+    Comparison, DashboardSettings, Identity, Overview, OverviewParts, StoreNodes, dashboard_routes,
+    publish_status,
+};
+
+use super::Process;
+use super::picker::{Picker, host_name};
+
+#[derive(Default)]
+pub(super) struct RoleParts<'a> {
+    pub(super) scorer: Option<Arc<Scorer>>,
+    pub(super) ingestor: Option<Monitor>,
+    pub(super) picker: Option<&'a Picker>,
+    pub(super) store_nodes: Arc<StoreNodes>,
+    pub(super) comparison: Option<Arc<Comparison>>,
+}
+
+/// Names the process, and makes it known to the scorers of `epp.scorers`.
+pub(super) fn join(
+    config: &Config,
+    process: &mut Process,
+    role: Role,
+    http_port: u16,
+    parts: RoleParts<'_>,
+) -> Arc<Overview> {
+    let identity = Identity {
+        name: format!("{}:{http_port}", host_name()),
+        role: role.name(),
+        version: concat!(env!("CARGO_PKG_VERSION"), " (", env!("KVATLAS_COMMIT"), ")").to_owned(),
+        started_at_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+    };
+    let member = member(config, process, parts.picker);
+
+    // A standalone is a cluster of its own.
+    let is_one_of_several_scorers = role == Role::Scorer && member.is_some();
+
+    let overview = Overview::new(OverviewParts {
+        identity,
+        readiness: process.readiness.clone(),
+        draining: process.draining.clone(),
+        counter: Arc::clone(&process.counter),
+        member,
+        scorer: parts.scorer,
+        is_one_of_several_scorers,
+        ingestor: parts.ingestor,
+        pool: parts.picker.map(Picker::pool_parts),
+        store_nodes: parts.store_nodes,
+        comparison: parts.comparison,
+    });
+    publish_status(Arc::clone(&overview), &mut process.roles);
+    overview
+}
+
+/// The routes for operators, and the page unless it is turned off. Starts the overview's history.
+pub(super) fn routes(config: &Config, process: &Process, overview: &Arc<Overview>) -> Router {
+    let settings = DashboardSettings {
+        serves_page: config.dashboard,
+        operators: config.epp.operator_networks.clone(),
+        host: host_name(),
+    };
+    dashboard_routes(overview, settings, process.roles.stop())
+}
+
+/// The process's streams to the scorers of `epp.scorers`. A picker has opened them already.
+fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option<Arc<Member>> {
+    if config.epp.scorers.is_empty() {
+        return None;
+    }
+    if let Some(picker) = picker {
+        return Some(picker.member());
+    }
+
+    let addresses = ScorerAddresses::follow(
+        &config.epp.scorers,
+        config.access.client_tls(),
+        config.access.token_file.clone(),
+        process.roles.stop(),
+    );
+    Some(Arc::new(Member::start(host_name(), None, Some(addresses))))
+}

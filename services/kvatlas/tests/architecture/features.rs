@@ -1,0 +1,75 @@
+//! All cargo commands share their compiled dependencies. `common/features` explains how.
+
+use std::collections::BTreeSet;
+
+use crate::assert_none;
+use crate::workspace::{Workspace, cargo};
+
+const FOR_TESTS: &str = "--edges=normal,build,dev";
+const FOR_PROGRAMS: &str = "--edges=normal,build";
+
+/// A line with name, version and features for each crate that is compiled for the selected packages.
+fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
+    let tree = cargo(&[
+        "tree",
+        selection,
+        edges,
+        "--prefix=none",
+        "--format={p} {f}",
+    ]);
+    tree.lines()
+        .map(|line| line.trim_end_matches("(*)").trim_end().to_owned())
+        .collect()
+}
+
+fn assert_shared<'a>(packages: impl IntoIterator<Item = &'a str>, edges: &str) {
+    let for_all = compiled("--workspace", edges);
+    assert!(for_all.len() > 100, "only {} crates", for_all.len());
+
+    let mut faults = Vec::new();
+    for package in packages {
+        for line in compiled(&format!("--package={package}"), edges).difference(&for_all) {
+            let name = line.split_inclusive(' ').next().unwrap();
+            let expected: Vec<_> = for_all.iter().filter(|all| all.starts_with(name)).collect();
+            faults.push(format!(
+                "{package} has {line:?}, the workspace {expected:?}"
+            ));
+        }
+    }
+    assert_none(
+        "crates that are compiled twice; add third-party features to common/features/Cargo.toml, \
+         and our own to the package's dev-dependencies",
+        &faults,
+    );
+}
+
+#[test]
+fn the_tests_of_one_crate_have_the_features_of_all_tests() {
+    let workspace = Workspace::read();
+    let names = workspace
+        .packages
+        .iter()
+        .map(|package| package.name.as_str());
+    assert_shared(names, FOR_TESTS);
+}
+
+#[test]
+fn all_programs_have_the_same_features() {
+    let programs = [
+        "kvatlas",
+        "loadtest-bench",
+        "loadtest-chaos",
+        "loadtest-engines",
+    ];
+    assert_shared(programs, FOR_PROGRAMS);
+}
+
+#[test]
+fn no_program_has_a_feature_for_tests() {
+    let is_for_tests = |word| ["test-util", "in-memory", "conformance"].contains(&word);
+    let lines = compiled("--workspace", FOR_PROGRAMS);
+    let faults = lines
+        .iter()
+        .filter(|line| line.split([' ', ',']).any(is_for_tests));
+    assert_none("features for tests", &faults.cloned().collect::<Vec<_>>());
+}

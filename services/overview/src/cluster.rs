@@ -1,0 +1,35 @@
+//! What a scorer knows of the whole cluster: the sum of all processes' statuses.
+//!
+//! | step | where |
+//! |---|---|
+//! | a process describes itself | `status`, and `picker` for its pools and queue |
+//! | it limits how often the large sections are sent | `pacer` |
+//! | a scorer lists the processes, and those that have gone | `processes` |
+//! | it adds up the pickers' pools and queues | `pools`, `backlog` |
+//! | it learns the kinds, versions and models of the pickers' engines | `engines` |
+//!
+//! A process that reaches no scorer runs the same code over its own status alone.
+
+mod backlog;
+mod engines;
+mod pacer;
+mod picker;
+mod pools;
+mod processes;
+mod status;
+
+pub use self::backlog::Backlog;
+pub(crate) use self::backlog::RequestFigures;
+pub use self::engines::follow_pickers_engines;
+pub(crate) use self::engines::publish_engines;
+pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};
+pub(crate) use self::picker::ListedPools;
+pub use self::picker::PoolParts;
+pub(crate) use self::pools::{Disagreements, merge_pools};
+pub(crate) use self::processes::{
+    AskingProcess, ClusterProcess, OtherProcesses, ProcessState, Processes,
+};
+pub use self::status::Identity;
+pub(crate) use self::status::{
+    Phase, PickerPools, ProcessStatus, SaturatedModel, Status, ThrashingModel,
+};

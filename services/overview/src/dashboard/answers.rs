@@ -1,0 +1,119 @@
+//! The parts that several JSON answers share, and those that commands read again.
+
+use common_server::diagnosis::Diagnosis;
+use proto_api::v1::{EndpointInfo, StatsResponse};
+use router_admin::PoolListing;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{ClusterProcess, Processes};
+use crate::relay::NoScorer;
+
+/// Whether an answer covers the cluster.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Scope {
+    /// Why the answer has only the part of the process that was asked. `None` if it has the cluster.
+    pub own_part_only: Option<String>,
+}
+
+impl Scope {
+    pub(super) fn of(no_scorer: Option<&NoScorer>) -> Self {
+        Self {
+            own_part_only: no_scorer.map(NoScorer::to_string),
+        }
+    }
+
+    /// A line for the terminal.
+    pub fn note(&self) -> Option<String> {
+        let reason = self.own_part_only.as_ref()?;
+        Some(format!(
+            "the other processes are not known here, because {reason}"
+        ))
+    }
+}
+
+/// The answer of `GET /v1/findings`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FindingsAnswer {
+    pub findings: Vec<Diagnosis>,
+    pub processes: Vec<ListedProcess>,
+    /// `None` without a scorer.
+    pub index: Option<IndexSummary>,
+    #[serde(flatten)]
+    pub scope: Scope,
+}
+
+/// The answer of `GET /v1/pools`.
+#[derive(Debug, Serialize)]
+pub(super) struct PoolsAnswer {
+    #[serde(flatten)]
+    pub(super) pools: PoolListing,
+    #[serde(flatten)]
+    pub(super) scope: Scope,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedProcess {
+    name: String,
+    pub role: String,
+    version: String,
+    pub state: String,
+    started_at_ms: u64,
+    /// `None` while the process is there.
+    gone_seconds: Option<u64>,
+    /// The process is there, and has an ingestor.
+    pub ingests: bool,
+    /// Of a picker.
+    pools: Vec<String>,
+    /// Of a process that has gone, its last ones.
+    findings: Vec<Diagnosis>,
+}
+
+impl ListedProcess {
+    pub(super) fn all(processes: &Processes) -> Vec<Self> {
+        processes.all().iter().map(Self::of).collect()
+    }
+
+    fn of(process: &ClusterProcess) -> Self {
+        let identity = process.identity().clone();
+        let pools = process.status.pools.iter().flat_map(|picker| &picker.pools);
+
+        Self {
+            name: identity.name,
+            role: identity.role,
+            version: identity.version,
+            state: process.state.as_str().to_owned(),
+            started_at_ms: identity.started_at_ms,
+            gone_seconds: process.gone_for.map(|time| time.as_secs()),
+            ingests: process.gone_for.is_none() && process.status.publishers.is_some(),
+            pools: pools.map(|pool| pool.name.clone()).collect(),
+            findings: process.status.process.findings.clone(),
+        }
+    }
+}
+
+/// What `kvatlas doctor` says of the index below its findings.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct IndexSummary {
+    pub endpoints: usize,
+    pub models: Vec<ModelSummary>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ModelSummary {
+    pub name: String,
+    /// The commit of the model's files on the hub, or empty.
+    pub commit: String,
+}
+
+impl IndexSummary {
+    pub fn of((endpoints, stats): &(Vec<EndpointInfo>, StatsResponse)) -> Self {
+        let models = stats.models.iter().map(|model| ModelSummary {
+            name: model.name.clone(),
+            commit: model.commit.clone(),
+        });
+        Self {
+            endpoints: endpoints.len(),
+            models: models.collect(),
+        }
+    }
+}

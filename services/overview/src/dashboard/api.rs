@@ -1,0 +1,309 @@
+//! The JSON routes behind the page and the commands. A process without a scorer passes them on to one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::middleware::from_fn_with_state;
+use axum::response::Json;
+use axum::routing::get;
+use axum::{Extension, Router};
+use common_server::diagnosis::Diagnosis;
+use proto_api::Failure;
+use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
+use serde::{Deserialize, Serialize};
+
+use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
+use crate::cluster::{AskingProcess, RequestFigures, SaturatedModel};
+use crate::comparison::ComparisonFigures;
+use crate::findings::examine;
+use crate::fleet::{Component, Fleet};
+use crate::history::RECENT_S;
+use crate::overview::Overview;
+use crate::relay::{NoScorer, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
+
+type HttpError = (StatusCode, String);
+
+pub(super) fn routes(overview: Arc<Overview>) -> Router {
+    let mut router = Router::new()
+        .route("/v1/overview", get(get_overview))
+        .route("/v1/findings", get(get_findings))
+        .route("/v1/pools", get(get_pools));
+
+    if overview.parts.pool.is_none() {
+        router = router.route("/v1/pool", get(get_pools));
+    }
+    if overview.parts.scorer.is_none() {
+        let refuse = async |Extension(no_scorer): Extension<NoScorer>| no_scorer.refusal();
+        for path in SCORER_ROUTES {
+            router = router.route(path, get(refuse));
+        }
+        router = router.route_layer(from_fn_with_state(Arc::clone(&overview), ask_scorer));
+    } else if overview.parts.is_one_of_several_scorers {
+        let relay = from_fn_with_state(Arc::clone(&overview), ask_scorer_while_not_ready);
+        router = router.route_layer(relay);
+    }
+    router.with_state(overview)
+}
+
+#[derive(Deserialize)]
+struct FindingsParameters {
+    /// `false` leaves out the findings that are made of ingestors' reports.
+    publishers: Option<bool>,
+    silent_after: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Parameters {
+    model: Option<String>,
+    engine: Option<String>,
+    range: Option<Range>,
+}
+
+impl Parameters {
+    fn subject(&self) -> Result<Subject<'_>, HttpError> {
+        match (&self.model, &self.engine) {
+            (None, None) => Ok(Subject::Fleet),
+            (Some(model), None) => Ok(Subject::Model(model)),
+            (None, Some(address)) => Ok(Subject::Engine(address)),
+            (Some(_), Some(_)) => {
+                let message = "the query has both model and engine; give at most one of them";
+                Err((StatusCode::BAD_REQUEST, message.to_owned()))
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Range {
+    #[serde(rename = "10m")]
+    TenMinutes,
+    #[serde(rename = "1h")]
+    Hour,
+}
+
+impl Range {
+    fn resolution(self, subject: Subject<'_>) -> Resolution {
+        match self {
+            Self::TenMinutes => subject.resolutions()[0],
+            Self::Hour => Resolution::COARSE,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct OverviewAnswer {
+    findings: Vec<Diagnosis>,
+    engines: Vec<Component>,
+    /// A picker is known, and the engines are those of pools. Otherwise they are the index's.
+    has_pool: bool,
+    peers: Vec<Component>,
+    /// The nodes of each Raft store.
+    stores: Vec<Vec<Component>>,
+    index: Option<IndexFigures>,
+    processes: Vec<ListedProcess>,
+    under_way: Option<RequestFigures>,
+    saturated: Vec<SaturatedModel>,
+    /// The process that was asked has passed the question on to a scorer.
+    is_relayed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    demo: Option<ComparisonFigures>,
+    #[serde(flatten)]
+    scope: Scope,
+    #[serde(flatten)]
+    traffic: TrafficFigures,
+}
+
+#[derive(Serialize)]
+struct IndexFigures {
+    state: String,
+    blocks: u64,
+}
+
+#[derive(Serialize)]
+struct TrafficFigures {
+    /// `decisions`, or `engines` while their counters stand in.
+    source: &'static str,
+    range: Range,
+    now: Figures,
+    total: Figures,
+    /// Oldest first. The last one ended `age_seconds` ago.
+    steps: Vec<Figures>,
+    age_seconds: f64,
+    models: Vec<ModelFigures>,
+}
+
+#[derive(Serialize)]
+struct ModelFigures {
+    name: String,
+    now: Figures,
+    total: Figures,
+}
+
+async fn get_findings(
+    State(overview): State<Arc<Overview>>,
+    Query(parameters): Query<FindingsParameters>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
+) -> Result<Json<FindingsAnswer>, HttpError> {
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+    let mut evidence = overview
+        .evidence(&processes, asking)
+        .map_err(internal_error)?;
+    let index = evidence.index.as_ref().map(IndexSummary::of);
+
+    if let Some(seconds) = parameters.silent_after {
+        evidence.silent_after_s = seconds;
+    }
+    if parameters.publishers == Some(false) {
+        evidence.index = None;
+        evidence.ingestors.clear();
+    }
+
+    Ok(Json(FindingsAnswer {
+        findings: examine(&evidence),
+        processes: ListedProcess::all(&processes),
+        index,
+        scope: Scope::of(no_scorer.as_deref()),
+    }))
+}
+
+async fn get_pools(
+    State(overview): State<Arc<Overview>>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
+) -> Result<Json<PoolsAnswer>, HttpError> {
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+
+    match (overview.pools(&processes, asking), no_scorer.as_deref()) {
+        (Some(pools), no_scorer) => Ok(Json(PoolsAnswer {
+            pools,
+            scope: Scope::of(no_scorer),
+        })),
+        (None, Some(no_scorer)) => Err(no_scorer.refusal()),
+        (None, None) => {
+            let message = "no picker or gateway reports to this scorer";
+            Err((StatusCode::NOT_FOUND, message.to_owned()))
+        }
+    }
+}
+
+async fn get_overview(
+    State(overview): State<Arc<Overview>>,
+    Query(parameters): Query<Parameters>,
+    asking: Option<Extension<AskingProcess>>,
+    no_scorer: Option<Extension<NoScorer>>,
+) -> Result<Json<OverviewAnswer>, HttpError> {
+    let subject = parameters.subject()?;
+    overview.parts.store_nodes.looked_at.notify_one();
+
+    let asking = asking.as_deref();
+    let processes = overview.processes(asking).await;
+    let evidence = overview
+        .evidence(&processes, asking)
+        .map_err(internal_error)?;
+    let fleet = Fleet::of(&evidence);
+
+    // The first seconds after a start say nothing about the engines.
+    let uptime = overview.parts.counter.started_at.elapsed();
+    if uptime.as_secs() >= SAMPLE_S && asking.is_none() {
+        fleet.note(uptime.as_secs(), &overview.parts.counter.history);
+    }
+    let traffic = traffic_figures(
+        &overview.parts.counter.history.lock(),
+        uptime,
+        subject,
+        parameters.range,
+    );
+
+    let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
+        state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
+        blocks: stats.blocks,
+    });
+    let stores = overview.parts.store_nodes.list();
+
+    Ok(Json(OverviewAnswer {
+        findings: examine(&evidence),
+        under_way: fleet.requests(subject),
+        engines: fleet.engines,
+        has_pool: evidence.pool.is_some(),
+        peers: fleet.peers,
+        stores,
+        index,
+        processes: ListedProcess::all(&processes),
+        saturated: evidence.backlog.saturated.iter().cloned().collect(),
+        is_relayed: asking.is_some(),
+        demo: overview
+            .parts
+            .comparison
+            .as_ref()
+            .map(|comparison| comparison.figures()),
+        scope: Scope::of(no_scorer.as_deref()),
+        traffic,
+    }))
+}
+
+fn traffic_figures(
+    history: &History,
+    uptime: Duration,
+    subject: Subject<'_>,
+    range: Option<Range>,
+) -> TrafficFigures {
+    let now = uptime.as_secs();
+
+    // Decisions are counted at once, but engines' counters only at the end of a fine step.
+    let (source, end) = if history.has_decisions(now) {
+        ("decisions", uptime.as_secs_f64())
+    } else {
+        ("engines", (now - now % SAMPLE_S) as f64)
+    };
+
+    let range = match range {
+        _ if !subject.resolutions().contains(&Resolution::COARSE) => Range::TenMinutes,
+        Some(range) => range,
+        None if now > Resolution::FINE.span_s => Range::Hour,
+        None => Range::TenMinutes,
+    };
+    let resolution = range.resolution(subject);
+    let step_s = resolution.step_s;
+    let from = now.saturating_sub(resolution.span_s);
+
+    // A step is shown once half of it has passed, because its rates are mostly chance before that.
+    let mut steps = Vec::new();
+    let mut step_start = from - from % step_s;
+    let mut step_end = 0.0;
+    while (step_start + step_s / 2) as f64 <= end {
+        step_end = end.min((step_start + step_s) as f64);
+        steps.push(history.sum(subject, resolution, step_start, step_end));
+        step_start += step_s;
+    }
+
+    let recent = |subject| {
+        let finest = Range::TenMinutes.resolution(subject);
+        history.sum(subject, finest, now.saturating_sub(RECENT_S), end)
+    };
+    let total = |subject| history.sum(subject, range.resolution(subject), from, end);
+    let models = history.models().map(|name| ModelFigures {
+        name: name.to_owned(),
+        now: recent(Subject::Model(name)),
+        total: total(Subject::Model(name)),
+    });
+
+    TrafficFigures {
+        source,
+        range,
+        now: recent(subject),
+        total: total(subject),
+        steps,
+        age_seconds: uptime.as_secs_f64() - step_end,
+        models: models.collect(),
+    }
+}
+
+fn internal_error(failure: Failure) -> HttpError {
+    (StatusCode::INTERNAL_SERVER_ERROR, failure.message)
+}

@@ -1,0 +1,184 @@
+//! What is wrong with a running KVAtlas, and how to mend it.
+//!
+//! Each finding says what was seen, what was expected and what to do. The checks are functions of
+//! the reports of processes. A scorer has the reports of all of them, and `kvatlas doctor` fetches those
+//! of the processes that it is given.
+
+mod backlog;
+mod ingestors;
+mod pool;
+mod processes;
+mod publishers;
+mod scorer;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use common_server::admin::NotReady;
+use common_server::diagnosis::{Diagnosis, Level};
+use indexer_ingest::IngestReport;
+use indexer_store::STORE_FULL;
+use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
+use router_admin::PoolListing;
+
+pub use self::pool::{examine_pool_troubles, refuses_all_requests};
+pub(crate) use self::processes::{of_processes, reaches_no_scorer};
+pub(crate) use self::publishers::address_of;
+use crate::cluster::{Backlog, PickerPools};
+
+/// Seconds after which a silent publisher is worth a finding.
+pub const SILENT_AFTER_S: u64 = 300;
+
+/// What findings are made from.
+#[derive(Default)]
+pub struct Evidence {
+    /// `None` without a scorer.
+    pub index: Option<(Vec<EndpointInfo>, StatsResponse)>,
+    pub ingestors: Vec<Arc<IngestReport>>,
+    /// What processes say of themselves.
+    pub of_processes: Vec<Diagnosis>,
+    pub pool: Option<PoolListing>,
+    pub backlog: Backlog,
+    pub silent_after_s: u64,
+}
+
+impl Evidence {
+    /// The publishers that were connected to an ingestor, and are to none.
+    pub(crate) fn disconnected_publishers(&self) -> BTreeSet<&str> {
+        ingestors::publisher_context(&self.ingestors, false).disconnected
+    }
+}
+
+pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+    if let Some((endpoints, stats)) = &evidence.index {
+        found.extend(examine_publishers(evidence, endpoints, stats));
+    }
+
+    found.extend_from_slice(&evidence.of_processes);
+    found.extend(ingestors::diagnose(&evidence.ingestors));
+    found.extend(evidence.pool.iter().flat_map(pool::diagnose));
+    found.extend(backlog::diagnose(&evidence.backlog));
+    found
+}
+
+/// What is wrong with one scorer's replicas and models.
+pub fn examine_scorer(stats: &StatsResponse) -> Vec<Diagnosis> {
+    let mut found = scorer::index(stats);
+    found.extend(scorer::models(stats));
+    found
+}
+
+/// What is wrong with the pools as wholes. The findings about their endpoints are the cluster's.
+pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Diagnosis> {
+    let pools = &picker.pools;
+    let mut found = examine_pool_troubles(&picker.troubles);
+
+    for pool in pools {
+        if let Some(mut finding) = refuses_all_requests(&pool.endpoints) {
+            if pools.len() > 1 {
+                finding.subject = format!("pool {}", pool.name);
+            }
+            found.push(finding);
+        }
+    }
+    found
+}
+
+fn examine_publishers(
+    evidence: &Evidence,
+    endpoints: &[EndpointInfo],
+    stats: &StatsResponse,
+) -> Vec<Diagnosis> {
+    // A gateway that only forwards to other clusters needs no events.
+    let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
+    if !has_heard_events && evidence.pool.as_ref().is_some_and(has_only_peers) {
+        return Vec::new();
+    }
+
+    // Without any endpoint, an ingestor's findings are more specific than "no publisher".
+    let reports = &evidence.ingestors;
+    if endpoints.is_empty() && reports.iter().any(|report| !report.findings.is_empty()) {
+        return Vec::new();
+    }
+
+    let is_store_full = evidence
+        .of_processes
+        .iter()
+        .any(|finding| finding.subject.starts_with(STORE_FULL));
+    let mut context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
+    context.is_scorer_stale = stats.state() == ReplicaState::Stale;
+    let pooled = evidence.pool.iter().flat_map(|pool| &pool.endpoints);
+    let peers = pooled.filter(|endpoint| endpoint.peer.is_some());
+    context.peers = peers.map(|peer| peer.address.to_string()).collect();
+
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)
+}
+
+fn has_only_peers(pool: &PoolListing) -> bool {
+    !pool.endpoints.is_empty()
+        && pool
+            .endpoints
+            .iter()
+            .all(|endpoint| endpoint.peer.is_some())
+}
+
+/// The finding for an unmet condition of a process's readiness.
+pub fn not_ready(waiting: NotReady) -> Diagnosis {
+    Diagnosis {
+        level: Level::Error,
+        subject: waiting.name,
+        seen: format!("not ready: {}", waiting.reason),
+        expected: "every part of the process ready".to_owned(),
+        advice: "see the process's log; a part that is gone needs a restart".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::ReplicaState;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pool_in_which_no_engine_answers_is_a_finding() {
+        let seen = |engines: &[(&str, bool)]| {
+            let endpoints = Vec::from_iter(engines.iter().map(|(role, drained)| {
+                json!({"name": role, "address": "10.0.0.1:8000", "url": "", "listed_by": "pool",
+                    "role": role, "drained": drained, "requests": 0})
+            }));
+            let endpoints: Vec<_> = serde_json::from_value(json!(endpoints)).unwrap();
+            refuses_all_requests(&endpoints).map(|finding| finding.seen)
+        };
+        assert_eq!(seen(&[("prefill", true), ("decode", false)]), None);
+        assert_eq!(seen(&[]), None);
+        assert!(seen(&[("prefill", false)]).unwrap().contains("no decode"));
+        let drained = seen(&[("prefill", false), ("decode", true)]);
+        assert!(drained.unwrap().contains("drained"));
+    }
+
+    #[test]
+    fn a_gateway_with_only_peers_needs_no_publisher() {
+        let peer = json!({
+            "name": "west", "address": "10.0.0.1:8000", "url": "http://10.0.0.1:8000",
+            "listed_by": "pool", "drained": false, "requests": 0, "state": "up", "peer": {"ranks": 4},
+        });
+        let found = |endpoints: serde_json::Value| {
+            let stats = StatsResponse {
+                state: ReplicaState::Live.into(),
+                ..Default::default()
+            };
+            let pool = json!({ "endpoints": endpoints, "troubles": [] });
+            examine(&Evidence {
+                index: Some((Vec::new(), stats)),
+                pool: Some(serde_json::from_value(pool).unwrap()),
+                ..Evidence::default()
+            })
+        };
+        assert_eq!(found(json!([peer])), []);
+        assert_eq!(found(json!([]))[0].seen, "no publisher has been heard");
+    }
+}

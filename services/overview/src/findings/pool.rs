@@ -1,0 +1,214 @@
+//! Checks of pickers' pools.
+
+use common_server::diagnosis::{Diagnosis, Level};
+use router_admin::{EndpointListing, ListedPeer, PoolListing};
+
+use crate::compat;
+use crate::names::some_names;
+
+/// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
+pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+
+    for endpoint in pool
+        .distinct_endpoints()
+        .filter(|endpoint| !endpoint.drained)
+    {
+        found.extend(match &endpoint.peer {
+            Some(peer) => diagnose_peer(endpoint, peer),
+            None => diagnose_engine(endpoint),
+        });
+    }
+
+    found.extend(pool.endpoints.iter().filter_map(disagreement));
+    found.extend(bypassed_prefill_engines(pool));
+    found
+}
+
+fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
+    let names: Vec<_> = pool
+        .distinct_endpoints()
+        .filter(|endpoint| endpoint.is_bypassed && !endpoint.drained)
+        .map(|endpoint| endpoint.name.as_str())
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "prefill engines".to_owned(),
+        seen: format!(
+            "chosen for prompts, but idle: {}. The decode engines compute these prompts themselves",
+            some_names(&names)
+        ),
+        expected: "a gateway or a sidecar that sends each prompt to its prefill engine".to_owned(),
+        advice: "for kvatlas gateway, set gateway.hand_over (in the chart, \
+                 gateway.disaggregatedPrefill); otherwise run llm-d's sidecar in the decode pods, and \
+                 route to its port"
+            .to_owned(),
+    })
+}
+
+/// The problems of a pool's source and of host name lookups.
+pub fn examine_pool_troubles(troubles: &[String]) -> Vec<Diagnosis> {
+    let finding = |trouble: &String| Diagnosis {
+        level: Level::Warning,
+        subject: "pool".to_owned(),
+        seen: trouble.clone(),
+        expected: "a pool definition that can be read and is valid".to_owned(),
+        advice: "fix the reported problem; the pool is reloaded automatically".to_owned(),
+    };
+    troubles.iter().map(finding).collect()
+}
+
+fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
+    let states = endpoint.disagreement.as_ref()?;
+    let kind = if endpoint.peer.is_some() {
+        "peer"
+    } else {
+        "endpoint"
+    };
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("{kind} {}", endpoint.qualified_name()),
+        seen: format!("pickers disagree: {states}"),
+        expected: "one state at all pickers of its pool".to_owned(),
+        advice:
+            "check the network between these pickers and the endpoint, and whether it was added or \
+                 drained at only some of them"
+                .to_owned(),
+    })
+}
+
+/// The finding for a pool that refuses every request, although its engines may all work.
+pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> {
+    let takes_requests = |endpoint: &EndpointListing| endpoint.decodes() && !endpoint.drained;
+    if endpoints.is_empty() || endpoints.iter().any(takes_requests) {
+        return None;
+    }
+
+    let (seen, advice) = if endpoints.iter().any(EndpointListing::decodes) {
+        (
+            "all engines that answer are drained",
+            "kvatlas pool add ENDPOINT, or start new pods if these are terminating",
+        )
+    } else {
+        (
+            "it has no decode engine",
+            "add one with --decode, or with the label llm-d.ai/role: decode",
+        )
+    };
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: "pool".to_owned(),
+        seen: format!("{seen}, so requests get 503"),
+        expected: "an engine that takes requests".to_owned(),
+        advice: advice.to_owned(),
+    })
+}
+
+/// The reason why a peer does not answer is among the findings of the process.
+fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagnosis> {
+    let seen = match &endpoint.cause {
+        Some(cause) => format!("{}: {}", endpoint.state, cause.seen),
+        None if peer.ranks == 0 => "no engine works there".to_owned(),
+        None => return None,
+    };
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("peer {}", endpoint.qualified_name()),
+        seen,
+        expected: format!("a cluster that serves at {}", endpoint.url),
+        advice: "check the link, and run kvatlas doctor in that cluster".to_owned(),
+    })
+}
+
+fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
+    let subject = format!("endpoint {}", endpoint.qualified_name());
+    let url = &endpoint.url;
+
+    if let Some(cause) = &endpoint.cause {
+        return Some(Diagnosis {
+            level: cause.level,
+            subject,
+            seen: format!("{}: {}", endpoint.state, cause.seen),
+            expected: format!("an engine that serves at {url}"),
+            advice: cause.advice.clone(),
+        });
+    }
+    if endpoint.load.is_some() {
+        return None;
+    }
+
+    if endpoint.state == "up" && endpoint.models.is_empty() {
+        return Some(Diagnosis {
+            level: Level::Warning,
+            subject,
+            seen: format!("{url} has neither a list of models nor metrics"),
+            expected: "an inference engine".to_owned(),
+            advice: "check the port; gateway.engine_key names the engines' API key".to_owned(),
+        });
+    }
+
+    // An engine of a kind without metrics is not expected to have a load.
+    let path = match &endpoint.kind.traits().metrics {
+        Some(metrics) => metrics.path,
+        None => compat::metrics_path(endpoint)?,
+    };
+    let seen = format!("no load from {url}{path} at {}", endpoint.address);
+    let (seen, advice) = match &endpoint.no_load {
+        Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),
+        None => (
+            seen,
+            "start vLLM without --disable-log-stats, SGLang with --enable-metrics, \
+             llama-server with --metrics, TensorRT-LLM with \
+             return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the \
+             engines' API key",
+        ),
+    };
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject,
+        seen,
+        expected: "metrics, without which only KVAtlas's own requests count as load".to_owned(),
+        advice: advice.to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn metrics_that_are_switched_on_get_the_advice_for_their_failure() {
+        let endpoint = json!({
+            "name": "a", "address": "127.0.0.1:1", "url": "", "listed_by": "pool", "drained": false,
+            "requests": 0, "state": "up", "kind": "sglang", "models": ["q"],
+            "no_load": {"level": "warning", "seen": "too slow", "advice": "wait longer"},
+        });
+        let found = diagnose_engine(&serde_json::from_value(endpoint).unwrap()).unwrap();
+        assert!(found.seen.ends_with(": too slow") && found.advice == "wait longer");
+    }
+
+    #[test]
+    fn bypassed_prefill_engines_are_one_finding_with_the_remedy() {
+        let endpoint = |port: u16, is_bypassed: bool| {
+            json!({
+                "name": format!("prefill-{port}"), "address": format!("127.0.0.1:{port}"), "url": "",
+                "listed_by": "pool", "drained": false, "requests": 0, "state": "up",
+                "load": {"waiting": 0, "running": 0, "kv_usage": 0.0}, "bypassed": is_bypassed,
+            })
+        };
+        let endpoints = [endpoint(1, true), endpoint(2, false), endpoint(3, true)];
+        let pool = serde_json::from_value(json!({"endpoints": endpoints, "troubles": []}));
+
+        let found = diagnose(&pool.unwrap());
+        assert_eq!(found.len(), 1);
+        assert!(found[0].seen.contains("prefill-1, prefill-3."));
+        assert!(found[0].advice.contains("gateway.hand_over"));
+    }
+}

@@ -1,0 +1,221 @@
+//! What the processes of the cluster find wrong with themselves, and the processes that have vanished.
+
+use common_live::LinkState;
+use common_server::diagnosis::{Diagnosis, Level};
+
+use crate::cluster::{ClusterProcess, ProcessState, Processes};
+use crate::names::some_names;
+
+/// A finding that several processes have is listed once, with their names.
+pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<Diagnosis> {
+    if let [only] = processes.all() {
+        return only.status.process.findings.clone();
+    }
+
+    let mut shared: Vec<(&Diagnosis, Vec<&str>)> = Vec::new();
+    for process in processes.present() {
+        if is_in_rollout(process, processes) {
+            continue;
+        }
+
+        let name = process.identity().name.as_str();
+        for finding in &process.status.process.findings {
+            let same = shared
+                .iter_mut()
+                .find(|(known, names)| is_same(known, finding) && !names.contains(&name));
+            match same {
+                Some((_, names)) => names.push(name),
+                None => shared.push((finding, vec![name])),
+            }
+        }
+    }
+
+    let with_names = shared.into_iter().map(|(finding, names)| Diagnosis {
+        subject: format!("{} ({})", finding.subject, some_names(&names)),
+        ..finding.clone()
+    });
+    let all = processes.all().iter();
+    let vanished = all.filter(|process| process.state == ProcessState::Vanished);
+    with_names
+        .chain(vanished.map(has_vanished))
+        .chain(lacks_ingestor(processes, is_index_empty))
+        .collect()
+}
+
+/// Where scorers or store nodes report to each other, ingestors are expected to report too. Without one
+/// the index stops changing, and the store cannot tell that from idle engines.
+fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnosis> {
+    // An ingestor of an older release, or one without `epp.scorers`, fills the index and never reports.
+    let has_reported = |process: &ClusterProcess| process.status.publishers.is_some();
+    if !is_index_empty && !processes.all().iter().any(has_reported) {
+        return None;
+    }
+
+    let of_index = processes
+        .present()
+        .filter(|process| matches!(process.identity().role.as_str(), "scorer" | "store"));
+    let ingests = |process: &ClusterProcess| {
+        let is_there = process.gone_for.is_none() || process.state == ProcessState::Reconnecting;
+        is_there && has_reported(process)
+    };
+    if of_index.count() < 2 || processes.all().iter().any(ingests) {
+        return None;
+    }
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "ingestors".to_owned(),
+        seen: "no ingestor reports to the scorers".to_owned(),
+        expected: "an ingestor, without which the index does not follow the engines".to_owned(),
+        advice: "start one; if one runs, give it --scorer or epp.scorers".to_owned(),
+    })
+}
+
+/// A process that stops is not ready, and neither is one that starts beside a ready one of its role. That
+/// is no fault of the cluster.
+fn is_in_rollout(process: &ClusterProcess, processes: &Processes) -> bool {
+    let stands_in = |other: &ClusterProcess| {
+        other.state == ProcessState::Ready && other.identity().role == process.identity().role
+    };
+    match process.state {
+        ProcessState::Stopping => true,
+        ProcessState::Starting => processes.present().any(stands_in),
+        _ => false,
+    }
+}
+
+/// What was seen may differ in a count or an age.
+fn is_same(one: &Diagnosis, other: &Diagnosis) -> bool {
+    let words = |finding: &Diagnosis| {
+        finding
+            .seen
+            .replace(|letter: char| letter.is_ascii_digit(), "")
+    };
+    one.subject == other.subject && one.level == other.level && words(one) == words(other)
+}
+
+fn has_vanished(process: &ClusterProcess) -> Diagnosis {
+    let identity = process.identity();
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("{} {}", identity.role, identity.name),
+        seen: "it has vanished without shutting down: it crashed, was killed, or lost its \
+               connection"
+            .to_owned(),
+        expected: "a process that reports to the scorers until it is told to stop".to_owned(),
+        advice: "see its log and its machine, and start it again; this finding ends when another \
+                 process of its role starts, or after 15 minutes"
+            .to_owned(),
+    }
+}
+
+/// The finding of a process whose streams to all scorers have failed.
+pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnosis> {
+    let mut seen = "no name in epp.scorers has an address".to_owned();
+    for (scorer, state) in links {
+        let LinkState::Failed(reason) = state else {
+            return None;
+        };
+        seen = format!("no scorer takes this process's status; {scorer}: {reason}");
+    }
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "scorers".to_owned(),
+        seen,
+        expected: "a stream to each scorer, so that the dashboard and doctor know this process"
+            .to_owned(),
+        advice:
+            "start a scorer, or correct epp.scorers; with access.clients this process needs the \
+             `write` permission"
+                .to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::cluster::{Identity, Phase, ProcessStatus, Status};
+
+    fn process(name: &str, phase: Phase, seen: &[&str]) -> ClusterProcess {
+        let finding = |seen: &&str| Diagnosis {
+            level: Level::Error,
+            subject: "replica".to_owned(),
+            seen: (*seen).to_owned(),
+            expected: String::new(),
+            advice: String::new(),
+        };
+        ClusterProcess::present(Status::of(ProcessStatus {
+            identity: Identity {
+                name: name.to_owned(),
+                ..Identity::default()
+            },
+            phase,
+            findings: seen.iter().map(finding).collect(),
+        }))
+    }
+
+    fn subjects(processes: Vec<ClusterProcess>) -> Vec<String> {
+        subjects_beside_index(processes, false)
+    }
+
+    fn subjects_beside_index(processes: Vec<ClusterProcess>, is_index_empty: bool) -> Vec<String> {
+        let found = of_processes(&Processes::new(processes), is_index_empty).into_iter();
+        found.map(|finding| finding.subject).collect()
+    }
+
+    #[test]
+    fn an_ingestor_is_missed_if_the_index_is_empty_or_one_has_gone() {
+        let of_role = |role: &str| {
+            let mut status = Status::of(ProcessStatus {
+                identity: Identity {
+                    role: role.to_owned(),
+                    ..Identity::default()
+                },
+                phase: Phase::Ready,
+                findings: Vec::new(),
+            });
+            if role == "ingestor" {
+                status.set_ingestor(Default::default());
+            }
+            ClusterProcess::present(status)
+        };
+        let found = |roles: &[&str]| {
+            subjects_beside_index(roles.iter().copied().map(of_role).collect(), true)
+        };
+
+        assert_eq!(found(&["scorer", "store"]), ["ingestors"]);
+        assert!(found(&["scorer", "store", "ingestor"]).is_empty());
+        assert!(found(&["scorer", "gateway"]).is_empty());
+
+        assert!(subjects(vec![of_role("scorer"), of_role("store")]).is_empty());
+
+        let mut left = of_role("ingestor");
+        left.state = ProcessState::Left;
+        left.gone_for = Some(Duration::from_secs(9));
+        let processes = vec![of_role("scorer"), of_role("store"), left];
+        assert_eq!(subjects(processes), ["ingestors"]);
+    }
+
+    #[test]
+    fn what_several_processes_find_is_listed_once() {
+        let processes = vec![
+            process("a", Phase::Ready, &["heard 9 s ago"]),
+            process("b", Phase::NotReady, &["heard 10 s ago", "full"]),
+        ];
+        assert_eq!(subjects(processes), ["replica (a, b)", "replica (b)"]);
+    }
+
+    #[test]
+    fn a_rollout_is_no_finding_while_a_process_of_the_role_is_ready() {
+        let starting = || process("a", Phase::Starting, &["not ready"]);
+        let stopping = || process("b", Phase::Stopping, &["not ready"]);
+        let ready = process("c", Phase::Ready, &[]);
+
+        assert!(subjects(vec![starting(), stopping(), ready]).is_empty());
+        assert_eq!(subjects(vec![starting(), stopping()]), ["replica (a)"]);
+        assert_eq!(subjects(vec![stopping()]), ["replica"]);
+    }
+}

@@ -1,0 +1,36 @@
+//! What operators see of a cluster: its processes and pools, the findings about them, and the dashboard.
+//!
+//! ```text
+//!  every process ── its status, when it changes ──▶ every scorer: the sum of all statuses
+//!  page, commands ──▶ any process ── relay ───────▶ one scorer
+//! ```
+
+mod cluster;
+mod comparison;
+mod compat;
+mod dashboard;
+mod findings;
+mod fleet;
+mod history;
+mod names;
+mod overview;
+mod publish;
+mod relay;
+mod store_nodes;
+
+pub use cluster::{Backlog, Identity, PoolParts, follow_pickers_engines};
+pub use comparison::{Comparison, Measurement, Pair};
+pub use dashboard::{
+    DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, Scope,
+    dashboard_routes, is_dashboard_file,
+};
+pub use findings::{
+    Evidence, SILENT_AFTER_S, examine, examine_pool_troubles, examine_scorer, not_ready,
+    refuses_all_requests,
+};
+pub use history::HistoryCounter;
+pub use names::FIXED_POOL;
+pub use overview::{Overview, OverviewParts};
+pub use publish::publish_status;
+pub use relay::{RelayAdmission, add_relay_service};
+pub use store_nodes::StoreNodes;

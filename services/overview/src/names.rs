@@ -1,0 +1,16 @@
+//! How pools and lists of processes or engines are named to operators.
+
+/// The name of a pool without manifests.
+pub const FIXED_POOL: &str = "default/fixed";
+
+/// A longer list of names in a finding is cut.
+const NAMES_MAX: usize = 3;
+
+/// Such as `a, b, c and 14 more`.
+pub(crate) fn some_names(names: &[&str]) -> String {
+    let (named, rest) = names.split_at(names.len().min(NAMES_MAX));
+    match rest.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}

@@ -1,0 +1,267 @@
+//! What one process knows. A process with a scorer knows the whole cluster, and any other only itself.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use common_live::Member;
+use common_server::admin::Readiness;
+use common_server::diagnosis;
+use indexer_ingest::{IngestReport, Monitor};
+use proto_api::Failure;
+use router_admin::PoolListing;
+use router_monitor::{EngineId, Served};
+use scorer_analytics::history::{EngineCounters, SAMPLE_S};
+use scorer_server::{Scorer, index_listing, index_stats};
+use tokio::time::{MissedTickBehavior, interval_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{
+    AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
+    Phase, PoolParts, ProcessStatus, Processes, Status, merge_pools,
+};
+use crate::comparison::Comparison;
+use crate::findings::{self, Evidence, SILENT_AFTER_S, examine, not_ready};
+use crate::fleet::Fleet;
+use crate::history::HistoryCounter;
+use crate::store_nodes::StoreNodes;
+
+/// A process that has never been ready counts as starting for this long, and then as not ready.
+const START_MAX: Duration = Duration::from_secs(120);
+
+/// A new process gets this long to find its scorers.
+const JOIN_GRACE: Duration = Duration::from_secs(5);
+
+/// What a process consists of.
+pub struct OverviewParts {
+    pub identity: Identity,
+    pub readiness: Readiness,
+    pub draining: CancellationToken,
+    pub counter: Arc<HistoryCounter>,
+    /// Set if `epp.scorers` names any.
+    pub member: Option<Arc<Member>>,
+
+    pub scorer: Option<Arc<Scorer>>,
+    /// Whether the scorers of `member` know the same cluster as `scorer`, and so can answer for it.
+    pub is_one_of_several_scorers: bool,
+    pub ingestor: Option<Monitor>,
+    pub pool: Option<PoolParts>,
+    pub store_nodes: Arc<StoreNodes>,
+    /// Set by `kvatlas demo --serve`.
+    pub comparison: Option<Arc<Comparison>>,
+}
+
+pub struct Overview {
+    pub(crate) parts: OverviewParts,
+    was_ready: AtomicBool,
+    others: OtherProcesses,
+    disagreements: Disagreements,
+}
+
+impl Overview {
+    pub fn new(parts: OverviewParts) -> Arc<Self> {
+        Arc::new(Self {
+            parts,
+            was_ready: AtomicBool::new(false),
+            others: OtherProcesses::default(),
+            disagreements: Disagreements::default(),
+        })
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.parts.readiness.report().ready
+    }
+
+    /// What this process says of itself at this moment.
+    pub(crate) async fn own_status(&self) -> Status {
+        let pools = self.parts.pool.as_ref().map(PoolParts::list);
+        self.own_status_with(pools.as_ref()).await
+    }
+
+    /// The same with pools that were listed earlier.
+    pub(crate) async fn own_status_with(&self, pools: Option<&ListedPools>) -> Status {
+        let readiness = self.parts.readiness.report();
+
+        let mut found = Vec::new();
+        if let Some(scorer) = &self.parts.scorer {
+            found.extend(findings::examine_scorer(&index_stats(scorer.scoring())));
+        } else if let Some(member) = &self.parts.member
+            && self.parts.counter.started_at.elapsed() > JOIN_GRACE
+        {
+            found.extend(findings::reaches_no_scorer(&member.links()));
+        }
+        found.extend(readiness.waiting.into_iter().map(not_ready));
+        found.extend(diagnosis::current());
+        if let Some(listed) = pools {
+            found.extend(findings::of_pools(&listed.pools));
+        }
+
+        let mut status = Status::of(ProcessStatus {
+            identity: self.parts.identity.clone(),
+            phase: self.phase(readiness.ready),
+            findings: found,
+        });
+        if let Some(pools) = pools {
+            pools.add_to(&mut status);
+        }
+        status.queue = self.parts.pool.as_ref().map(|pool| Arc::new(pool.queue()));
+        if let Some(ingestor) = &self.parts.ingestor {
+            status.set_ingestor(IngestReport::of(ingestor).await);
+        }
+        status
+    }
+
+    fn phase(&self, is_ready: bool) -> Phase {
+        let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
+        if self.parts.draining.is_cancelled() {
+            Phase::Stopping
+        } else if is_ready {
+            Phase::Ready
+        } else if was_ready || self.parts.counter.started_at.elapsed() > START_MAX {
+            Phase::NotReady
+        } else {
+            Phase::Starting
+        }
+    }
+
+    /// This process, and with a scorer all that have joined it.
+    pub(crate) async fn processes(&self, asking: Option<&AskingProcess>) -> Processes {
+        let mut processes = vec![ClusterProcess::present(self.own_status().await)];
+        let mut listed_ids = Vec::from_iter(self.parts.member.as_ref().map(|member| member.id()));
+
+        // A scorer that is not ready may have asked itself.
+        if let Some(asking) = asking
+            && !listed_ids.contains(&asking.id)
+            && let Some(status) = &asking.status
+        {
+            processes.push(ClusterProcess::present(status.clone()));
+            listed_ids.push(asking.id);
+        }
+        if let Some(scorer) = &self.parts.scorer {
+            processes.extend(self.others.except(scorer.hub(), &listed_ids));
+        }
+        Processes::new(processes)
+    }
+
+    /// The pools of all `processes`. The status of an `asking` process counts for one answer, and leaves
+    /// nothing behind, because that process needs only the right to ask.
+    pub(crate) fn pools(
+        &self,
+        processes: &Processes,
+        asking: Option<&AskingProcess>,
+    ) -> Option<PoolListing> {
+        let mut pools = merge_pools(processes)?;
+        if asking.is_none() {
+            self.disagreements.note(&pools.endpoints);
+        }
+        self.disagreements.keep_lasting(&mut pools.endpoints);
+        Some(pools)
+    }
+
+    pub(crate) fn evidence(
+        &self,
+        processes: &Processes,
+        asking: Option<&AskingProcess>,
+    ) -> Result<Evidence, Failure> {
+        let index = self
+            .parts
+            .scorer
+            .as_ref()
+            .map(|scorer| index_listing(scorer.scoring()));
+        let reports = processes
+            .present()
+            .flat_map(|process| process.status.ingest_reports());
+        let ingestors: Vec<_> = reports.cloned().collect();
+
+        // Only an ingestor knows which of the silent engines are idle.
+        let silent_after_s = if ingestors.is_empty() {
+            u64::MAX
+        } else {
+            SILENT_AFTER_S
+        };
+
+        let index = index.transpose()?;
+        let is_index_empty = index
+            .as_ref()
+            .is_some_and(|(endpoints, _)| endpoints.is_empty());
+
+        let pool = self.pools(processes, asking);
+        let endpoints = pool.as_ref().map_or(&[][..], |pool| &pool.endpoints);
+        let backlog = Backlog::of(processes, endpoints);
+
+        Ok(Evidence {
+            index,
+            ingestors,
+            of_processes: findings::of_processes(processes, is_index_empty),
+            pool,
+            backlog,
+            silent_after_s,
+        })
+    }
+
+    /// At the end of each fine step, notes the fleet for the history and counts the findings for their
+    /// gauge. A scrape therefore examines nothing. Never returns.
+    pub(crate) async fn record_history(self: Arc<Self>) {
+        let started_at = self.parts.counter.started_at;
+        let step = Duration::from_secs(SAMPLE_S);
+        let mut tick = interval_at(started_at + step, step);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
+        let mut counters = HashMap::new();
+        loop {
+            tick.tick().await;
+            let last_second = started_at.elapsed().as_secs() - 1;
+            self.parts.counter.history.lock().forget_idle(last_second);
+
+            if let Some(pool) = &self.parts.pool {
+                counters = self.note_counters(last_second, pool, &counters);
+            }
+
+            let processes = self.processes(None).await;
+            if let Ok(evidence) = self.evidence(&processes, None) {
+                Fleet::of(&evidence).note(last_second, &self.parts.counter.history);
+                diagnosis::count_in_all(examine(&evidence).len());
+            }
+        }
+    }
+
+    /// Notes what each engine has served since the `previous` counters, and returns the current ones.
+    fn note_counters(
+        &self,
+        second: u64,
+        pool: &PoolParts,
+        previous: &HashMap<EngineId, Served>,
+    ) -> HashMap<EngineId, Served> {
+        let prefill_rate = pool.prefill_rate.max(1).into();
+        let mut current = HashMap::new();
+
+        for engine in pool.admin.engines.current().all() {
+            let Some(served) = engine.last_load().and_then(|load| load.served) else {
+                continue;
+            };
+            current.insert(engine.id, served);
+
+            let Some(gained) = previous
+                .get(&engine.id)
+                .and_then(|before| served.since(before))
+            else {
+                continue;
+            };
+            let gained = EngineCounters {
+                requests: gained.requests,
+                first_token_seconds: gained.first_token_seconds,
+                prompt_tokens: gained.prompt_tokens,
+                cached_tokens: gained.cached_tokens,
+            };
+
+            let models = engine.models();
+            let base_model = models.as_ref().and_then(|list| list.base_models().next());
+            let model_name = base_model.map_or("", |model| &model.id);
+            let address = engine.id.address.to_string();
+            let mut history = self.parts.counter.history.lock();
+            history.add_served(second, &address, model_name, gained, prefill_rate);
+        }
+        current
+    }
+}

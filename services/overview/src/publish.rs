@@ -1,0 +1,51 @@
+//! Sends this process's status to the scorers.
+
+use std::sync::Arc;
+
+use common_live::Member;
+use common_server::drain::Roles;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::cluster::{Pacer, PoolParts, STATUS_INTERVAL, publish_engines};
+use crate::overview::Overview;
+
+/// Keeps the scorers informed of this process and its engines until `tasks` stop, and then leaves the
+/// live view. Does nothing in a process that is no member of it.
+pub fn publish_status(overview: Arc<Overview>, tasks: &mut Roles) {
+    let Some(member) = overview.parts.member.clone() else {
+        return;
+    };
+
+    if let Some(pool) = &overview.parts.pool {
+        let stop = tasks.stop();
+        let publishing = publish_engines(pool.admin.engines.descriptions(), Arc::clone(&member));
+        tasks.spawn("descriptions of engines", async move {
+            stop.run_until_cancelled(publishing).await;
+        });
+    }
+
+    let stop = tasks.stop();
+    tasks.spawn("status", async move {
+        let publishing = Box::pin(publish(&overview, &member));
+        stop.run_until_cancelled(publishing).await;
+        member.leave().await;
+    });
+}
+
+/// Never returns.
+async fn publish(overview: &Overview, member: &Member) {
+    let mut tick = interval(STATUS_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut pacer = Pacer::default();
+    let mut pools = None;
+    for second in 0.. {
+        tick.tick().await;
+        if pacer.are_pools_due(second) {
+            pools = overview.parts.pool.as_ref().map(PoolParts::list);
+        }
+
+        let status = overview.own_status_with(pools.as_ref()).await;
+        member.set_status(pacer.next(status, second));
+    }
+}

@@ -1,0 +1,279 @@
+//! The asking side of the relay.
+
+use std::error::Error as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use common_live::{LinkState, Member, ScorerChannel};
+use common_server::audit::Caller;
+use common_server::diagnosis::with_causes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use proto_api::v1::operators_client::OperatorsClient;
+use proto_api::v1::{RelayRequest, RelayResponse};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::{ANSWER_BYTES_MAX, STATUS_ROUTES};
+use crate::cluster::AskingProcess;
+use crate::overview::Overview;
+
+/// The next scorer is asked too if none has answered for this long.
+const HEDGE_AFTER: Duration = Duration::from_secs(1);
+
+/// Page and commands wait 10 s, and should get this process's own part by then.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Why a process cannot answer for the cluster. It is an extension of the request.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum NoScorer {
+    #[error("this process has no scorer (name one with --scorer or epp.scorers)")]
+    NotConfigured,
+    #[error("no name in epp.scorers has an address")]
+    NoAddress,
+    #[error("the scorers are of an older release, and answer only at their own ports")]
+    Older,
+    #[error("no scorer has answered within {ANSWER_TIMEOUT:?}")]
+    Late,
+    #[error("no scorer answers ({0})")]
+    Failed(String),
+    #[error("the scorer rejects the query ({0})")]
+    Refused(String),
+}
+
+impl NoScorer {
+    fn of(scorer: SocketAddr, status: &Status) -> Self {
+        // Only the transport's own failures have a source.
+        let seen = status
+            .source()
+            .map_or_else(|| status.message().to_owned(), with_causes);
+        let reason = format!("{scorer}: {seen}");
+
+        match status.code() {
+            Code::Unimplemented => Self::Older,
+            Code::PermissionDenied | Code::Unauthenticated => Self::Refused(reason),
+            _ => Self::Failed(reason),
+        }
+    }
+
+    /// The answer of a route for which this process has no part of its own.
+    pub(crate) fn refusal(&self) -> (StatusCode, String) {
+        let status = match self {
+            Self::NotConfigured => StatusCode::NOT_FOUND,
+            Self::Refused(_) => StatusCode::FORBIDDEN,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        (status, self.to_string())
+    }
+}
+
+/// Answers with a scorer's answer. If there is none, the route's own handler runs, and finds [`NoScorer`].
+pub(crate) async fn ask_scorer(
+    State(overview): State<Arc<Overview>>,
+    caller: Caller,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    // The layer also sees the methods that the route refuses.
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return next.run(request).await;
+    }
+
+    let uri = request.uri().clone();
+    match relay(&overview, &caller, &uri).await {
+        Ok(answer) => into_response(answer),
+        Err(reason) => {
+            request.extensions_mut().insert(reason);
+            next.run(request).await
+        }
+    }
+}
+
+/// Kubernetes lists only ready scorers, so no process reports to the others. A question that was passed on
+/// is never passed on again, or two such scorers would ask each other for ever.
+pub(crate) async fn ask_scorer_while_not_ready(
+    State(overview): State<Arc<Overview>>,
+    caller: Caller,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_relayed = request.extensions().get::<AskingProcess>().is_some();
+    if is_relayed || overview.is_ready() {
+        return next.run(request).await;
+    }
+    ask_scorer(State(overview), caller, request, next).await
+}
+
+async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayResponse, NoScorer> {
+    let member = overview
+        .parts
+        .member
+        .as_ref()
+        .ok_or(NoScorer::NotConfigured)?;
+
+    // A process without a picker has no pool of its own, and lists those of the cluster.
+    let path = match uri.path() {
+        "/v1/pool" => "/v1/pools",
+        path => path,
+    };
+    let mut question = RelayRequest {
+        target: format!("{path}?{}", uri.query().unwrap_or_default()),
+        is_identified: caller.right().is_some(),
+        is_local: caller.is_local(),
+        process: member.id(),
+        ..RelayRequest::default()
+    };
+    if needs_status(path, &member.links()) {
+        question.status.extend(overview.own_status().await.encode());
+    }
+
+    let asking = ask_in_turn(member, &question);
+    timeout(ANSWER_TIMEOUT, asking)
+        .await
+        .or(Err(NoScorer::Late))?
+}
+
+/// A command should see a change that was just made. The page polls the overview all the time, and the
+/// published status is new enough for it.
+fn needs_status(path: &str, links: &[(String, LinkState)]) -> bool {
+    if path == "/v1/overview" {
+        return !links.iter().any(|(_, state)| *state == LinkState::Joined);
+    }
+    STATUS_ROUTES.contains(&path)
+}
+
+/// The order in which scorers are asked. It is the same at all processes, which so get the same answer.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Preference {
+    /// The oldest scorer has the longest history.
+    Joined {
+        started_at_ms: u64,
+    },
+    NotJoined,
+    /// The scorer may be hung, and would delay every answer.
+    Failed,
+}
+
+impl Preference {
+    fn of(state: Option<&LinkState>, started_at_ms: Option<u64>) -> Self {
+        match (state, started_at_ms) {
+            (_, Some(started_at_ms)) => Self::Joined { started_at_ms },
+            (Some(LinkState::Failed(_)), None) => Self::Failed,
+            _ => Self::NotJoined,
+        }
+    }
+}
+
+async fn ask_in_turn(member: &Member, question: &RelayRequest) -> Result<RelayResponse, NoScorer> {
+    let mut scorers = member
+        .addresses()
+        .map(|known| known.channels())
+        .unwrap_or_default();
+
+    let links = member.links();
+    let state_of = |scorer: &ScorerChannel| {
+        let name = scorer.address.to_string();
+        let link = links.iter().find(|(linked, _)| *linked == name);
+        link.map(|(_, state)| state)
+    };
+    scorers.retain(|scorer| state_of(scorer) != Some(&LinkState::Older));
+    scorers.sort_by_cached_key(|scorer| {
+        let started_at_ms = member.scorer_started_at_ms(&scorer.address.to_string());
+        Preference::of(state_of(scorer), started_at_ms)
+    });
+
+    let mut reason = if links.iter().any(|(_, state)| *state == LinkState::Older) {
+        NoScorer::Older
+    } else {
+        NoScorer::NoAddress
+    };
+    let mut untried = scorers.into_iter();
+    let mut calls = FuturesUnordered::new();
+
+    loop {
+        calls.extend(untried.next().map(|scorer| ask(scorer, question.clone())));
+        match timeout(HEDGE_AFTER, calls.next()).await {
+            Ok(Some(Ok(answer))) => return Ok(answer),
+            Ok(Some(Err(failure))) => {
+                // A refusal tells the caller more than the failure of another scorer.
+                if !matches!(reason, NoScorer::Refused(_)) {
+                    reason = failure;
+                }
+            }
+            Ok(None) => return Err(reason),
+            Err(_) => {}
+        }
+    }
+}
+
+async fn ask(
+    scorer: Arc<ScorerChannel>,
+    question: RelayRequest,
+) -> Result<RelayResponse, NoScorer> {
+    let mut client =
+        OperatorsClient::new(scorer.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+
+    match client.relay(scorer.request(question)).await {
+        Ok(answer) => Ok(answer.into_inner()),
+        Err(status) => Err(NoScorer::of(scorer.address, &status)),
+    }
+}
+
+fn into_response(answer: RelayResponse) -> Response {
+    let status = u16::try_from(answer.status)
+        .ok()
+        .and_then(|status| StatusCode::from_u16(status).ok())
+        .unwrap_or(StatusCode::BAD_GATEWAY);
+
+    // The port also serves the page, so a scorer's answer must never be taken for markup.
+    let content_type = if answer.is_json {
+        "application/json"
+    } else {
+        "text/plain; charset=utf-8"
+    };
+    (status, [(CONTENT_TYPE, content_type)], answer.body).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_forbidden_with_its_reason_and_a_failure_is_unavailable() {
+        let scorer = SocketAddr::from(([127, 0, 0, 1], 1));
+        let answer = |code| NoScorer::of(scorer, &Status::new(code, "why")).refusal();
+
+        let text = "the scorer rejects the query (127.0.0.1:1: why)";
+        for code in [Code::PermissionDenied, Code::Unauthenticated] {
+            assert_eq!(answer(code), (StatusCode::FORBIDDEN, text.to_owned()));
+        }
+        assert_eq!(answer(Code::Unavailable).0, StatusCode::SERVICE_UNAVAILABLE);
+    }
+
+    #[test]
+    fn the_oldest_joined_scorer_is_asked_first_and_a_failed_one_last() {
+        let in_order = [
+            Preference::of(Some(&LinkState::Joined), Some(1)),
+            Preference::of(Some(&LinkState::Joined), Some(2)),
+            Preference::of(Some(&LinkState::Joining), None),
+            Preference::of(Some(&LinkState::Failed(String::new())), None),
+        ];
+        assert!(in_order.is_sorted_by(|one, next| one < next));
+    }
+
+    #[test]
+    fn the_overview_needs_the_status_only_while_no_scorer_has_it() {
+        let needs = |path, state| needs_status(path, &[(String::new(), state)]);
+
+        assert!(!needs("/v1/overview", LinkState::Joined));
+        assert!(needs("/v1/overview", LinkState::Joining));
+        assert!(needs("/v1/pools", LinkState::Joined));
+        assert!(!needs("/v1/decisions", LinkState::Joining));
+    }
+}

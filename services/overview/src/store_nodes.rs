@@ -1,0 +1,66 @@
+//! The states of the nodes of the Raft stores that a process follows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use indexer_store_raft::{ClusterStatus, MemberFindings, StatusClient, member_state};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::fleet::Component;
+
+/// How often a store's members are checked while the operators' page is open.
+const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct StoreNodes {
+    /// The key is a store's configured addresses.
+    by_store: Mutex<BTreeMap<Vec<String>, Vec<Component>>>,
+    /// Notified when somebody looks at the page, so that stores are checked more often.
+    pub(crate) looked_at: Notify,
+}
+
+impl StoreNodes {
+    /// Starts a task that checks the store at `addresses` for as long as the process runs.
+    pub fn watch(self: Arc<Self>, addresses: Vec<String>, client: StatusClient) {
+        tokio::spawn(async move {
+            let mut findings = MemberFindings::default();
+            loop {
+                sleep(WATCHED_INTERVAL).await;
+                let rest_of_interval = MemberFindings::CHECK_INTERVAL - WATCHED_INTERVAL;
+                timeout(rest_of_interval, self.looked_at.notified())
+                    .await
+                    .ok();
+
+                // Without an answer the findings stay. The replica reports an unreachable store.
+                let status = client.best_status().await;
+                if let Some(status) = &status {
+                    findings.update(status);
+                }
+                self.note(&addresses, status.as_ref());
+            }
+        });
+    }
+
+    pub(crate) fn list(&self) -> Vec<Vec<Component>> {
+        self.by_store.lock().values().cloned().collect()
+    }
+
+    /// Notes the nodes of the Raft store at `addresses`. Without a status, none of them has answered.
+    fn note(&self, addresses: &[String], status: Option<&ClusterStatus>) {
+        let nodes = match status {
+            Some(status) => status
+                .nodes
+                .iter()
+                .map(|member| Component::new(&member.address, &member_state(status, member)))
+                .collect(),
+            None => addresses
+                .iter()
+                .map(|address| Component::new(address, "silent"))
+                .collect(),
+        };
+        self.by_store.lock().insert(addresses.to_vec(), nodes);
+    }
+}
