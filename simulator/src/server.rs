@@ -24,6 +24,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -119,46 +120,48 @@ pub struct EngineSim {
 }
 
 impl EngineSim {
-    pub async fn start(mut config: SimConfig) -> Result<Self> {
-        let connects = matches!(config.events, Some(EventsEndpoint::Connect(_)));
-        ensure!(config.ranks > 0, "ranks is 0; give at least 1");
-        ensure!(
-            config.ranks == 1 || !connects,
-            "the events of several ranks need an endpoint that binds"
-        );
-        let listener = TcpListener::bind(config.listen).await;
-        let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
-        config.listen = listener.local_addr()?;
-        let mut bootstrap = None;
-        if let Some(Apart::SglangPrefill { bootstrap_port }) = &mut config.apart {
-            let bound = TcpListener::bind((config.listen.ip(), *bootstrap_port)).await;
-            let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
-            *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();
-        }
-        let (mut ranks, mut cores) = (Vec::new(), Vec::new());
-        for number in 0..config.ranks {
-            let engine = Engine::new(&config.engine)?;
-            let publisher = match publisher_config(&config, number)? {
-                Some(config) => Some(Publisher::open(config).await?),
-                None => None,
-            };
-            let (commands, queue) = mpsc::channel(COMMANDS);
-            let (p2p, peers) = tiers::open(&config, number).await?.unzip();
-            ranks.push(Rank::new(commands, publisher.as_ref(), p2p));
-            cores.push((queue, engine, publisher, peers));
-        }
-        let shared = Arc::new(Shared::new(config, ranks));
-        let mut tasks = JoinSet::new();
-        for listener in bootstrap.into_iter().chain([listener]) {
-            tasks.spawn(routes::serve(listener, Arc::clone(&shared)));
-        }
-        for (rank, (queue, engine, publisher, peers)) in cores.into_iter().enumerate() {
-            if let Some(peers) = peers {
-                tasks.spawn(tiers::serve(peers, Arc::clone(&shared), rank));
+    pub fn start(mut config: SimConfig) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let connects = matches!(config.events, Some(EventsEndpoint::Connect(_)));
+            ensure!(config.ranks > 0, "ranks is 0; give at least 1");
+            ensure!(
+                config.ranks == 1 || !connects,
+                "the events of several ranks need an endpoint that binds"
+            );
+            let listener = TcpListener::bind(config.listen).await;
+            let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
+            config.listen = listener.local_addr()?;
+            let mut bootstrap = None;
+            if let Some(Apart::SglangPrefill { bootstrap_port }) = &mut config.apart {
+                let bound = TcpListener::bind((config.listen.ip(), *bootstrap_port)).await;
+                let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
+                *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();
             }
-            tasks.spawn(Driver::new(Arc::clone(&shared), rank, queue, engine, publisher).run());
-        }
-        Ok(Self { shared, tasks })
+            let (mut ranks, mut cores) = (Vec::new(), Vec::new());
+            for number in 0..config.ranks {
+                let engine = Engine::new(&config.engine)?;
+                let publisher = match publisher_config(&config, number)? {
+                    Some(config) => Some(Publisher::open(config).await?),
+                    None => None,
+                };
+                let (commands, queue) = mpsc::channel(COMMANDS);
+                let (p2p, peers) = tiers::open(&config, number).await?.unzip();
+                ranks.push(Rank::new(commands, publisher.as_ref(), p2p));
+                cores.push((queue, engine, publisher, peers));
+            }
+            let shared = Arc::new(Shared::new(config, ranks));
+            let mut tasks = JoinSet::new();
+            for listener in bootstrap.into_iter().chain([listener]) {
+                tasks.spawn(routes::serve(listener, Arc::clone(&shared)));
+            }
+            for (rank, (queue, engine, publisher, peers)) in cores.into_iter().enumerate() {
+                if let Some(peers) = peers {
+                    tasks.spawn(tiers::serve(peers, Arc::clone(&shared), rank));
+                }
+                tasks.spawn(Driver::new(Arc::clone(&shared), rank, queue, engine, publisher).run());
+            }
+            Ok(Self { shared, tasks })
+        })
     }
 
     pub fn address(&self) -> SocketAddr {

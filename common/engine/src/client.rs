@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::access::TokenFile;
+use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -160,50 +161,55 @@ impl EngineClient {
 
     /// For a request that changes something: it has a connection of its own, and is not repeated. It
     /// gets this client's key unless it has one.
-    pub async fn send_once(
+    pub fn send_once(
         &self,
         request: Request<Bytes>,
         after: Duration,
-    ) -> Result<Answer, CallError> {
-        let (mut head, body) = request.into_parts();
-        let url = &self.location.url;
-        let path = format!("{}{}", url.path_prefix, head.uri);
-        head.uri = path.parse().map_err(|_| CallError::Address)?;
+    ) -> BoxFuture<'_, Result<Answer, CallError>> {
+        Box::pin(async move {
+            let (mut head, body) = request.into_parts();
+            let url = &self.location.url;
+            let path = format!("{}{}", url.path_prefix, head.uri);
+            head.uri = path.parse().map_err(|_| CallError::Address)?;
 
-        let host = HeaderValue::from_str(url.authority.as_str()).map_err(|_| CallError::Address)?;
-        head.headers.insert(HOST, host);
-        if let Some(key) = self.key.header() {
-            head.headers.entry(AUTHORIZATION).or_insert(key);
-        }
+            let host =
+                HeaderValue::from_str(url.authority.as_str()).map_err(|_| CallError::Address)?;
+            head.headers.insert(HOST, host);
+            if let Some(key) = self.key.header() {
+                head.headers.entry(AUTHORIZATION).or_insert(key);
+            }
 
-        let call = async {
-            let mut connection = match timeout(CONNECT_TIMEOUT, self.connect()).await {
-                Ok(connected) => connected?,
-                Err(elapsed) => return Err(CallError::Connect(elapsed.into())),
+            let call = async {
+                let mut connection = match timeout(CONNECT_TIMEOUT, self.connect()).await {
+                    Ok(connected) => connected?,
+                    Err(elapsed) => return Err(CallError::Connect(elapsed.into())),
+                };
+                let request = Request::from_parts(head, Full::new(body));
+                answer_to(request, &mut connection, GET_BYTES_MAX).await
             };
-            let request = Request::from_parts(head, Full::new(body));
-            answer_to(request, &mut connection, GET_BYTES_MAX).await
-        };
-        let answered = timeout(after, call).await;
-        answered.unwrap_or(Err(CallError::TimedOut { after }))
+            let answered = timeout(after, call).await;
+            answered.unwrap_or(Err(CallError::TimedOut { after }))
+        })
     }
 
-    async fn call(
-        &self,
-        path: &str,
+    fn call<'a>(
+        &'a self,
+        path: &'a str,
         json: Option<Bytes>,
         after: Duration,
-    ) -> Result<Answer, CallError> {
-        self.idle.close_expired();
-        let call = send_or_reconnect(
-            self.idle.take(|connection| !connection.is_closed()),
-            |connection| self.exchange(connection, path, json.as_ref()),
-            |error| matches!(error, CallError::Head(_)),
-            |_| self.connect(),
-        );
+    ) -> BoxFuture<'a, Result<Answer, CallError>> {
+        Box::pin(async move {
+            self.idle.close_expired();
+            let call = send_or_reconnect(
+                self.idle.take(|connection| !connection.is_closed()),
+                |connection| self.exchange(connection, path, json.as_ref()),
+                |error| matches!(error, CallError::Head(_)),
+                |_| self.connect(),
+            );
 
-        let answered = timeout(after, call).await;
-        answered.unwrap_or(Err(CallError::TimedOut { after }))
+            let answered = timeout(after, call).await;
+            answered.unwrap_or(Err(CallError::TimedOut { after }))
+        })
     }
 
     /// Sends a `GET`, or with `json` a `POST`, and keeps the connection after a whole answer.

@@ -141,23 +141,25 @@ struct AccessState {
 
 impl AllowedClients {
     /// Allows only the clients listed in `file`. The file is reloaded periodically.
-    pub async fn load(
+    pub fn load(
         file: &Path,
         needed: NeededRight,
         account_of_token: AccountOfToken,
-    ) -> Result<Self, ClientFileError> {
-        let clients = Clients::read(file).await?;
-        let state = Arc::new(AccessState {
-            file: file.to_owned(),
-            clients: RwLock::new(Arc::new(clients)),
-            needed,
-            reviews: Reviews::new(account_of_token),
-        });
-        tokio::spawn(reload_clients(Arc::downgrade(&state)));
+    ) -> BoxFuture<'_, Result<Self, ClientFileError>> {
+        Box::pin(async move {
+            let clients = Clients::read(file).await?;
+            let state = Arc::new(AccessState {
+                file: file.to_owned(),
+                clients: RwLock::new(Arc::new(clients)),
+                needed,
+                reviews: Reviews::new(account_of_token),
+            });
+            tokio::spawn(reload_clients(Arc::downgrade(&state)));
 
-        Ok(Self {
-            list: Some(state),
-            ..Self::default()
+            Ok(Self {
+                list: Some(state),
+                ..Self::default()
+            })
         })
     }
 

@@ -10,6 +10,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -92,8 +93,16 @@ impl Roles {
         name: impl Into<String>,
         role: impl Future<Output: RoleEnd> + Send + 'static,
     ) {
-        let task = self.tasks.spawn(async move { role.await.into_result() });
-        self.names.insert(task.id(), name.into());
+        self.spawn_boxed(
+            name.into(),
+            Box::pin(async move { role.await.into_result() }),
+        );
+    }
+
+    /// Not generic, so that tokio's code for a task is compiled once for all roles.
+    fn spawn_boxed(&mut self, name: String, role: BoxFuture<'static, Result<(), RoleError>>) {
+        let task = self.tasks.spawn(role);
+        self.names.insert(task.id(), name);
     }
 
     /// Waits until all roles have ended. A role that fails or ends early cancels the token. After
@@ -101,36 +110,38 @@ impl Roles {
     ///
     /// # Errors
     /// The first failure, or else the roles that did not end in time.
-    pub async fn serve(mut self, grace: Duration) -> Result<(), ServeError> {
-        let stop = self.stop.clone();
-        let first_end = stop
-            .run_until_cancelled(self.tasks.join_next_with_id())
-            .await;
-        let mut first_failure = match first_end {
-            // A role may react to the cancellation before this task sees it.
-            Some(Some(ended)) => self.failure(ended, !stop.is_cancelled()),
-            // The token was cancelled, or there never was a role.
-            None | Some(None) => None,
-        };
+    pub fn serve(mut self, grace: Duration) -> BoxFuture<'static, Result<(), ServeError>> {
+        Box::pin(async move {
+            let stop = self.stop.clone();
+            let first_end = stop
+                .run_until_cancelled(self.tasks.join_next_with_id())
+                .await;
+            let mut first_failure = match first_end {
+                // A role may react to the cancellation before this task sees it.
+                Some(Some(ended)) => self.failure(ended, !stop.is_cancelled()),
+                // The token was cancelled, or there never was a role.
+                None | Some(None) => None,
+            };
 
-        stop.cancel();
-        let join_remaining = async {
-            while let Some(ended) = self.tasks.join_next_with_id().await {
-                let failure = self.failure(ended, false);
-                if first_failure.is_none() {
-                    first_failure = failure;
+            stop.cancel();
+            let join_remaining = async {
+                while let Some(ended) = self.tasks.join_next_with_id().await {
+                    let failure = self.failure(ended, false);
+                    if first_failure.is_none() {
+                        first_failure = failure;
+                    }
                 }
+            };
+            let is_drained = tokio::time::timeout(grace, join_remaining).await.is_ok();
+            if is_drained {
+                return first_failure.map_or(Ok(()), Err);
             }
-        };
-        let is_drained = tokio::time::timeout(grace, join_remaining).await.is_ok();
-        if is_drained {
-            return first_failure.map_or(Ok(()), Err);
-        }
 
-        let roles: Vec<String> = self.names.into_values().collect();
-        tracing::error!(?roles, ?grace, "cut off after the grace period");
-        self.tasks.shutdown().await;
-        Err(first_failure.unwrap_or(ServeError::Overdue { roles, grace }))
+            let roles: Vec<String> = self.names.into_values().collect();
+            tracing::error!(?roles, ?grace, "cut off after the grace period");
+            self.tasks.shutdown().await;
+            Err(first_failure.unwrap_or(ServeError::Overdue { roles, grace }))
+        })
     }
 
     /// Logs the end of a role, and returns the failure that it means. `is_early` says that nobody

@@ -1,4 +1,4 @@
-//! Serves a tower service over HTTP/1.1, with timeouts and size limits against slow clients.
+//! Serves a router over HTTP/1.1, with timeouts and size limits against slow clients.
 
 mod body;
 mod errors;
@@ -9,15 +9,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use futures::future::BoxFuture;
 use hyper::Request;
-use hyper::body::{Body, Incoming};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower::{Service, ServiceExt};
+use tower::ServiceExt;
 
 use crate::listener::{Connection, ConnectionPermit, Listener};
 pub use body::RequestBody;
@@ -59,51 +61,38 @@ impl Default for HttpSettings {
 
 /// Serves until the listener stops, then lets in-flight requests finish. The caller bounds that
 /// wait with a grace period ([`crate::drain`]).
-pub async fn serve<S, B>(
+pub fn serve(
     mut listener: Listener,
-    service: S,
+    router: Router,
     settings: HttpSettings,
-) -> Result<(), Infallible>
-where
-    S: Service<Request<RequestBody>, Response = hyper::Response<B>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Into<BoxError>,
-    B: Body + Send + Unpin + 'static,
-    B::Data: Send,
-    B::Error: Into<BoxError>,
-{
-    let connections = TaskTracker::new();
-    while let Some((connection, permit)) = listener.http().await {
-        let stop = listener.stop().clone();
-        connections.spawn(serve_connection(
-            connection,
-            permit,
-            service.clone(),
-            settings,
-            stop,
-        ));
-    }
+) -> BoxFuture<'static, Result<(), Infallible>> {
+    Box::pin(async move {
+        let connections = TaskTracker::new();
+        while let Some((connection, permit)) = listener.http().await {
+            let stop = listener.stop().clone();
+            connections.spawn(serve_connection(
+                connection,
+                permit,
+                router.clone(),
+                settings,
+                stop,
+            ));
+        }
 
-    drop(listener);
-    connections.close();
-    connections.wait().await;
-    Ok(())
+        drop(listener);
+        connections.close();
+        connections.wait().await;
+        Ok(())
+    })
 }
 
-async fn serve_connection<S, B>(
+async fn serve_connection(
     connection: Connection,
     permit: Arc<ConnectionPermit>,
-    service: S,
+    router: Router,
     settings: HttpSettings,
     stop: CancellationToken,
-) where
-    S: Service<Request<RequestBody>, Response = hyper::Response<B>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Into<BoxError>,
-    B: Body + Send + Unpin + 'static,
-    B::Data: Send,
-    B::Error: Into<BoxError>,
-{
+) {
     let request_permit = Arc::clone(&permit);
     let client = connection.client().clone();
     let served = service_fn(move |request: Request<Incoming>| {
@@ -111,10 +100,10 @@ async fn serve_connection<S, B>(
         let mut request =
             request.map(|body| RequestBody::new(body, Arc::clone(&exchange), &settings));
         request.extensions_mut().insert(client.clone());
-        let answering = service.clone().oneshot(request);
+        let answering = router.clone().oneshot(request);
         async move {
             let response = answering.await?;
-            Ok::<_, S::Error>(response.map(|body| ResponseBody::new(body, exchange)))
+            Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, exchange)))
         }
     });
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::body::Body;
+use futures::future::BoxFuture;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -52,19 +53,25 @@ impl ProcessClient {
 
     /// Asks the first of `addresses` that takes a connection. Any status but 200 is an error, and
     /// a refusal of this client has the kind `PermissionDenied`.
-    pub async fn get(&self, addresses: &[SocketAddr], path: &str) -> io::Result<Response<Body>> {
-        let tcp = TcpStream::connect(addresses).await?;
-        let Some((tls, name)) = &self.tls else {
-            return self.ask(tcp, path).await;
-        };
+    pub fn get<'a>(
+        &'a self,
+        addresses: &'a [SocketAddr],
+        path: &'a str,
+    ) -> BoxFuture<'a, io::Result<Response<Body>>> {
+        Box::pin(async move {
+            let tcp = TcpStream::connect(addresses).await?;
+            let Some((tls, name)) = &self.tls else {
+                return self.ask(tcp, path).await;
+            };
 
-        let mut config = tls.config().await.map_err(io::Error::other)?;
-        config.alpn_protocols.clear();
-        let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
-        let stream = TlsConnector::from(Arc::new(config))
-            .connect(name, tcp)
-            .await?;
-        self.ask(stream, path).await
+            let mut config = tls.config().await.map_err(io::Error::other)?;
+            config.alpn_protocols.clear();
+            let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
+            let stream = TlsConnector::from(Arc::new(config))
+                .connect(name, tcp)
+                .await?;
+            self.ask(stream, path).await
+        })
     }
 
     async fn ask<S>(&self, stream: S, path: &str) -> io::Result<Response<Body>>

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use common_server::config::Mistakes;
+use futures::future::BoxFuture;
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
 use proto_model::{EndpointError, IngestorId, Publisher};
@@ -142,78 +143,81 @@ pub struct Ingestor {
 impl Ingestor {
     /// Binds all sockets, then starts receiving. An unreachable engine is not an error: the
     /// ingestor keeps reconnecting.
-    pub async fn start(
+    pub fn start(
         config: IngestSettings,
         writer: Arc<dyn IndexWriter>,
         registry: &mut Registry,
-    ) -> Result<Self, StartError> {
-        let mut mistakes = Mistakes::new();
-        mistakes.below("ingest", |mistakes| config.validate(true, mistakes));
-        mistakes.into_result()?;
+    ) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(async move {
+            let mut mistakes = Mistakes::new();
+            mistakes.below("ingest", |mistakes| config.validate(true, mistakes));
+            mistakes.into_result()?;
 
-        let metrics = IngestMetrics::register(registry);
-        let findings = Findings::new(config.findings_per_kind(), metrics.findings.clone());
-        let stop = CancellationToken::new();
-        let tasks = TaskTracker::new();
+            let metrics = IngestMetrics::register(registry);
+            let findings = Findings::new(config.findings_per_kind(), metrics.findings.clone());
+            let stop = CancellationToken::new();
+            let tasks = TaskTracker::new();
 
-        // The connections' tasks fill the queue.
-        let (queue, inbound) = QueueSender::new(&config, &metrics);
-        let payloads = payload_settings(&config);
-        let receive = Arc::new(ReceiveContext {
-            queue,
-            metrics: metrics.clone(),
-            findings: findings.clone(),
-            payloads: payloads.clone(),
-            limits: MessageLimits::new(config.message_bytes),
-            receiving: Budget::new(config.queue_budget()),
-            stop: stop.clone(),
-            connections: AtomicU64::new(0),
-            configured: watch::Sender::default(),
-        });
-        let bound = listen(&config, &receive, &tasks).await?;
-        dial(&config, &receive, &tasks)?;
+            // The connections' tasks fill the queue.
+            let (queue, inbound) = QueueSender::new(&config, &metrics);
+            let payloads = payload_settings(&config);
+            let receive = Arc::new(ReceiveContext {
+                queue,
+                metrics: metrics.clone(),
+                findings: findings.clone(),
+                payloads: payloads.clone(),
+                limits: MessageLimits::new(config.message_bytes),
+                receiving: Budget::new(config.queue_budget()),
+                stop: stop.clone(),
+                connections: AtomicU64::new(0),
+                configured: watch::Sender::default(),
+            });
+            let bound = listen(&config, &receive, &tasks).await?;
+            dial(&config, &receive, &tasks)?;
 
-        // The driver empties the queue into the store.
-        let (replayer, replayed) = Replayer::new(&config, payloads, tasks.clone(), stop.clone());
-        let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
-        let health = Arc::new(StoreHealth::default());
-        let context = translate_context(&config, &findings, &metrics);
-        let config = Arc::new(config);
-        let (division, divided) = watch::channel(Division::default());
-        let driver = Driver::new(
-            Arc::clone(&config),
-            writer,
-            metrics,
-            Arc::clone(&health),
-            stop.clone(),
-            Publishers::new(random_id(), Arc::clone(&config), context, replayer),
-            division,
-        );
-        let driver = tokio::spawn(driver.run(DriverInputs {
-            inbound,
-            replayed,
-            monitor,
-        }));
+            // The driver empties the queue into the store.
+            let (replayer, replayed) =
+                Replayer::new(&config, payloads, tasks.clone(), stop.clone());
+            let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
+            let health = Arc::new(StoreHealth::default());
+            let context = translate_context(&config, &findings, &metrics);
+            let config = Arc::new(config);
+            let (division, divided) = watch::channel(Division::default());
+            let driver = Driver::new(
+                Arc::clone(&config),
+                writer,
+                metrics,
+                Arc::clone(&health),
+                stop.clone(),
+                Publishers::new(random_id(), Arc::clone(&config), context, replayer),
+                division,
+            );
+            let driver = tokio::spawn(driver.run(DriverInputs {
+                inbound,
+                replayed,
+                monitor,
+            }));
 
-        // The pool's follower connects to the engines that `Monitor::follow` names.
-        let (following, followed) = watch::channel(Arc::default());
-        let (engines, pool) = watch::channel(Arc::default());
-        let monitor = Monitor {
-            findings,
-            requests,
-            engines,
-            followed,
-        };
-        let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
-        tasks.spawn(follower.run(pool, divided, following));
+            // The pool's follower connects to the engines that `Monitor::follow` names.
+            let (following, followed) = watch::channel(Arc::default());
+            let (engines, pool) = watch::channel(Arc::default());
+            let monitor = Monitor {
+                findings,
+                requests,
+                engines,
+                followed,
+            };
+            let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
+            tasks.spawn(follower.run(pool, divided, following));
 
-        Ok(Self {
-            bound,
-            monitor,
-            health,
-            stop,
-            driver,
-            tasks,
+            Ok(Self {
+                bound,
+                monitor,
+                health,
+                stop,
+                driver,
+                tasks,
+            })
         })
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::{AdminClient, AdminError, RaftSettings, RaftStore, RefusalReason};
@@ -15,35 +16,37 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// No second cluster arises among the members. A node that is in a cluster refuses, and a new node
 /// refuses while any member is unreachable or in a cluster.
-pub async fn bootstrap(node: Arc<RaftStore>, settings: RaftSettings) {
-    let members: Vec<(u64, String)> = settings.peers.into_iter().collect();
-    let lowest_id = members.iter().map(|(id, _)| *id).min();
-    if lowest_id != Some(settings.node_id) {
-        return;
-    }
-
-    // A store of one may have grown. Its members call within an election timeout, which ends a
-    // node that has lost its disk.
-    if members.len() == 1 {
-        sleep(settings.tuning.election_timeout_max + settings.tuning.heartbeat_interval).await;
-    }
-
-    let client = AdminClient::new(&settings.advertise, settings.tls);
-    let mut last_logged = None;
-    while node.status().last_log.is_none() {
-        let Err(error) = client.init(&members).await else {
-            tracing::info!(peers = ?members, "made a new store of these nodes");
-            continue;
-        };
-
-        let error = describe(&error);
-        if last_logged.as_ref() != Some(&error) {
-            tracing::info!(error, "no store is made yet");
-            last_logged = Some(error);
+pub fn bootstrap(node: Arc<RaftStore>, settings: RaftSettings) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let members: Vec<(u64, String)> = settings.peers.into_iter().collect();
+        let lowest_id = members.iter().map(|(id, _)| *id).min();
+        if lowest_id != Some(settings.node_id) {
+            return;
         }
-        // Even an existing store is asked again, because the other members may be emptied too.
-        sleep(RETRY_INTERVAL).await;
-    }
+
+        // A store of one may have grown. Its members call within an election timeout, which ends a
+        // node that has lost its disk.
+        if members.len() == 1 {
+            sleep(settings.tuning.election_timeout_max + settings.tuning.heartbeat_interval).await;
+        }
+
+        let client = AdminClient::new(&settings.advertise, settings.tls);
+        let mut last_logged = None;
+        while node.status().last_log.is_none() {
+            let Err(error) = client.init(&members).await else {
+                tracing::info!(peers = ?members, "made a new store of these nodes");
+                continue;
+            };
+
+            let error = describe(&error);
+            if last_logged.as_ref() != Some(&error) {
+                tracing::info!(error, "no store is made yet");
+                last_logged = Some(error);
+            }
+            // Even an existing store is asked again, because the other members may be emptied too.
+            sleep(RETRY_INTERVAL).await;
+        }
+    })
 }
 
 fn describe(error: &AdminError) -> String {

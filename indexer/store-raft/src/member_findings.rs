@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::{ClusterStatus, MemberStatus, RaftStore, Role};
 
 /// Periodically checks all members from one of them. Never returns.
-pub async fn check_members(node: Arc<RaftStore>) {
-    let mut findings = MemberFindings::default();
-    loop {
-        sleep(MemberFindings::CHECK_INTERVAL).await;
-        findings.update(&node.cluster_status().await);
-    }
+pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut findings = MemberFindings::default();
+        loop {
+            sleep(MemberFindings::CHECK_INTERVAL).await;
+            findings.update(&node.cluster_status().await);
+        }
+    })
 }
 
 /// This process's findings about the members of one store. They end when this is dropped.

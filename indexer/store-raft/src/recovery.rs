@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use futures::future::BoxFuture;
 use indexer_store::{History, HistorySettings, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
@@ -43,59 +44,64 @@ pub struct Recovered {
 ///
 /// # Errors
 /// If `from` cannot be read, has no index, or `settings.data` is not empty.
-pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, StartError> {
-    let not_empty = || StartError::NotEmpty {
-        path: settings.data.clone(),
-    };
-    if same_directory(from, &settings.data) {
-        return Err(not_empty());
-    }
-
-    let (origin, history) = match standalone(from, &settings.history).await? {
-        Some(history) => {
-            let origin = history
-                .configuration()
-                .map(|agreed| ClusterId(agreed.history.0));
-            (origin, history)
+pub fn recover<'a>(
+    from: &'a Path,
+    settings: &'a RaftSettings,
+) -> BoxFuture<'a, Result<Recovered, StartError>> {
+    Box::pin(async move {
+        let not_empty = || StartError::NotEmpty {
+            path: settings.data.clone(),
+        };
+        if same_directory(from, &settings.data) {
+            return Err(not_empty());
         }
-        None => Box::pin(stopped_node(from, settings)).await?,
-    };
 
-    let target = open(settings).await?.shared.disk.clone();
-    if target.writes() > 0 {
-        return Err(not_empty());
-    }
+        let (origin, history) = match standalone(from, &settings.history).await? {
+            Some(history) => {
+                let origin = history
+                    .configuration()
+                    .map(|agreed| ClusterId(agreed.history.0));
+                (origin, history)
+            }
+            None => Box::pin(stopped_node(from, settings)).await?,
+        };
 
-    let cluster = ClusterId(random_id());
-    let offers = [Some(settings.history.offer())];
-    if let Some(agreed) = negotiate(HistoryId(cluster.0), history.configuration(), &offers) {
-        history
-            .apply(&configuring(agreed, true))
-            .map_err(unreadable)?;
-    }
+        let target = open(settings).await?.shared.disk.clone();
+        if target.writes() > 0 {
+            return Err(not_empty());
+        }
 
-    let publishers = history.stats().state.publishers;
-    let (revision, state) = history.state();
-    let revision = History::fresh_revision().max(Revision(revision.0 + 1));
-    let snapshot_id = match origin {
-        Some(origin) => format!("{RECOVERED_FROM}{origin}"),
-        None => format!("{RECOVERED_FROM}{BACKUP}"),
-    };
-    let meta = first_snapshot(settings, &target, snapshot_id);
-    let snapshot = Box::new(SnapshotImage {
-        cluster: Some(cluster),
-        revision,
-        state,
-    });
-    let saved = target.save_snapshot(Snapshot { meta, snapshot }).await;
-    saved.map_err(|error| StartError::Target {
-        path: settings.data.clone(),
-        reason: error.to_string(),
-    })?;
+        let cluster = ClusterId(random_id());
+        let offers = [Some(settings.history.offer())];
+        if let Some(agreed) = negotiate(HistoryId(cluster.0), history.configuration(), &offers) {
+            history
+                .apply(&configuring(agreed, true))
+                .map_err(unreadable)?;
+        }
 
-    Ok(Recovered {
-        cluster: cluster.to_string(),
-        publishers,
+        let publishers = history.stats().state.publishers;
+        let (revision, state) = history.state();
+        let revision = History::fresh_revision().max(Revision(revision.0 + 1));
+        let snapshot_id = match origin {
+            Some(origin) => format!("{RECOVERED_FROM}{origin}"),
+            None => format!("{RECOVERED_FROM}{BACKUP}"),
+        };
+        let meta = first_snapshot(settings, &target, snapshot_id);
+        let snapshot = Box::new(SnapshotImage {
+            cluster: Some(cluster),
+            revision,
+            state,
+        });
+        let saved = target.save_snapshot(Snapshot { meta, snapshot }).await;
+        saved.map_err(|error| StartError::Target {
+            path: settings.data.clone(),
+            reason: error.to_string(),
+        })?;
+
+        Ok(Recovered {
+            cluster: cluster.to_string(),
+            publishers,
+        })
     })
 }
 
@@ -113,21 +119,23 @@ pub struct BackupSummary {
 ///
 /// # Errors
 /// If there is none, or it is damaged.
-pub async fn check_backup(
-    directory: &Path,
-    settings: &HistorySettings,
-) -> Result<BackupSummary, StartError> {
-    let history = standalone(directory, settings).await?;
-    let history = history.ok_or_else(|| no_index(directory, "backup"))?;
+pub fn check_backup<'a>(
+    directory: &'a Path,
+    settings: &'a HistorySettings,
+) -> BoxFuture<'a, Result<BackupSummary, StartError>> {
+    Box::pin(async move {
+        let history = standalone(directory, settings).await?;
+        let history = history.ok_or_else(|| no_index(directory, "backup"))?;
 
-    let stats = history.stats();
-    Ok(BackupSummary {
-        revision: stats.revision.0,
-        history: history
-            .configuration()
-            .map(|agreed| agreed.history.to_string()),
-        publishers: stats.state.publishers,
-        memberships: stats.state.memberships,
+        let stats = history.stats();
+        Ok(BackupSummary {
+            revision: stats.revision.0,
+            history: history
+                .configuration()
+                .map(|agreed| agreed.history.to_string()),
+            publishers: stats.state.publishers,
+            memberships: stats.state.memberships,
+        })
     })
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use common_server::tls::TlsClient;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -32,59 +33,63 @@ impl StatusClient {
 
     /// The status from a node that reaches the leader, or else from any node. A single node may be
     /// partitioned from the others.
-    pub async fn best_status(&self) -> Option<ClusterStatus> {
-        let requests = self.0.iter().enumerate().map(|(index, client)| async move {
-            if index > 0 {
-                sleep(HEDGE_AFTER).await;
-            }
-            client.status().await
-        });
-        let mut answers: FuturesUnordered<_> = requests.collect();
+    pub fn best_status(&self) -> BoxFuture<'_, Option<ClusterStatus>> {
+        Box::pin(async move {
+            let requests = self.0.iter().enumerate().map(|(index, client)| async move {
+                if index > 0 {
+                    sleep(HEDGE_AFTER).await;
+                }
+                client.status().await
+            });
+            let mut answers: FuturesUnordered<_> = requests.collect();
 
-        let started_at = Instant::now();
-        let mut deadline = started_at + ANSWER_TIMEOUT;
-        let mut outdated = None;
-        while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
-            let Ok(status) = answer else {
-                continue;
-            };
-            if is_current(&status) {
-                return Some(status);
+            let started_at = Instant::now();
+            let mut deadline = started_at + ANSWER_TIMEOUT;
+            let mut outdated = None;
+            while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
+                let Ok(status) = answer else {
+                    continue;
+                };
+                if is_current(&status) {
+                    return Some(status);
+                }
+                outdated = Some(status);
+                deadline = started_at + BETTER_ANSWER_TIMEOUT;
             }
-            outdated = Some(status);
-            deadline = started_at + BETTER_ANSWER_TIMEOUT;
-        }
-        outdated
+            outdated
+        })
     }
 }
 
 /// Periodically gives a client the store's members, so that the client outlives the nodes that it
 /// was configured with. Never returns.
-pub async fn learn_members(store: RemoteStore, settings: RemoteSettings) {
-    let tls = settings.tls.as_ref();
-    let mut cluster = None;
-    let mut members = Vec::new();
+pub fn learn_members(store: RemoteStore, settings: RemoteSettings) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let tls = settings.tls.as_ref();
+        let mut cluster = None;
+        let mut members = Vec::new();
 
-    loop {
-        let mut status = current_status(&settings.addresses, tls).await;
-        if status.is_none() {
-            // Another store may have taken over a learnt address.
-            let from_members = current_status(&members, tls).await;
-            status = from_members.filter(|status| status.cluster == cluster);
-        }
+        loop {
+            let mut status = current_status(&settings.addresses, tls).await;
+            if status.is_none() {
+                // Another store may have taken over a learnt address.
+                let from_members = current_status(&members, tls).await;
+                status = from_members.filter(|status| status.cluster == cluster);
+            }
 
-        if let Some(status) = status {
-            members = status
-                .nodes
-                .iter()
-                .filter(|member| !status.is_foreign(member))
-                .map(|member| member.address.clone())
-                .collect();
-            store.learn_members(members.clone());
-            cluster = status.cluster;
+            if let Some(status) = status {
+                members = status
+                    .nodes
+                    .iter()
+                    .filter(|member| !status.is_foreign(member))
+                    .map(|member| member.address.clone())
+                    .collect();
+                store.learn_members(members.clone());
+                cluster = status.cluster;
+            }
+            sleep(LEARN_INTERVAL).await;
         }
-        sleep(LEARN_INTERVAL).await;
-    }
+    })
 }
 
 async fn current_status(addresses: &[String], tls: Option<&TlsClient>) -> Option<ClusterStatus> {

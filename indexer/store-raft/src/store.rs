@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use indexer_state::State;
 use indexer_store::{
     AppendError, Appended, Backup, History, HistoryStats, IndexWatch, IndexWriter, Position,
@@ -76,8 +77,8 @@ impl RaftStore {
     }
 
     /// All nodes, as this one knows them, each with its own report.
-    pub async fn cluster_status(&self) -> ClusterStatus {
-        self.node.cluster_status().await.into()
+    pub fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(async move { self.node.cluster_status().await.into() })
     }
 
     /// Why readers should use another node; `None` if they are served here.
@@ -103,18 +104,20 @@ impl RaftStore {
 
     /// Refuses new appends, finishes those in flight, and transfers the leadership, all
     /// within `limit`. Watches and votes continue.
-    pub async fn drain(&self, limit: Duration) {
-        Box::pin(self.node.transfer.drain(limit)).await;
+    pub fn drain(&self, limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.node.transfer.drain(limit))
     }
 
     /// Ends the node and its watches, and closes the directory.
-    pub async fn shutdown(&self) {
-        let health = &self.node.cluster.health;
-        health.end("the store was shut down", false);
-        self.tasks.lock().abort_all();
-        // Fails only if openraft's task panicked, which was logged.
-        let _ = Box::pin(self.node.cluster.raft.shutdown()).await;
-        self.node.machine.history.close("the store was shut down");
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let health = &self.node.cluster.health;
+            health.end("the store was shut down", false);
+            self.tasks.lock().abort_all();
+            // Fails only if openraft's task panicked, which was logged.
+            let _ = Box::pin(self.node.cluster.raft.shutdown()).await;
+            self.node.machine.history.close("the store was shut down");
+        })
     }
 
     pub fn register(&self, registry: &mut Registry) {
@@ -215,8 +218,8 @@ impl RaftStore {
     ///
     /// # Errors
     /// If the directory cannot be used.
-    pub async fn start(settings: RaftSettings) -> Result<Arc<Self>, StartError> {
-        Box::pin(start(settings)).await
+    pub fn start(settings: RaftSettings) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
+        Box::pin(start(settings))
     }
 }
 

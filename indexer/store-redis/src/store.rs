@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use indexer_store::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream, batch_weight,
     needs_store_time, stamped,
@@ -50,59 +51,62 @@ impl RedisStore {
     ///
     /// # Errors
     /// If the server is unsuitable or unreachable.
-    pub async fn connect(settings: RedisSettings) -> Result<Arc<Self>, ConnectError> {
-        check_tls(&settings).await?;
-        let settings = Arc::new(settings);
-        let keys = Keys::new(&settings.prefix);
+    pub fn connect(settings: RedisSettings) -> BoxFuture<'static, Result<Arc<Self>, ConnectError>> {
+        Box::pin(async move {
+            check_tls(&settings).await?;
+            let settings = Arc::new(settings);
+            let keys = Keys::new(&settings.prefix);
 
-        let master = Master::follow(&settings);
-        let new_link = || Link::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
-        let link = new_link();
-        let clock = new_link();
+            let master = Master::follow(&settings);
+            let new_link = || Link::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
+            let link = new_link();
+            let clock = new_link();
 
-        check_commands(&link, &keys).await?;
-        let opened = open(&link, &keys, Revision(0)).await?;
-        if !link.server().await?.append_only_file {
-            tracing::warn!(
-                "Redis has no append-only file: after a restart it is as old as its last snapshot, and the engines' latest events are asked for again or said to be lost; set appendonly yes"
+            check_commands(&link, &keys).await?;
+            let opened = open(&link, &keys, Revision(0)).await?;
+            if !link.server().await?.append_only_file {
+                tracing::warn!(
+                    "Redis has no append-only file: after a restart it is as old as its last snapshot, and the engines' latest events are asked for again or said to be lost; set appendonly yes"
+                );
+            }
+
+            let closed = CancellationToken::new();
+            let began_history = opened.began == EpochStart::History;
+            let mut negotiator =
+                Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
+            negotiator.negotiate().await;
+            tokio::spawn(negotiator.run(closed.clone()));
+
+            let metrics = RedisMetrics::default();
+            metrics.opened(&opened);
+            metrics.stream(opened.total, opened.checkpoint.total);
+
+            let follower = StreamFollower::new(
+                Arc::clone(&settings),
+                master,
+                metrics.clone(),
+                closed.clone(),
             );
-        }
+            let committer = Committer::start(
+                Arc::clone(&settings),
+                opened,
+                link,
+                follower.clone(),
+                metrics.clone(),
+                closed.clone(),
+            );
 
-        let closed = CancellationToken::new();
-        let began_history = opened.began == EpochStart::History;
-        let mut negotiator = Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
-        negotiator.negotiate().await;
-        tokio::spawn(negotiator.run(closed.clone()));
-
-        let metrics = RedisMetrics::default();
-        metrics.opened(&opened);
-        metrics.stream(opened.total, opened.checkpoint.total);
-
-        let follower = StreamFollower::new(
-            Arc::clone(&settings),
-            master,
-            metrics.clone(),
-            closed.clone(),
-        );
-        let committer = Committer::start(
-            Arc::clone(&settings),
-            opened,
-            link,
-            follower.clone(),
-            metrics.clone(),
-            closed.clone(),
-        );
-
-        Ok(Arc::new(Self {
-            committer,
-            clock,
-            keys,
-            follower,
-            metrics,
-            batch_bytes_max: settings.batch_bytes_max,
-            _closes: closed.clone().drop_guard(),
-            closed,
-        }))
+            Ok(Arc::new(Self {
+                committer,
+                clock,
+                keys,
+                follower,
+                metrics,
+                batch_bytes_max: settings.batch_bytes_max,
+                _closes: closed.clone().drop_guard(),
+                closed,
+            }))
+        })
     }
 
     /// Lists the store's metrics, all under `kvatlas_store_redis`.

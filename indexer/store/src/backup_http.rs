@@ -14,6 +14,7 @@ use axum::routing::get;
 use common_server::diagnosis::with_causes;
 use common_server::process_client::ProcessClient;
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use tempfile::{NamedTempFile, PathPersistError};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -56,28 +57,33 @@ fn backup_response(backup: Backup) -> Response {
 
 /// Puts the predecessor's backup into `directory`, if that is empty, and returns the file. A first
 /// process has no predecessor, so a failure is only logged.
-pub async fn copy_index(predecessor: &ProcessClient, directory: &Path) -> Option<PathBuf> {
-    if std::fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()) {
-        return None;
-    }
+pub fn copy_index<'a>(
+    predecessor: &'a ProcessClient,
+    directory: &'a Path,
+) -> BoxFuture<'a, Option<PathBuf>> {
+    Box::pin(async move {
+        if std::fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()) {
+            return None;
+        }
 
-    let copied = download(predecessor, directory).await;
-    match &copied {
-        Ok(_) => tracing::info!("the index is copied from store.copy_from"),
-        Err(DownloadError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::warn!(
-                %error,
-                "store.copy_from denies access to its index, so this process starts with none; \
-                 give it a token that may take backups (access.token_file), and do not start the \
-                 other one with --private"
-            );
+        let copied = download(predecessor, directory).await;
+        match &copied {
+            Ok(_) => tracing::info!("the index is copied from store.copy_from"),
+            Err(DownloadError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::warn!(
+                    %error,
+                    "store.copy_from denies access to its index, so this process starts with none; \
+                     give it a token that may take backups (access.token_file), and do not start the \
+                     other one with --private"
+                );
+            }
+            Err(error) => {
+                let error = with_causes(error);
+                tracing::info!(error, "no index at store.copy_from; starting with none");
+            }
         }
-        Err(error) => {
-            let error = with_causes(error);
-            tracing::info!(error, "no index at store.copy_from; starting with none");
-        }
-    }
-    copied.ok()
+        copied.ok()
+    })
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -11,7 +11,7 @@
 //!    first token, because that part also decides whether a request may leave for a peer. A price
 //!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
-//! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/rules.rs`.
+//! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/suite/rules.rs`.
 //!
 //! That is all, unless the term needs an input that [`Terms`] cannot reach yet:
 //!

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use common_server::telemetry::{SPANS, adopt_parent};
+use futures::future::BoxFuture;
 use proto_api::v1::ModelBacklog;
 use router_monitor::{Engine, Engines, PickerLoad};
 use router_openai::{Refused, RefusedKind};
@@ -141,8 +142,8 @@ impl Decider {
 
     /// As [`Decide::decide`], but a request that would wait for room in the caches is refused. Its time until
     /// the next try counts as a wait.
-    pub async fn decide_unheld(&self, route: RouteRequest) -> Result<Routed, Refused> {
-        self.decide_in(None, route, WithoutRoom::BeRefused).await
+    pub fn decide_unheld(&self, route: RouteRequest) -> BoxFuture<'_, Result<Routed, Refused>> {
+        Box::pin(self.decide_in(None, route, WithoutRoom::BeRefused))
     }
 
     /// Runs the steps in a span, and reports a refusal. Without a `pool`, all engines count.
@@ -280,12 +281,12 @@ impl Decider {
 
     /// Reads the prompts that an earlier process saved in `file`, which blocks. The future saves
     /// further ones until `stop`.
-    pub fn save_prompts(
-        &self,
-        file: PathBuf,
-        stop: CancellationToken,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        saved_prompts::restore_and_save(&self.history.prefixes, file, stop)
+    pub fn save_prompts(&self, file: PathBuf, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(saved_prompts::restore_and_save(
+            &self.history.prefixes,
+            file,
+            stop,
+        ))
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use proto_api::v1::RemoveEndpointRequest;
 use router_discovery::{Departure, PoolView};
 use tokio::sync::watch;
@@ -28,36 +29,42 @@ impl DepartureRemover {
     /// `connected` has the addresses of the engines that are connected to an ingestor in this
     /// process. Such engines keep their blocks even outside the pool, and the ingestor expires them
     /// after they disconnect.
-    pub async fn remove(&self, departure: &Departure, connected: &BTreeSet<String>) {
-        // Engines often announce themselves without a port, all ranks as one.
-        let address = departure.address.to_string();
-        let host = departure.address.ip().to_string();
-        if connected.contains(&address) || connected.contains(&host) {
-            tracing::info!(
-                endpoint = %departure.address,
-                "not in the pool, but connected: it keeps its blocks"
-            );
-            return;
-        }
+    pub fn remove<'a>(
+        &'a self,
+        departure: &'a Departure,
+        connected: &'a BTreeSet<String>,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // Engines often announce themselves without a port, all ranks as one.
+            let address = departure.address.to_string();
+            let host = departure.address.ip().to_string();
+            if connected.contains(&address) || connected.contains(&host) {
+                tracing::info!(
+                    endpoint = %departure.address,
+                    "not in the pool, but connected: it keeps its blocks"
+                );
+                return;
+            }
 
-        // An operator may list the endpoint too.
-        let view = Arc::clone(&self.views.borrow());
-        let listed = || view.all_endpoints().map(|endpoint| endpoint.address);
-        if listed().any(|address| address == departure.address) {
-            return;
-        }
+            // An operator may list the endpoint too.
+            let view = Arc::clone(&self.views.borrow());
+            let listed = || view.all_endpoints().map(|endpoint| endpoint.address);
+            if listed().any(|address| address == departure.address) {
+                return;
+            }
 
-        // Removing the IP address alone would also remove the other endpoints of that host.
-        let is_host_shared = connected
-            .iter()
-            .filter_map(|name| name.parse::<SocketAddr>().ok())
-            .chain(listed())
-            .any(|other| other.ip() == departure.address.ip());
+            // Removing the IP address alone would also remove the other endpoints of that host.
+            let is_host_shared = connected
+                .iter()
+                .filter_map(|name| name.parse::<SocketAddr>().ok())
+                .chain(listed())
+                .any(|other| other.ip() == departure.address.ip());
 
-        self.remove_address(&address, departure).await;
-        if !is_host_shared {
-            self.remove_address(&host, departure).await;
-        }
+            self.remove_address(&address, departure).await;
+            if !is_host_shared {
+                self.remove_address(&host, departure).await;
+            }
+        })
     }
 
     async fn remove_address(&self, address: &str, departure: &Departure) {

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -123,40 +124,42 @@ struct EndpointSources {
 impl PoolControl {
     /// Adds the `named` endpoints to a pool and makes the pool changeable. Resolves host names
     /// first, which takes a few seconds at most. Failed lookups are retried in the background.
-    pub async fn start(
+    pub fn start(
         pool: Discovery,
         named: Vec<NamedEndpoint>,
         resolver: Arc<dyn Resolver>,
-    ) -> (Discovery, Self) {
-        let mut views = pool.views();
-        let view = Arc::clone(&views.borrow_and_update());
-        let named = named.into_iter().map(|endpoint| {
-            let url = endpoint.url().to_string();
-            (url, OperatorEntry::new(endpoint, Vec::new()))
-        });
-        let shared = Arc::new(SharedControl {
-            resolver,
-            source_status: pool.status(),
-            status: watch::Sender::default(),
-            views: watch::Sender::new(Arc::clone(&view)),
-            state: Mutex::new(EndpointSources {
-                pool: view,
-                named: named.collect(),
-                ..EndpointSources::default()
-            }),
-        });
-        shared.look_up_names().await;
+    ) -> BoxFuture<'static, (Discovery, Self)> {
+        Box::pin(async move {
+            let mut views = pool.views();
+            let view = Arc::clone(&views.borrow_and_update());
+            let named = named.into_iter().map(|endpoint| {
+                let url = endpoint.url().to_string();
+                (url, OperatorEntry::new(endpoint, Vec::new()))
+            });
+            let shared = Arc::new(SharedControl {
+                resolver,
+                source_status: pool.status(),
+                status: watch::Sender::default(),
+                views: watch::Sender::new(Arc::clone(&view)),
+                state: Mutex::new(EndpointSources {
+                    pool: view,
+                    named: named.collect(),
+                    ..EndpointSources::default()
+                }),
+            });
+            shared.look_up_names().await;
 
-        let mut discovery = Discovery {
-            views: shared.views.subscribe(),
-            status: shared.status.subscribe(),
-            tasks: JoinSet::new(),
-        };
-        let tasks = &mut discovery.tasks;
-        tasks.spawn(Arc::clone(&shared).follow_views(pool, views));
-        tasks.spawn(Arc::clone(&shared).follow_names());
-        tasks.spawn(Arc::clone(&shared).follow_status());
-        (discovery, Self { shared })
+            let mut discovery = Discovery {
+                views: shared.views.subscribe(),
+                status: shared.status.subscribe(),
+                tasks: JoinSet::new(),
+            };
+            let tasks = &mut discovery.tasks;
+            tasks.spawn(Arc::clone(&shared).follow_views(pool, views));
+            tasks.spawn(Arc::clone(&shared).follow_names());
+            tasks.spawn(Arc::clone(&shared).follow_status());
+            (discovery, Self { shared })
+        })
     }
 
     /// Every endpoint, sorted by address.

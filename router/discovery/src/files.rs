@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -70,38 +71,40 @@ impl Default for FileSettings {
 ///
 /// # Errors
 /// All mistakes, if the files are invalid at the start or never stop changing.
-pub async fn follow_files(
+pub fn follow_files(
     settings: FileSettings,
-) -> Result<(Discovery, mpsc::Receiver<Departure>), ManifestMistakes> {
-    let settings = Arc::new(settings);
-    let seen = settled(&settings, read(&settings).await).await?;
-    let files = seen.clone().map_err(ManifestMistakes::some)?;
-    let LoadedPool {
-        resolved, files, ..
-    } = load_blocking(&settings, files, MissingFiles::default(), Vec::new()).await?;
-    tracing::info!(
-        pool = %resolved.pool,
-        endpoints = resolved.endpoints.len(),
-        "manifests read"
-    );
+) -> BoxFuture<'static, Result<(Discovery, mpsc::Receiver<Departure>), ManifestMistakes>> {
+    Box::pin(async move {
+        let settings = Arc::new(settings);
+        let seen = settled(&settings, read(&settings).await).await?;
+        let files = seen.clone().map_err(ManifestMistakes::some)?;
+        let LoadedPool {
+            resolved, files, ..
+        } = load_blocking(&settings, files, MissingFiles::default(), Vec::new()).await?;
+        tracing::info!(
+            pool = %resolved.pool,
+            endpoints = resolved.endpoints.len(),
+            "manifests read"
+        );
 
-    let publisher = Publisher::new(resolved.view(true, &settings.strategy));
-    let mut discovery = publisher.discovery();
-    let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
-    let mut follower = FileFollower {
-        tracker: DepartureTracker::new(settings.departure_grace),
-        missing: MissingTracker::new(settings.departure_grace),
-        settings,
-        seen: Some(seen),
-        applied: files,
-        resolved: Some(resolved),
-        publisher,
-        queue,
-    };
+        let publisher = Publisher::new(resolved.view(true, &settings.strategy));
+        let mut discovery = publisher.discovery();
+        let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
+        let mut follower = FileFollower {
+            tracker: DepartureTracker::new(settings.departure_grace),
+            missing: MissingTracker::new(settings.departure_grace),
+            settings,
+            seen: Some(seen),
+            applied: files,
+            resolved: Some(resolved),
+            publisher,
+            queue,
+        };
 
-    follower.observe(Instant::now());
-    discovery.tasks.spawn(follower.run());
-    Ok((discovery, departures))
+        follower.observe(Instant::now());
+        discovery.tasks.spawn(follower.run());
+        Ok((discovery, departures))
+    })
 }
 
 struct FileFollower {

@@ -18,6 +18,7 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::InferConfigError;
 use kube::{Client, Config};
@@ -91,15 +92,17 @@ impl KubernetesSettings {
 ///
 /// # Errors
 /// If no usable configuration for an API server is found.
-pub async fn follow_kubernetes(
+pub fn follow_kubernetes(
     mut settings: KubernetesSettings,
-) -> Result<(Discovery, mpsc::Receiver<Departure>), AccessError> {
-    let (client, own_namespace) = client(settings.access.take()).await?;
-    let pool = ResourceName {
-        namespace: settings.pool_namespace.clone().unwrap_or(own_namespace),
-        name: settings.pool_name.clone(),
-    };
-    Ok(driver::start(settings, client, pool))
+) -> BoxFuture<'static, Result<(Discovery, mpsc::Receiver<Departure>), AccessError>> {
+    Box::pin(async move {
+        let (client, own_namespace) = client(settings.access.take()).await?;
+        let pool = ResourceName {
+            namespace: settings.pool_namespace.clone().unwrap_or(own_namespace),
+            name: settings.pool_name.clone(),
+        };
+        Ok(driver::start(settings, client, pool))
+    })
 }
 
 #[derive(Debug, thiserror::Error)]

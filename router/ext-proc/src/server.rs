@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use common_server::listener::{Listener, ListenerSettings};
 use common_server::tls::{Certificates, TlsError};
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use router_decision::Decide;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -81,50 +81,53 @@ pub struct Lifecycle {
 ///
 /// # Errors
 /// [`ServeError`] if a certificate cannot be used, or a listener fails.
-pub async fn serve(
+pub fn serve(
     listeners: Listeners,
     decide: Arc<dyn Decide>,
     settings: Settings,
     stats: Arc<StreamStats>,
     lifecycle: Lifecycle,
-) -> Result<(), ServeError> {
-    let Lifecycle {
-        readiness,
-        shutdown,
-    } = lifecycle;
-    // In a shutdown, `closing` first refuses new streams, and `stop` later aborts the open ones.
-    let closing = CancellationToken::new();
-    let stop = CancellationToken::new();
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(async move {
+        let Lifecycle {
+            readiness,
+            shutdown,
+        } = lifecycle;
+        // In a shutdown, `closing` first refuses new streams, and `stop` later aborts the open ones.
+        let closing = CancellationToken::new();
+        let stop = CancellationToken::new();
 
-    let health = Health::new().await;
-    let tls = settings.tls_source();
-    let connections = ListenerSettings {
-        connections_max: settings.connections_max,
-        ..Default::default()
-    };
+        let health = Health::new().await;
+        let tls = settings.tls_source();
+        let connections = ListenerSettings {
+            connections_max: settings.connections_max,
+            ..Default::default()
+        };
 
-    let mut pools = listeners.pools;
-    pools.push((listeners.ext_proc, decide));
-    let mut ports = Vec::new();
-    for (listener, decide) in pools {
-        let certificates = Certificates::load(&tls, &["h2"], settings.cert_reload_interval).await?;
-        let incoming = Listener::new(listener, connections, closing.clone())
-            .with_certificates(certificates)
-            .grpc(settings.drain_timeout + CLOSE_GRACE);
+        let mut pools = listeners.pools;
+        pools.push((listeners.ext_proc, decide));
+        let mut ports = Vec::new();
+        for (listener, decide) in pools {
+            let certificates =
+                Certificates::load(&tls, &["h2"], settings.cert_reload_interval).await?;
+            let incoming = Listener::new(listener, connections, closing.clone())
+                .with_certificates(certificates)
+                .grpc(settings.drain_timeout + CLOSE_GRACE);
 
-        let context =
-            StreamContext::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
-        let router = ext_proc_router(Arc::new(context), &settings, &health);
-        let closed = closing.clone().cancelled_owned();
-        ports.push(router.serve_with_incoming_shutdown(incoming, closed));
-    }
+            let context =
+                StreamContext::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
+            let router = ext_proc_router(Arc::new(context), &settings, &health);
+            let closed = closing.clone().cancelled_owned();
+            ports.push(router.serve_with_incoming_shutdown(incoming, closed));
+        }
 
-    tokio::select! {
-        served = try_join_all(ports) => served.map(drop).map_err(ServeError::ExtProc),
-        served = serve_health(listeners.health, connections, &health) => served,
-        () = health.follow(readiness, shutdown.clone()) => Ok(()),
-        () = drain(&shutdown, &settings, &closing, &stop) => Ok(()),
-    }
+        tokio::select! {
+            served = try_join_all(ports) => served.map(drop).map_err(ServeError::ExtProc),
+            served = serve_health(listeners.health, connections, &health) => served,
+            () = health.follow(readiness, shutdown.clone()) => Ok(()),
+            () = drain(&shutdown, &settings, &closing, &stop) => Ok(()),
+        }
+    })
 }
 
 /// Keeps running during the drain, to report `NOT_SERVING`.

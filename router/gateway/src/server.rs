@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::listener::{BoundPort, ListenerSettings};
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -42,21 +43,23 @@ const CONNECTIONS: ListenerSettings = ListenerSettings {
 
 /// Answers at `port` until `shutdown`. Then lets answers finish, within the drain timeout.
 /// Never fails.
-pub async fn serve(
+pub fn serve(
     port: BoundPort,
     gateway: Arc<Gateway>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), Infallible> {
-    let listen = |stop| {
-        let accepted = port.listen(CONNECTIONS, stop).connections(1, Duration::MAX);
-        // The listener yields no errors. A connection without an address is already closed.
-        accepted.filter_map(|connection| async {
-            let connection = connection.ok()?;
-            Some((connection.client().address()?, connection))
-        })
-    };
-    serve_connections(listen, gateway, shutdown).await;
-    Ok(())
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), Infallible>> {
+    Box::pin(async move {
+        let listen = |stop| {
+            let accepted = port.listen(CONNECTIONS, stop).connections(1, Duration::MAX);
+            // The listener yields no errors. A connection without an address is already closed.
+            accepted.filter_map(|connection| async {
+                let connection = connection.ok()?;
+                Some((connection.client().address()?, connection))
+            })
+        };
+        serve_connections(listen, gateway, shutdown).await;
+        Ok(())
+    })
 }
 
 /// As [`serve`], over any transport. `listen` yields each connection with its client's address, and

@@ -31,6 +31,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_engine::{Answer, CallError, EngineClient};
+use futures::future::BoxFuture;
 use hashbrown::HashMap;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -52,16 +53,18 @@ const PUBLISH_GAP: Duration = Duration::from_millis(20);
 impl Engines {
     /// Queries the engines until the future is dropped. Continues with the last view if the pool's
     /// source stops.
-    pub async fn run(self: Arc<Self>) {
-        tokio::join!(
-            self.poll_each_engine(),
-            self.judge_periodically(),
-            self.publish_changes(),
-            self.serve_relists(),
-            self.serve_wake_rounds(),
-            self.keep_verifying_reach(),
-            self.report_findings(),
-        );
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(
+                self.poll_each_engine(),
+                self.judge_periodically(),
+                self.publish_changes(),
+                self.serve_relists(),
+                self.serve_wake_rounds(),
+                self.keep_verifying_reach(),
+                self.report_findings(),
+            );
+        })
     }
 
     /// Keeps one task running for each engine of the pool.

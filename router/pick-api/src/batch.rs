@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hashbrown::HashMap;
 use proto_api::{Failure, FailureKind, limits, v1};
 use router_decision::{Subset, allowed};
@@ -33,42 +34,44 @@ struct BatchItem {
 
 impl Picks {
     /// An invalid request fails the call. A request that cannot be placed fails alone.
-    pub async fn pick_batch(
+    pub fn pick_batch(
         &self,
         batch: v1::PickBatchRequest,
         rights: PickRights,
-    ) -> Result<v1::PickBatchResponse, Failure> {
-        let total = batch.requests.iter().map(samples).sum();
-        at_most("requests", total, limits::PICK_BATCH)?;
+    ) -> BoxFuture<'_, Result<v1::PickBatchResponse, Failure>> {
+        Box::pin(async move {
+            let total = batch.requests.iter().map(samples).sum();
+            at_most("requests", total, limits::PICK_BATCH)?;
 
-        let deadline = Instant::now() + BATCH_TIMEOUT;
-        let shared = Arc::new(self.resolve(batch.candidates, rights).await?);
-        let mut items = Vec::with_capacity(total);
-        for (index, request) in batch.requests.into_iter().enumerate() {
-            let count = samples(&request);
-            let item = self
-                .read_item(request, &shared, rights, deadline)
+            let deadline = Instant::now() + BATCH_TIMEOUT;
+            let shared = Arc::new(self.resolve(batch.candidates, rights).await?);
+            let mut items = Vec::with_capacity(total);
+            for (index, request) in batch.requests.into_iter().enumerate() {
+                let count = samples(&request);
+                let item = self
+                    .read_item(request, &shared, rights, deadline)
+                    .await
+                    .map_err(|failure| in_request(index, failure))?;
+                items.extend(std::iter::repeat_n(item, count));
+            }
+
+            // The samples stay at their engines for a whole rollout, so no engine that has woken may be missed.
+            if self.has_sleeping_candidate(&items) {
+                self.decider.engines().poll_sleeping().await;
+            }
+
+            // The items that are not reached before the deadline keep this error.
+            let mut results: Vec<_> = items.iter().map(|_| Err(late())).collect();
+            timeout_at(deadline, self.place_all(&items, &mut results))
                 .await
-                .map_err(|failure| in_request(index, failure))?;
-            items.extend(std::iter::repeat_n(item, count));
-        }
+                .ok();
 
-        // The samples stay at their engines for a whole rollout, so no engine that has woken may be missed.
-        if self.has_sleeping_candidate(&items) {
-            self.decider.engines().poll_sleeping().await;
-        }
-
-        // The items that are not reached before the deadline keep this error.
-        let mut results: Vec<_> = items.iter().map(|_| Err(late())).collect();
-        timeout_at(deadline, self.place_all(&items, &mut results))
-            .await
-            .ok();
-
-        let picks = results
-            .into_iter()
-            .map(|result| result.map_or_else(failed_pick, |placed| self.issue(placed)))
-            .collect();
-        Ok(v1::PickBatchResponse { picks })
+            let picks = results
+                .into_iter()
+                .map(|result| result.map_or_else(failed_pick, |placed| self.issue(placed)))
+                .collect();
+            Ok(v1::PickBatchResponse { picks })
+        })
     }
 
     /// A request without candidates of its own has the `shared` ones of the batch.

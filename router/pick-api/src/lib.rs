@@ -19,6 +19,7 @@ mod tickets;
 use std::sync::Arc;
 
 use common_server::metrics::Registry;
+use futures::future::BoxFuture;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::Decider;
 use router_discovery::{PoolControl, UnknownCandidates};
@@ -85,23 +86,25 @@ impl Picks {
     }
 
     /// The request counts as in flight until its ticket is reported or expires.
-    pub async fn pick(
+    pub fn pick(
         &self,
         mut request: v1::PickRequest,
         rights: PickRights,
-    ) -> Result<v1::PickResponse, Failure> {
-        if request.samples > 1 {
-            return Err(invalid("samples", "several samples need a batch"));
-        }
+    ) -> BoxFuture<'_, Result<v1::PickResponse, Failure>> {
+        Box::pin(async move {
+            if request.samples > 1 {
+                return Err(invalid("samples", "several samples need a batch"));
+            }
 
-        let candidates = std::mem::take(&mut request.candidates);
-        let prompt = Prompt::read(request, rights.writes).await?;
-        let resolved = self.resolve(candidates, rights).await?;
+            let candidates = std::mem::take(&mut request.candidates);
+            let prompt = Prompt::read(request, rights.writes).await?;
+            let resolved = self.resolve(candidates, rights).await?;
 
-        let permit = self.hold_permits.try_acquire();
-        let may_be_held = permit.is_ok();
-        let placed = self.place(&prompt, &resolved, None, may_be_held).await?;
-        Ok(self.issue(placed))
+            let permit = self.hold_permits.try_acquire();
+            let may_be_held = permit.is_ok();
+            let placed = self.place(&prompt, &resolved, None, may_be_held).await?;
+            Ok(self.issue(placed))
+        })
     }
 
     /// Fails if the caller names candidates and the pool has none of them.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use proto_api::{Failure, limits, v1};
 
 use crate::{PickRights, Picks, at_most, invalid};
@@ -13,48 +13,50 @@ const ENDPOINT_BYTES_MAX: usize = 512;
 
 impl Picks {
     /// If one report is invalid, none is applied.
-    pub async fn report(
+    pub fn report(
         &self,
         request: v1::PickReportRequest,
         rights: PickRights,
-    ) -> Result<v1::PickReportResponse, Failure> {
-        at_most("reports", request.reports.len(), limits::PICK_REPORTS)?;
-        for report in &request.reports {
-            check_report(report)?;
-        }
-
-        let reports = request.reports;
-        let mut were_open = vec![false; reports.len()];
-        let mut of_other_pickers = BTreeMap::<u32, Vec<usize>>::new();
-        for (position, report) in reports.iter().enumerate() {
-            match self.tickets.other_picker_of(&report.ticket) {
-                Some(tag) => of_other_pickers.entry(tag).or_default().push(position),
-                None => were_open[position] = self.tickets.report(report, rights.writes),
+    ) -> BoxFuture<'_, Result<v1::PickReportResponse, Failure>> {
+        Box::pin(async move {
+            at_most("reports", request.reports.len(), limits::PICK_REPORTS)?;
+            for report in &request.reports {
+                check_report(report)?;
             }
-        }
 
-        let others = self.decider.others();
-        of_other_pickers.retain(|tag, _| others.has_tag(*tag));
-        let passing_on = of_other_pickers.iter().map(|(tag, positions)| {
-            let passed = positions
-                .iter()
-                .map(|position| bounded(&reports[*position]));
-            others.report_tickets(*tag, passed.collect(), rights.writes)
-        });
-        let answers = join_all(passing_on).await;
-
-        for (positions, answer) in of_other_pickers.values().zip(answers) {
-            for (position, was_open) in positions.iter().zip(answer.unwrap_or_default()) {
-                were_open[*position] = was_open;
+            let reports = request.reports;
+            let mut were_open = vec![false; reports.len()];
+            let mut of_other_pickers = BTreeMap::<u32, Vec<usize>>::new();
+            for (position, report) in reports.iter().enumerate() {
+                match self.tickets.other_picker_of(&report.ticket) {
+                    Some(tag) => of_other_pickers.entry(tag).or_default().push(position),
+                    None => were_open[position] = self.tickets.report(report, rights.writes),
+                }
             }
-        }
 
-        let unknown = reports
-            .into_iter()
-            .zip(were_open)
-            .filter(|(_, was_open)| !was_open);
-        let unknown_tickets = unknown.map(|(report, _)| report.ticket).collect();
-        Ok(v1::PickReportResponse { unknown_tickets })
+            let others = self.decider.others();
+            of_other_pickers.retain(|tag, _| others.has_tag(*tag));
+            let passing_on = of_other_pickers.iter().map(|(tag, positions)| {
+                let passed = positions
+                    .iter()
+                    .map(|position| bounded(&reports[*position]));
+                others.report_tickets(*tag, passed.collect(), rights.writes)
+            });
+            let answers = join_all(passing_on).await;
+
+            for (positions, answer) in of_other_pickers.values().zip(answers) {
+                for (position, was_open) in positions.iter().zip(answer.unwrap_or_default()) {
+                    were_open[*position] = was_open;
+                }
+            }
+
+            let unknown = reports
+                .into_iter()
+                .zip(were_open)
+                .filter(|(_, was_open)| !was_open);
+            let unknown_tickets = unknown.map(|(report, _)| report.ticket).collect();
+            Ok(v1::PickReportResponse { unknown_tickets })
+        })
     }
 }
 

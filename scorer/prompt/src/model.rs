@@ -1,6 +1,7 @@
 //! A model's tokenizer and templates, loaded and ready.
 
 mod files;
+mod lookahead;
 mod prompt_text;
 mod templates;
 mod tokenizer;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use common_server::guard::{RequestTimeout, catch_panics};
 use common_server::listener::{BoundPort, ListenerSettings};
 use common_server::telemetry::TraceRequests;
+use futures::future::BoxFuture;
 use indexer_store::IndexWatch;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
 use proto_api::v1::drains_server::{self, DrainsServer};
@@ -101,65 +102,66 @@ struct GrpcService {
 /// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
 /// plus [`GrpcSettings::last_answers`]. `stores` are the stores that the scorer's replicas follow,
 /// in the same order.
-pub async fn serve(
-    port: impl Into<BoundPort>,
+pub fn serve(
+    port: BoundPort,
     scorer: Arc<Scorer>,
     stores: Vec<Arc<dyn IndexWatch>>,
     routes: Arc<Routes>,
     more: MoreServices,
     settings: GrpcSettings,
     stop: CancellationToken,
-) -> Result<(), GrpcError> {
-    let replicas = scorer.scoring().replicas().iter().len();
-    if stores.len() != replicas {
-        let stores = stores.len();
-        return Err(GrpcError::Stores { stores, replicas });
-    }
+) -> BoxFuture<'static, Result<(), GrpcError>> {
+    Box::pin(async move {
+        let replicas = scorer.scoring().replicas().iter().len();
+        if stores.len() != replicas {
+            let stores = stores.len();
+            return Err(GrpcError::Stores { stores, replicas });
+        }
 
-    let deadline = scorer.settings().deadline;
-    let port = port.into();
-    let access = port.access().grpc();
-    let connections = ListenerSettings {
-        connections_max: usize::MAX,
-        opening_timeout: settings.preface,
-    };
-    let incoming = port
-        .listen(connections, stop.clone())
-        .grpc(deadline.saturating_add(settings.last_answers));
+        let deadline = scorer.settings().deadline;
+        let access = port.access().grpc();
+        let connections = ListenerSettings {
+            connections_max: usize::MAX,
+            opening_timeout: settings.preface,
+        };
+        let incoming = port
+            .listen(connections, stop.clone())
+            .grpc(deadline.saturating_add(settings.last_answers));
 
-    let (reporter, health) = tonic_health::server::health_reporter();
-    let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
-    let metrics = scorer.metrics().clone();
-    let catch = catch_panics(move || failed(panicked(&metrics)));
-    let service = GrpcService {
-        scorer,
-        routes,
-        stores,
-        stop: stop.clone(),
-    };
-    let services = all_services(service, health, more, settings.arrival)?;
+        let (reporter, health) = tonic_health::server::health_reporter();
+        let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
+        let metrics = scorer.metrics().clone();
+        let catch = catch_panics(move || failed(panicked(&metrics)));
+        let service = GrpcService {
+            scorer,
+            routes,
+            stores,
+            stop: stop.clone(),
+        };
+        let services = all_services(service, health, more, settings.arrival)?;
 
-    let served = Server::builder()
-        .layer(TraceRequests)
-        .layer(access)
-        .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
-        .layer(catch)
-        .concurrency_limit_per_connection(settings.per_connection as usize)
-        .max_concurrent_streams(settings.per_connection)
-        .http2_keepalive_interval(Some(settings.keepalive))
-        .max_frame_size(FRAME_BYTES)
-        .add_routes(services)
-        .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+        let served = Server::builder()
+            .layer(TraceRequests)
+            .layer(access)
+            .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
+            .layer(catch)
+            .concurrency_limit_per_connection(settings.per_connection as usize)
+            .max_concurrent_streams(settings.per_connection)
+            .http2_keepalive_interval(Some(settings.keepalive))
+            .max_frame_size(FRAME_BYTES)
+            .add_routes(services)
+            .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
 
-    // The end of the health reports must not end the server.
-    let reported = async {
-        reporting.await;
-        std::future::pending::<Infallible>().await
-    };
-    tokio::select! {
-        served = served => Ok(served?),
-        never = reported => match never {},
-    }
+        // The end of the health reports must not end the server.
+        let reported = async {
+            reporting.await;
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+            served = served => Ok(served?),
+            never = reported => match never {},
+        }
+    })
 }
 
 /// The services of the port, each with its limits. `arrival` is [`GrpcSettings::arrival`].

@@ -30,6 +30,7 @@ pub use replicas::{Replicas, ReplicasError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::future::BoxFuture;
 use indexer_store::IndexWatch;
 use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
@@ -99,9 +100,15 @@ impl Replica {
 
     /// Follows the store until `stop`. Reconnects with backoff, and resumes at the current
     /// revision.
-    pub async fn follow(self: Arc<Self>, watch: Arc<dyn IndexWatch>, stop: CancellationToken) {
-        let _following = GaugeGuard::new(&self.followers);
-        follow::follow(&self, watch.as_ref(), &stop).await;
+    pub fn follow(
+        self: Arc<Self>,
+        watch: Arc<dyn IndexWatch>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let _following = GaugeGuard::new(&self.followers);
+            follow::follow(&self, watch.as_ref(), &stop).await;
+        })
     }
 
     /// Whether [`follow`](Self::follow) is running. Without it the replica is never updated.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common_live::DrainStore;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
 use proto_api::{
     Failure, FailureKind, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
@@ -233,21 +233,23 @@ impl Routes {
 impl RouteWriting {
     /// Appends queued routes and expires old ones until `stop`. Routes that were queued before
     /// `stop` are appended before this returns.
-    pub async fn run(self, stop: CancellationToken) {
-        let stores = self.stores.into_iter().zip(self.replicas.iter());
-        let each = stores.map(|((writer, work), replica)| {
-            let expiring = expire(
-                Arc::clone(replica),
-                Arc::clone(&writer),
-                self.metrics.clone(),
-            );
-            let stop = stop.clone();
-            async move {
-                let expiring = stop.clone().run_until_cancelled_owned(expiring);
-                futures::join!(work.run(writer, stop), expiring);
-            }
-        });
-        join_all(each).await;
+    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let stores = self.stores.into_iter().zip(self.replicas.iter());
+            let each = stores.map(|((writer, work), replica)| {
+                let expiring = expire(
+                    Arc::clone(replica),
+                    Arc::clone(&writer),
+                    self.metrics.clone(),
+                );
+                let stop = stop.clone();
+                async move {
+                    let expiring = stop.clone().run_until_cancelled_owned(expiring);
+                    futures::join!(work.run(writer, stop), expiring);
+                }
+            });
+            join_all(each).await;
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use common_engine::Descriptions;
 use common_live::Hub;
 use common_server::telemetry::SPANS;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use prometheus_client::registry::Registry;
 use proto_api::v1::{Decision, KeySample};
 use proto_api::{
@@ -208,8 +208,8 @@ impl Scorer {
 
     /// Follows the engines of this process's pool, if it has one, and probes each new version among
     /// all described engines. Returns when that pool is dropped.
-    pub async fn follow_engines(&self, own_pool: impl Into<Option<Descriptions>>) {
-        engines::follow(&self.scoring, own_pool.into()).await;
+    pub fn follow_engines(&self, own_pool: Option<Descriptions>) -> BoxFuture<'_, ()> {
+        Box::pin(engines::follow(&self.scoring, own_pool))
     }
 
     pub fn settings(&self) -> &ScorerSettings {
@@ -232,41 +232,43 @@ impl Scorer {
     }
 
     /// Answers one query, within `timeout` or the scorer's own deadline.
-    pub async fn score(
+    pub fn score(
         &self,
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
         timeout: Option<Duration>,
-    ) -> Result<Outcome, Failure> {
-        let start = Instant::now();
-        let max_timeout = self.settings.deadline;
-        let (timeout, timeout_error) = match timeout {
-            Some(timeout) if timeout <= max_timeout => (timeout, ScoreError::DeadlineExceeded),
-            _ => (max_timeout, ScoreError::OwnDeadline(max_timeout)),
-        };
+    ) -> BoxFuture<'_, Result<Outcome, Failure>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            let max_timeout = self.settings.deadline;
+            let (timeout, timeout_error) = match timeout {
+                Some(timeout) if timeout <= max_timeout => (timeout, ScoreError::DeadlineExceeded),
+                _ => (max_timeout, ScoreError::OwnDeadline(max_timeout)),
+            };
 
-        let result = match query {
-            Err(error) => Err(error),
-            Ok(query) => {
-                // Sizes and names only: the prompt is the user's.
-                let span = info_span!(target: SPANS, "score", rpc = rpc.as_str(), model = %query.model, input = query.input.kind());
-                let work = self.admit_and_score(query, timeout).instrument(span);
-                let in_time = tokio::time::timeout(timeout, work).await;
-                in_time.unwrap_or(Err(timeout_error))
-            }
-        };
-        let result = result.map_err(Failure::from);
+            let result = match query {
+                Err(error) => Err(error),
+                Ok(query) => {
+                    // Sizes and names only: the prompt is the user's.
+                    let span = info_span!(target: SPANS, "score", rpc = rpc.as_str(), model = %query.model, input = query.input.kind());
+                    let work = self.admit_and_score(query, timeout).instrument(span);
+                    let in_time = tokio::time::timeout(timeout, work).await;
+                    in_time.unwrap_or(Err(timeout_error))
+                }
+            };
+            let result = result.map_err(Failure::from);
 
-        match &result {
-            Ok(outcome) => {
-                self.metrics.answered(rpc, "ok", start.elapsed());
-                self.metrics.matched(outcome);
+            match &result {
+                Ok(outcome) => {
+                    self.metrics.answered(rpc, "ok", start.elapsed());
+                    self.metrics.matched(outcome);
+                }
+                Err(failure) => self
+                    .metrics
+                    .answered(rpc, failure.kind.as_str(), start.elapsed()),
             }
-            Err(failure) => self
-                .metrics
-                .answered(rpc, failure.kind.as_str(), start.elapsed()),
-        }
-        result
+            result
+        })
     }
 
     /// A permit for one more stream, to be held while the stream is open.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use tokenizers::pipeline::{EncodeOptions, PipelineToken, PipelineTokenizer};
+use tokenizers::{DecodeOptions, EncodeOptions};
 
 use super::SimConfig;
 use super::body::Params;
@@ -19,7 +19,7 @@ const WORDS: usize = 64;
 
 pub struct Tokenizer {
     pub(super) template: ChatTemplate,
-    model: Option<PipelineTokenizer>,
+    model: Option<tokenizers::Tokenizer>,
     /// The replies' vocabulary. Never empty.
     words: Vec<Word>,
     /// The stop token. It has no text.
@@ -40,8 +40,7 @@ impl Tokenizer {
     /// that a conversation's next prompt has the very tokens that were generated.
     pub fn from_file(path: &Path) -> Result<Self> {
         let context = || format!("read tokenizer {}", path.display());
-        let file = tokenizers::canonicalize_file(path).with_context(context)?;
-        let model = tokenizers::from_json(&file)
+        let model = tokenizers::from_file(path)
             .map_err(|error| anyhow::anyhow!(error))
             .with_context(context)?;
         let words = words(&model);
@@ -51,9 +50,7 @@ impl Tokenizer {
             path.display()
         );
         let end = ["<|im_end|>", "<|endoftext|>", "</s>"];
-        let end = end
-            .iter()
-            .find_map(|token| model.get_added_vocabulary().token_to_id(token));
+        let end = end.iter().find_map(|token| model.token_to_id(token));
         let text = Arc::from("");
         let template = ChatTemplate::of_model(&path.with_file_name(""))
             .with_context(|| format!("read the chat template beside {}", path.display()))?;
@@ -96,17 +93,17 @@ fn plain_id(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(four) & 0x7fff_ffff
 }
 
-fn encode(model: &PipelineTokenizer, text: &str) -> Result<Vec<u32>> {
+fn encode(model: &tokenizers::Tokenizer, text: &str) -> Result<Vec<u32>> {
     let mut ids = Vec::new();
     let encoded = model.encode_into(text, &EncodeOptions::no_specials(), &mut ids);
     encoded.map_err(|error| anyhow::anyhow!(error))?;
-    Ok(ids.into_iter().map(PipelineToken::id).collect())
+    Ok(ids.into_iter().map(u32::from).collect())
 }
 
 /// The first words among a vocabulary's common tokens.
-fn words(model: &PipelineTokenizer) -> Vec<Word> {
+fn words(model: &tokenizers::Tokenizer) -> Vec<Word> {
     let candidates = (0..1 << 16).filter_map(|id| {
-        let text = model.decode(&[id], true).ok()?;
+        let text = model.decode(&[id], &DecodeOptions::default()).ok()?;
         let letters = text.strip_prefix(' ')?;
         let plain = letters.len() > 1 && letters.bytes().all(|byte| byte.is_ascii_lowercase());
         let one_token = plain && encode(model, &text).ok()? == [id];

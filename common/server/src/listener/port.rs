@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -32,18 +33,20 @@ pub struct BoundPort {
 impl BoundPort {
     /// `protocols` are offered by ALPN, the preferred one first: `h2` for gRPC, `http/1.1` for
     /// HTTP. The server of the port must apply `access`.
-    pub async fn bind(
-        address: &ListenAddress,
-        protocols: &[&str],
-        tls: &TlsSource,
+    pub fn bind<'a>(
+        address: &'a ListenAddress,
+        protocols: &'a [&'a str],
+        tls: &'a TlsSource,
         access: AllowedClients,
-    ) -> Result<Self, PortError> {
-        let certificates = Certificates::load(tls, protocols, CERTIFICATE_RELOAD).await?;
-        let tcp = address.bind().await?;
-        Ok(Self {
-            tcp,
-            certificates,
-            access,
+    ) -> BoxFuture<'a, Result<Self, PortError>> {
+        Box::pin(async move {
+            let certificates = Certificates::load(tls, protocols, CERTIFICATE_RELOAD).await?;
+            let tcp = address.bind().await?;
+            Ok(Self {
+                tcp,
+                certificates,
+                access,
+            })
         })
     }
 

@@ -17,18 +17,19 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) async fn start() -> Self {
+        let prepared = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/peers/bin/python");
         #[expect(
             clippy::disallowed_methods,
             reason = "which Python has pyzmq is up to the machine"
         )]
-        let python = std::env::var("KVATLAS_PYTHON").unwrap_or_else(|_| "python3".to_owned());
+        let python = std::env::var("KVATLAS_PYTHON").unwrap_or_else(|_| prepared.to_owned());
         let check = Command::new(&python)
             .args(["-c", "import zmq, msgpack"])
             .output()
             .await;
         assert!(
             check.is_ok_and(|output| output.status.success()),
-            "{python} cannot import zmq and msgpack: install pyzmq and msgpack there, or name a \
+            "{python} cannot import zmq and msgpack: run ./test.sh --prepare, or name a \
              Python that has them in KVATLAS_PYTHON"
         );
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/engines.py");

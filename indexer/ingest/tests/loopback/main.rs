@@ -1,7 +1,7 @@
 //! The whole ingestor on loopback, against sockets that were not written here:
 //! libzmq (through pyzmq) and the zeromq crate.
 //!
-//! Needs a Python with pyzmq and msgpack: `KVATLAS_PYTHON`, else `python3`.
+//! Needs a Python with pyzmq and msgpack: `KVATLAS_PYTHON`, else that of `./test.sh --prepare`.
 
 mod engine;
 mod faults;

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use common_live::{LinkState, Member};
 use common_server::audit::AUDIT;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::DrainId;
@@ -82,8 +83,10 @@ impl DrainFollower {
     }
 
     /// Never returns.
-    pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.follow(), self.end_due_drains());
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(self.follow(), self.end_due_drains());
+        })
     }
 
     /// Returns when the first request may be routed: the pool's drains are in force, or no scorer can

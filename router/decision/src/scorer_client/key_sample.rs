@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::{ScoreError, Scorers};
 
@@ -11,28 +12,30 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 impl Scorers {
     /// An encoded `KeySample`. Every gateway asks the same scorer while that works, because only
     /// that scorer knows the position `after`.
-    pub async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {
-        let mut nodes = self.shared.pool.nodes().to_vec();
-        nodes.retain(|node| node.is_available());
+    pub fn sample_keys(&self, after: u64) -> BoxFuture<'_, Result<Bytes, ScoreError>> {
+        Box::pin(async move {
+            let mut nodes = self.shared.pool.nodes().to_vec();
+            nodes.retain(|node| node.is_available());
 
-        // A scorer refuses if it has lost all its stores. One that has lost only some comes last.
-        nodes.sort_by_cached_key(|node| {
-            let (is_stale, _requests) = node.burden();
-            is_stale
-        });
+            // A scorer refuses if it has lost all its stores. One that has lost only some comes last.
+            nodes.sort_by_cached_key(|node| {
+                let (is_stale, _requests) = node.burden();
+                is_stale
+            });
 
-        let mut last = ScoreError::NoScorer;
-        for node in nodes {
-            let call = node.api.sample_keys(after, TIMEOUT);
-            last = match tokio::time::timeout(TIMEOUT, call).await {
-                Ok(Ok(sample)) => return Ok(sample.encoded()),
-                Ok(Err(failure)) => ScoreError::Failed {
-                    scorer: node.name.clone(),
-                    failure,
-                },
-                Err(_) => ScoreError::Late(TIMEOUT),
-            };
-        }
-        Err(last)
+            let mut last = ScoreError::NoScorer;
+            for node in nodes {
+                let call = node.api.sample_keys(after, TIMEOUT);
+                last = match tokio::time::timeout(TIMEOUT, call).await {
+                    Ok(Ok(sample)) => return Ok(sample.encoded()),
+                    Ok(Err(failure)) => ScoreError::Failed {
+                        scorer: node.name.clone(),
+                        failure,
+                    },
+                    Err(_) => ScoreError::Late(TIMEOUT),
+                };
+            }
+            Err(last)
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Identifies a client's token through the Kubernetes TokenReview API.
 
 use common_server::diagnosis::with_causes;
+use futures::future::BoxFuture;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::Api;
 use kube::api::PostParams;
@@ -16,9 +17,11 @@ const AUDIENCE: &str = "kvatlas";
 pub struct TokenReviewer(Api<TokenReview>);
 
 impl TokenReviewer {
-    pub async fn new() -> Result<Self, AccessError> {
-        let (client, _) = client(None).await?;
-        Ok(Self(Api::all(client)))
+    pub fn new() -> BoxFuture<'static, Result<Self, AccessError>> {
+        Box::pin(async move {
+            let (client, _) = client(None).await?;
+            Ok(Self(Api::all(client)))
+        })
     }
 
     /// The service account that a token belongs to, as `NAMESPACE/NAME`. `None` if it is not a
@@ -26,19 +29,21 @@ impl TokenReviewer {
     ///
     /// # Errors
     /// Why the token cannot be reviewed.
-    pub async fn service_account(&self, token: String) -> Result<Option<String>, String> {
-        for audience in [Some(AUDIENCE.to_owned()), None] {
-            let status = self.review(token.clone(), audience.clone()).await?;
+    pub fn service_account(&self, token: String) -> BoxFuture<'_, Result<Option<String>, String>> {
+        Box::pin(async move {
+            for audience in [Some(AUDIENCE.to_owned()), None] {
+                let status = self.review(token.clone(), audience.clone()).await?;
 
-            // An authenticator that knows no audiences ignores the one that was asked for.
-            let valid_for = status.audiences.unwrap_or_default();
-            let is_meant = audience.is_none_or(|audience| valid_for.contains(&audience));
-            if is_meant && status.authenticated == Some(true) {
-                let user_name = status.user.and_then(|user| user.username);
-                return Ok(user_name.as_deref().and_then(service_account_of));
+                // An authenticator that knows no audiences ignores the one that was asked for.
+                let valid_for = status.audiences.unwrap_or_default();
+                let is_meant = audience.is_none_or(|audience| valid_for.contains(&audience));
+                if is_meant && status.authenticated == Some(true) {
+                    let user_name = status.user.and_then(|user| user.username);
+                    return Ok(user_name.as_deref().and_then(service_account_of));
+                }
             }
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     async fn review(

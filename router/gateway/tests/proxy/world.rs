@@ -278,7 +278,7 @@ impl TestGateway {
         let gateway = Gateway::new(decide, Arc::clone(&known), keys, || true, settings);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let until = shutdown.clone().cancelled_owned();
+        let until = Box::pin(shutdown.clone().cancelled_owned());
         let serve = router_gateway::serve(listener.into(), Arc::new(gateway), until);
         tokio::spawn(serve);
         Self {

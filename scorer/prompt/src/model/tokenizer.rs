@@ -2,15 +2,15 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::ops::Range;
 
 use serde_json::{Value, json};
-use tokenizers::normalizers::metaspace::PrependBehavior;
+use tokenizers::piece_normalizers::PrependScheme;
 use tokenizers::pipeline::{
-    EncodeOptions, Override, PipelineNormalizer, PipelinePatternMatcher, PipelinePreTokenizer,
-    PipelineToken, PipelineTokenizer, PreTokenizer, PreTokenizerScratch, normalize_all,
+    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizerScratch, normalize_all,
 };
+use tokenizers::{EncodeOptions, Tokenizer};
 
+use super::lookahead::has_short_lookahead;
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 use crate::engine::Engine;
@@ -18,18 +18,8 @@ use crate::engine::Engine;
 /// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];
 
-/// No special tokens, truncation or padding: the request decides about these.
-const PLAIN: EncodeOptions = EncodeOptions {
-    add_special_tokens: false,
-    encode_special_tokens: false,
-    padding: Override::Off,
-    truncation: Override::Off,
-};
-
 pub(super) struct ModelTokenizer {
-    inner: PipelineTokenizer,
-    /// The ids that [`add_bytes`] gave to bytes missing from the vocabulary.
-    unknown: Range<u32>,
+    inner: Tokenizer,
     cuts: Cuts,
     /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
@@ -68,16 +58,15 @@ impl ModelTokenizer {
         special: &SpecialTokens,
     ) -> Result<Self, LoadError> {
         let missing = missing_tokens(files, config, special)?;
-        let (inner, unknown) =
+        let inner =
             read(&files.tokenizer, &missing).map_err(|reason| LoadError::Tokenizer { reason })?;
 
-        let single = &inner.get_post_processor().single;
+        let single = inner.get_post_processor().single();
         let around =
             [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
         let mut tokenizer = Self {
             cuts: Cuts::of(&inner),
             inner,
-            unknown,
             around,
             configured_around: None,
         };
@@ -117,23 +106,17 @@ impl ModelTokenizer {
     }
 
     pub(super) fn encode(&self, text: &str) -> Result<Vec<u32>, String> {
-        // Common texts have three to five bytes a token.
-        let mut ids: Vec<PipelineToken> = Vec::with_capacity(text.len() / 3);
-        self.inner
-            .encode_into(text, &PLAIN, &mut ids)
-            .map_err(|error| error.to_string())?;
-        let mut ids: Vec<u32> = ids.into_iter().map(PipelineToken::id).collect();
+        // The request decides about special tokens and truncation.
+        let plain = EncodeOptions::no_specials()
+            .without_padding()
+            .without_truncation();
 
-        // Engines skip the bytes that `add_bytes` added, and those bytes have shifted the later ids.
-        if !self.unknown.is_empty() {
-            ids.retain(|id| !self.unknown.contains(id));
-            for id in &mut ids {
-                if *id >= self.unknown.end {
-                    *id -= self.unknown.end - self.unknown.start;
-                }
-            }
-        }
-        Ok(ids)
+        // Common texts have three to five bytes a token.
+        let mut ids = Vec::with_capacity(text.len() / 3);
+        self.inner
+            .encode_into(text, &plain, &mut ids)
+            .map_err(|error| error.to_string())?;
+        Ok(ids.into_iter().map(u32::from).collect())
     }
 
     /// Appends the ids of a prefix of `text`, and returns the prefix's length.
@@ -199,7 +182,7 @@ impl ModelTokenizer {
 
         let plain = &text[plain_start..end];
         let failed = |error: tokenizers::Error| error.to_string();
-        let normalized = normalize_all(self.inner.get_normalizers(), plain, 1).map_err(failed)?;
+        let normalized = normalize_all(self.inner.get_normalizers(), plain).map_err(failed)?;
         let mut spans = Vec::new();
         self.inner
             .get_pre_tokenizer()
@@ -243,7 +226,7 @@ impl ModelTokenizer {
     /// The byte range of the first added token at or after `from`.
     fn added_token(&self, text: &str, from: usize, normalized: bool) -> Option<(usize, usize)> {
         let added = self.inner.get_added_vocabulary();
-        let found = added.extract_next(text.as_bytes(), from, normalized, false);
+        let found = added.extract_next(text, from, normalized, false);
         found.map(|(range, _)| range)
     }
 }
@@ -270,29 +253,31 @@ enum Cuts {
 }
 
 impl Cuts {
-    fn of(tokenizer: &PipelineTokenizer) -> Self {
-        let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
+    fn of(tokenizer: &Tokenizer) -> Self {
+        let added = || tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         let normalizers = tokenizer.get_normalizers();
+        let piece_normalizer = tokenizer.get_piece_normalizer();
 
         // In these cases the ids on one side of a cut would depend on the text on the other side.
-        let has_context_token = added.values().any(|token| {
+        let has_context_token = added().any(|(_, token)| {
             token.lstrip || token.rstrip || token.single_word || token.content.len() > LONGEST_TOKEN
         });
-        let prepends_at_start = normalizers.iter().any(|normalizer| match normalizer {
-            PipelineNormalizer::Metaspace(metaspace) => {
-                metaspace.prepend() == PrependBehavior::First
+        let prepends_at_start = match piece_normalizer {
+            Some(PieceNormalizer::Metaspace(metaspace)) => {
+                metaspace.prepend() == PrependScheme::First
             }
             _ => false,
-        });
+        };
         if has_context_token || prepends_at_start {
             return Self::None;
         }
 
         let only_nfc = normalizers
             .iter()
-            .all(|normalizer| matches!(normalizer, PipelineNormalizer::NFC(_)));
-        let has_normalized_token = added.values().any(|token| token.normalized);
-        let leaves_text = normalizers.is_empty() || (only_nfc && !has_normalized_token);
+            .all(|normalizer| matches!(normalizer, Normalizer::NFC(_)));
+        let has_normalized_token = added().any(|(_, token)| token.normalized);
+        let leaves_text = piece_normalizer.is_none()
+            && (normalizers.is_empty() || (only_nfc && !has_normalized_token));
         if leaves_text && has_short_lookahead(tokenizer.get_pre_tokenizer()) {
             Self::Anywhere
         } else {
@@ -301,39 +286,36 @@ impl Cuts {
     }
 }
 
-/// Whether further text changes only the last two pre-tokens. That is so with
-/// the patterns of GPT-2, GPT-4 (Llama 3, Qwen), GPT-4o, Tekken, Kimi and DeepSeek.
-fn has_short_lookahead(pre_tokenizer: &PipelinePreTokenizer) -> bool {
-    match pre_tokenizer {
-        PipelinePreTokenizer::Split(split) => split.grammar().is_some(),
-        PipelinePreTokenizer::Sequence(sequence) if sequence.is_deepseek() => true,
-        PipelinePreTokenizer::Sequence(sequence) => {
-            let mut parts = sequence
-                .pre_tokenizers()
-                .iter()
-                .filter(|part| !matches!(part, PipelinePreTokenizer::None));
-            match (parts.next(), parts.next()) {
-                (Some(only), None) => has_short_lookahead(only),
-                _ => false,
-            }
-        }
-        _ => false,
-    }
-}
-
-/// Loads a `tokenizer.json` and appends the `missing` tokens. Also returns the ids from
-/// [`add_bytes`].
-fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>), String> {
+/// Loads a `tokenizer.json` and appends the `missing` tokens.
+fn read(file: &[u8], missing: &[Token]) -> Result<Tokenizer, String> {
     let mut json: Value = serde_json::from_slice(file).map_err(|error| error.to_string())?;
+    drop_unused_fields(&mut json);
     append_tokens(&mut json, missing);
     tokenizers::canonicalize_value(&mut json).map_err(|error| error.to_string())?;
-    let unknown = add_bytes(&mut json);
 
     // The document is large, so it is freed before the library builds its own form.
     let text = json.to_string();
     drop(json);
-    let tokenizer = tokenizers::from_json(&text).map_err(|error| error.to_string())?;
-    Ok((tokenizer, unknown))
+    tokenizers::from_json(&text).map_err(|error| error.to_string())
+}
+
+/// The library refuses fields that it does not know, although they change no id. Files in its own
+/// format 2.0 stay as they are.
+fn drop_unused_fields(json: &mut Value) {
+    const USED: [&str; 6] = [
+        "added_tokens",
+        "normalizer",
+        "pre_tokenizer",
+        "model",
+        "post_processor",
+        "decoder",
+    ];
+
+    if json["version"] != "2.0"
+        && let Some(fields) = json.as_object_mut()
+    {
+        fields.retain(|name, value| USED.contains(&name.as_str()) && !value.is_null());
+    }
 }
 
 /// Appends the tokens that `added_tokens` lacks.
@@ -353,7 +335,7 @@ fn append_tokens(json: &mut Value, tokens: &[Token]) {
         if token.content.is_empty() || !known.insert(token.content.clone()) {
             continue;
         }
-        // The library renumbers added tokens in the order of these ids.
+        // The library numbers added tokens in the order of the list, and ignores this id.
         added.push(json!({
             "id": u32::MAX,
             "content": token.content,
@@ -364,35 +346,6 @@ fn append_tokens(json: &mut Value, tokens: &[Token]) {
             "normalized": token.normalized,
         }));
     }
-}
-
-/// Gives ids to the bytes that a byte-level vocabulary lacks. The library refuses an incomplete
-/// vocabulary, whereas engines skip such bytes. They belong to control characters and to unused
-/// Unicode planes.
-fn add_bytes(json: &mut Value) -> Range<u32> {
-    let is_byte_level = json["model"]["byte_level"] == true;
-    let vocabulary = match json["model"]["vocab"].as_object_mut() {
-        Some(vocabulary) if is_byte_level => vocabulary,
-        _ => return 0..0,
-    };
-
-    // New ids follow the vocabulary's, which must have no gaps for that.
-    let first = vocabulary.len();
-    if vocabulary
-        .values()
-        .any(|id| id.as_u64() >= Some(first as u64))
-    {
-        return 0..0;
-    }
-
-    // These characters stand for the 256 bytes.
-    for byte in ('!'..='~').chain('¡'..='¬').chain('®'..='\u{143}') {
-        let next = vocabulary.len();
-        vocabulary
-            .entry(byte.to_string())
-            .or_insert_with(|| next.into());
-    }
-    first as u32..vocabulary.len() as u32
 }
 
 /// The tokens that files other than `tokenizer.json` list, in the order in which they are added.

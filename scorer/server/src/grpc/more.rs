@@ -2,6 +2,7 @@
 
 use common_server::listener::{BoundPort, ListenerSettings};
 use common_server::telemetry::TraceRequests;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tower::ServiceBuilder;
@@ -18,32 +19,34 @@ pub struct MoreServices {
 
 impl MoreServices {
     /// Serves these services and reflection, without a scorer, until `stop`.
-    pub async fn serve(
+    pub fn serve(
         self,
         port: BoundPort,
         settings: GrpcSettings,
         stop: CancellationToken,
-    ) -> Result<(), GrpcError> {
-        let access = port.access().grpc();
-        let connections = ListenerSettings {
-            opening_timeout: settings.preface,
-            ..Default::default()
-        };
-        let incoming = port.listen(connections, stop.clone());
-        let services = with_reflection(self.routes, &self.names)?;
+    ) -> BoxFuture<'static, Result<(), GrpcError>> {
+        Box::pin(async move {
+            let access = port.access().grpc();
+            let connections = ListenerSettings {
+                opening_timeout: settings.preface,
+                ..Default::default()
+            };
+            let incoming = port.listen(connections, stop.clone());
+            let services = with_reflection(self.routes, &self.names)?;
 
-        let served = Server::builder()
-            .layer(TraceRequests)
-            .layer(access)
-            .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
-            .max_concurrent_streams(settings.per_connection)
-            .http2_keepalive_interval(Some(settings.keepalive))
-            .max_frame_size(FRAME_BYTES)
-            .add_routes(services)
-            .serve_with_incoming_shutdown(
-                incoming.grpc(settings.last_answers),
-                stop.cancelled_owned(),
-            );
-        Ok(served.await?)
+            let served = Server::builder()
+                .layer(TraceRequests)
+                .layer(access)
+                .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
+                .max_concurrent_streams(settings.per_connection)
+                .http2_keepalive_interval(Some(settings.keepalive))
+                .max_frame_size(FRAME_BYTES)
+                .add_routes(services)
+                .serve_with_incoming_shutdown(
+                    incoming.grpc(settings.last_answers),
+                    stop.cancelled_owned(),
+                );
+            Ok(served.await?)
+        })
     }
 }

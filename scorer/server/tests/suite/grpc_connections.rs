@@ -48,7 +48,7 @@ async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
     let (scorer, store) = (Arc::clone(&world.scorer), Arc::clone(&world.store));
     let (routes, stop) = (Routes::refusing(&scorer, String::new()), world.stop.clone());
     let task = tokio::spawn(serve_grpc(
-        listener,
+        listener.into(),
         scorer,
         vec![store as _],
         routes,

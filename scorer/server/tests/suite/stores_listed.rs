@@ -42,7 +42,7 @@ async fn serve(several: &Several) -> Channel {
     let settings = GrpcSettings::default();
     let stop = several.stop.clone();
     tokio::spawn(serve_grpc(
-        listener,
+        listener.into(),
         scorer,
         stores,
         routes,
@@ -255,7 +255,7 @@ async fn every_replica_needs_its_store() {
     let (settings, stop) = (GrpcSettings::default(), several.stop.clone());
     let routes = Routes::refusing(&scorer, String::new());
     let served = serve_grpc(
-        listener,
+        listener.into(),
         scorer,
         stores,
         routes,

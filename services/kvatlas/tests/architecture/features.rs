@@ -10,10 +10,16 @@ const FOR_PROGRAMS: &str = "--edges=normal,build";
 
 /// A line with name, version and features for each crate that is compiled for the selected packages.
 fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
+    // Without a target, the tree confuses a build script's copy of a crate with the program's.
+    let version = cargo(&["-vV"]);
+    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
+    let target = format!("--target={}", host.unwrap());
+
     let tree = cargo(&[
         "tree",
         selection,
         edges,
+        &target,
         "--prefix=none",
         "--format={p} {f}",
     ]);

@@ -34,8 +34,9 @@ fn with_splits(tokenizer: &mut Value, patterns: &[&str]) {
     tokenizer["pre_tokenizer"] = json!({"type": "Sequence", "pretokenizers": parts});
 }
 
-/// As recorded (Qwen); then with what gpt-oss, DeepSeek V3, Gemma 3 and Mistral 7B have.
-static MODELS: LazyLock<[Model; 5]> = LazyLock::new(|| {
+/// As recorded (Qwen); then with what gpt-oss, DeepSeek V3, Qwen3.5, GPT-2 with a prefix space,
+/// Gemma 3 and Mistral 7B have.
+static MODELS: LazyLock<[Model; 7]> = LazyLock::new(|| {
     [
         model(|_| {}),
         model(|tokenizer| {
@@ -52,6 +53,10 @@ static MODELS: LazyLock<[Model; 5]> = LazyLock::new(|| {
             tokenizer["added_tokens"][1]["normalized"] = true.into();
             let words = "[!\"#$%&'()*+,\\-./:;<=>?@\\[\\\\\\]^_`{|}~][A-Za-z]+|[^\r\n\\p{L}\\p{P}\\p{S}]?[\\p{L}\\p{M}]+| ?[\\p{P}\\p{S}]+[\r\n]*|\\s*[\r\n]+|\\s+(?!\\S)|\\s+";
             with_splits(tokenizer, &[r"\p{N}{1,3}", "[一-龥぀-ゟ゠-ヿ]+", words]);
+        }),
+        model(|tokenizer| with_splits(tokenizer, &[bitcannon::regexes::QWEN35])),
+        model(|tokenizer| {
+            tokenizer["pre_tokenizer"] = json!({"type": "ByteLevel", "add_prefix_space": true, "trim_offsets": true, "use_regex": true});
         }),
         model(|tokenizer| {
             tokenizer["normalizer"] =
@@ -130,7 +135,7 @@ fn a_long_text_is_read_as_far_as_asked() {
         "The cache holds what was read. ",
         "information community government ",
     ];
-    for (model, text) in MODELS[..3]
+    for (model, text) in MODELS[..4]
         .iter()
         .flat_map(|model| texts.map(|text| (model, text)))
     {

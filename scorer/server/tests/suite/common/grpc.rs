@@ -25,7 +25,7 @@ pub(crate) async fn serve_with(world: &World, routes: Arc<Routes>) -> Channel {
     );
     let settings = GrpcSettings::default();
     tokio::spawn(serve_grpc(
-        listener,
+        listener.into(),
         scorer,
         stores,
         routes,

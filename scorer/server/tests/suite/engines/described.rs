@@ -51,7 +51,7 @@ pub(super) async fn following(
     world.scorer.scoring().describe(&engines);
     let (pool, descriptions) = watch::channel(engines);
     let scorer = Arc::clone(&world.scorer);
-    tokio::spawn(async move { scorer.follow_engines(descriptions).await });
+    tokio::spawn(async move { scorer.follow_engines(Some(descriptions)).await });
     until(|| !world.scorer.scoring().is_preparing()).await;
     (world, pool)
 }

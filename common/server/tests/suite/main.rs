@@ -1,0 +1,6 @@
+//! What all servers share, through the public interface.
+
+mod admin;
+mod config;
+mod drain;
+mod slow_clients;

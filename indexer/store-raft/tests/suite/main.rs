@@ -1,0 +1,4 @@
+//! One node's disk, and clusters of nodes.
+
+mod disk;
+mod raft;

@@ -1,0 +1,111 @@
+//! The limit, the format and the identity of a directory.
+
+use std::fs;
+use std::path::Path;
+
+use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
+use proto_model::{HistoryId, Trust};
+
+use crate::disk::golden::golden;
+use crate::disk::support::*;
+
+async fn append(store: &EmbeddedStore, number: u32, sequence: u64) -> Option<HistoryId> {
+    let appended = store.append(&batch(number, sequence)).await;
+    appended.expect("appended").history
+}
+
+/// The formats in the headers of the snapshots, then of the journals.
+fn formats(directory: &Path) -> Vec<u8> {
+    let files = [all(directory, "snapshot-"), all(directory, "journal-")].concat();
+    let format = |path| fs::read(path).expect("read")[8];
+    files.iter().map(format).collect()
+}
+
+#[tokio::test]
+async fn a_raised_limit_applies_to_later_batches_only() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = open_set(directory.path(), |history| history.limits.blocks = 3);
+    for sequence in 0..6 {
+        append(&store, 1, sequence).await;
+    }
+    let (before, history) = (content(&store).await, append(&store, 1, 0).await);
+    assert_eq!(store.stats().state.blocks, 3);
+    store.close().await;
+    let store = open_set(directory.path(), |history| history.limits.blocks = 100);
+    assert_eq!(content(&store).await, before);
+    assert_eq!(append(&store, 2, 0).await, history);
+    assert_eq!(store.stats().state.blocks, 4);
+}
+
+#[tokio::test]
+async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
+    let directory = tempfile::tempdir().expect("a directory");
+    copy(&golden(2), directory.path());
+    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 4]), (true, &[2, 2, 4])] {
+        let store = open_set(directory.path(), |it| it.keep_format = keep_format);
+        let history = append(&store, 3, 0).await;
+        store.close().await;
+        assert_eq!(formats(directory.path()), expected);
+        assert_eq!(history.is_some(), expected.contains(&4));
+    }
+}
+
+#[tokio::test]
+async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
+    for format in [2, 3] {
+        let directory = tempfile::tempdir().expect("a directory");
+        copy(&golden(format), directory.path());
+
+        let store = open_set(directory.path(), |history| history.keep_format = true);
+        append(&store, 3, 0).await;
+        let refused = store.append(&drains(&[], &[1])).await;
+        assert!(matches!(refused, Err(AppendError::Refused { .. })));
+        let backup = store.backup().bytes().next().expect("a header");
+        store.close().await;
+
+        assert_eq!(formats(directory.path()), [format as u8; 2]);
+        assert_eq!(backup.expect("encoded")[8], format as u8);
+    }
+}
+
+/// The drains fill more than one piece of a reader's snapshot.
+#[tokio::test]
+async fn drains_outlive_a_restart_and_are_in_a_backup() {
+    let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let store = open(live.path()).expect("opens");
+    append(&store, 1, 0).await;
+    let ids: Vec<u64> = (0..600).collect();
+    store.append(&drains(&[], &ids)).await.expect("appended");
+
+    let backup = store.backup();
+    let pieces = backup.bytes().map(|bytes| bytes.expect("encoded"));
+    let bytes: Vec<u8> = pieces.flatten().collect();
+    fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+    store.close().await;
+
+    for directory in [live, copy] {
+        let lines = content(&open(directory.path()).expect("opens")).await;
+        let count = |kind| lines.iter().filter(|line| line.starts_with(kind)).count();
+        assert_eq!(count("DrainBegan"), 600);
+        assert_eq!(count("Status"), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_backup_of_any_format_becomes_another_history_that_engines_must_confirm() {
+    for keep_format in [true, false] {
+        let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let store = open_set(live.path(), |it| it.keep_format = keep_format);
+        append(&store, 1, 0).await;
+        let (original, backup) = (append(&store, 2, 0).await, store.backup());
+        let bytes: Vec<_> = backup.bytes().flat_map(|it| it.expect("encoded")).collect();
+        fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+        let restored = open(copy.path()).expect("opens");
+        let history = append(&restored, 1, 1).await;
+        assert!(history.is_some() && history != original);
+        restored.close().await;
+        let restored = open(copy.path()).expect("opens again");
+        let trust = |number| restored.cursor(&publisher(number)).expect("known").trust;
+        assert_eq!([trust(1), trust(2)], [Trust::Exact, Trust::Suspect]);
+    }
+}

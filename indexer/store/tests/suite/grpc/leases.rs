@@ -1,0 +1,70 @@
+//! Leases on the wire, beside nodes and ingestors of older releases.
+
+use std::time::Duration;
+
+use indexer_store::conformance::lease;
+use indexer_store::{AppendError, IndexWriter};
+use proto_api::AppendRequest;
+use proto_model::{Batch, Command, Endpoint, EventsCommand, IngestorId, Lease, Publisher, Rank};
+use tonic::Code;
+
+use crate::grpc::batch::stored;
+use crate::grpc::drains::{raw, remote, serve_store};
+
+fn publisher(address: &str) -> Publisher {
+    Publisher {
+        endpoint: Endpoint::new("c", address).expect("a valid address"),
+        rank: Rank(0),
+    }
+}
+
+fn events_of(address: &str) -> Batch {
+    let commands = vec![Command::Events(EventsCommand {
+        publisher: publisher(address),
+        model: "m".to_owned(),
+        spaces: Vec::new(),
+        messages: Vec::new(),
+    })];
+    Batch { commands }
+}
+
+#[tokio::test]
+async fn an_older_format_refuses_a_lease_for_good() {
+    let store = remote(&serve_store(true));
+    let refused = store.append(&lease(1, 1, Some(1), &[])).await;
+    assert!(matches!(refused, Err(AppendError::Refused { .. })));
+}
+
+#[tokio::test]
+async fn a_list_beyond_the_limit_is_refused() {
+    let request = AppendRequest::of(&lease(1, 1, Some(40_000), &[]));
+    let refused = raw(&serve_store(false)).await.append(request).await;
+    assert_eq!(refused.expect_err("refused").code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn a_node_holds_a_lease_for_what_older_ingestors_write_or_may_have_written() {
+    let address = serve_store(false);
+    let newer = remote(&address);
+    let mut older = raw(&address).await;
+    newer.append(&stored(1, 0, 1)).await.expect("appended");
+    let written = older.append(AppendRequest::of(&events_of("old:1"))).await;
+    written.expect("appended");
+
+    for number in 1..3000 {
+        let probed = older.append(AppendRequest::default()).await;
+        probed.expect("appended");
+
+        let renewed = newer.append(&lease(1, number, Some(0), &[])).await;
+        let table = renewed.expect("appended").leases.expect("all leases");
+        let is_older = |lease: &&Lease| lease.term.ingestor == IngestorId::OLDER;
+        if let Some(lease) = table.leases.iter().find(is_older) {
+            assert!(lease.hears(&publisher("old:1")));
+            assert_eq!(lease.publishers.len(), 2);
+            assert_eq!(lease.term.heard_at, lease.term.renewed_at);
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("the node holds no lease");
+}

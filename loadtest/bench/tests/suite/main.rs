@@ -1,0 +1,5 @@
+//! Short forms of the benchmarks, the routing studies and the gateway suite.
+
+mod benchmarks;
+mod fleet;
+mod gateway;

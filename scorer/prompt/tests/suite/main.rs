@@ -1,0 +1,12 @@
+//! From request bodies to token ids, against recordings of the engines.
+
+mod bodies;
+mod engines;
+mod golden;
+mod hostile;
+mod hub;
+mod library;
+mod media;
+mod models;
+mod plain;
+mod recorded;
