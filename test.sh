@@ -2,22 +2,28 @@
 # Installs what the tests need, runs all of them, and prints the time of each part.
 #
 #   ./test.sh             everything
+#   ./test.sh --quick     format, clippy, and the tests that run no processes or clusters in real time
 #   ./test.sh --prepare   only what the tests need; prints the variables to set
 #   ./test.sh --scripts   only the lints of Python, JavaScript and shell files
-#   ./test.sh --alone     checks every crate by itself, with its own features only
+#   ./test.sh --alone     checks every crate by itself, without the features of tests
 #
 # Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, missing
 # packages of the system are installed, with sudo where that asks for no password. All
-# other tools go below target/. Uses cargo-nextest where it is installed.
+# other tools go below target/.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
-requirements=services/kvatlas/tests/peers/requirements.txt
-peers="${CARGO_TARGET_DIR:-target}/peers"
-linters="${CARGO_TARGET_DIR:-target}/linters"
-tools="${CARGO_TARGET_DIR:-target}/tools"
-# Debug information and incremental builds are of no use here, and take time and disk.
-export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-0}" CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+target="$(mkdir -p "${CARGO_TARGET_DIR:-target}" && cd "${CARGO_TARGET_DIR:-target}" && pwd)"
+peers="$target/peers"
+linters="$target/linters"
+tools="$target/tools"
+PATH="$PATH:$tools/bin"
+
+export KVATLAS_PYTHON="$peers/bin/python"
+# The program of this build, for the tests that would build one of their own.
+export KVATLAS_BINARY="${KVATLAS_BINARY:-$target/debug/kvatlas}"
+# Tests of whole clusters mostly wait, so one more test than cores keeps the cores busy.
+export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 1))}"
 # Property tests try the same cases everywhere. Another number tries others.
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
@@ -45,7 +51,35 @@ print_times() {
   end_section
   printf '\n=== Times\n%s%6d s  in all\n' "$section_times" "$SECONDS" >&2
 }
-trap print_times EXIT
+trap 'stop_background; print_times' EXIT
+
+background=""
+background_log="$target/test-background.log"
+
+# Runs a function beside the following commands.
+start_background() {
+  # Job control gives the function a process group, so that all its processes can be stopped.
+  set -m
+  "$@" </dev/null >"$background_log" 2>&1 &
+  background=$!
+  set +m
+}
+
+# Waits for that function, prints its output, and fails if it has failed.
+finish_background() {
+  local status=0
+  wait "$background" || status=$?
+  background=""
+  cat "$background_log"
+  return "$status"
+}
+
+stop_background() {
+  if [ -n "$background" ]; then
+    kill -- "-$background" 2>/dev/null || true
+    cat "$background_log"
+  fi
+}
 
 fail() {
   printf 'test.sh: %s\n' "$*" >&2
@@ -91,26 +125,83 @@ prepare_python() {
   if ! cmp -s "$2" "$1/made-from.txt" || ! "$1/bin/python" -c "import $3"; then
     rm -rf "$1"
     python3 -m venv "$1" || fail "no Python environment; install python3-venv"
-    "$1/bin/python" -m pip install --quiet --disable-pip-version-check \
+    "$1/bin/python" -m pip install --quiet --no-compile --disable-pip-version-check \
       --requirement "$2" || fail "the Python packages could not be installed"
     cp "$2" "$1/made-from.txt"
   fi
 }
 
 prepare_peers() {
-  prepare_python "$peers" "$requirements" 'zmq, grpc'
-  KVATLAS_PYTHON="$(cd "$peers" && pwd)/bin/python"
-  export KVATLAS_PYTHON
+  prepare_python "$peers" services/kvatlas/tests/peers/requirements.txt 'zmq, grpc'
 }
 
-# conda-forge has the program ready; compiling it takes minutes.
-prepare_deny() {
-  PATH="$PATH:$(mkdir -p "$tools" && cd "$tools" && pwd)/bin"
-  command -v cargo-deny >/dev/null 2>&1 ||
-    { command -v micromamba >/dev/null 2>&1 && rm -rf "$tools" &&
-      micromamba create --quiet --yes --prefix "$tools" --channel conda-forge 'cargo-deny=0.19'; } ||
-    cargo install --quiet --locked --debug --root "$tools" --version '^0.19' cargo-deny ||
-    fail "cargo-deny could not be installed; put it on the PATH"
+prepare_linters() {
+  prepare_python "$linters" lint/requirements.txt 'mypy, ruff'
+}
+
+# Arguments: the program, its package at conda-forge, and the command that installs it otherwise.
+prepare_tool() {
+  local program=$1 package=$2
+  if command -v "$program" >/dev/null 2>&1; then
+    return
+  fi
+
+  printf 'installing %s\n' "$program"
+  rm -rf "${tools:?}/$program"
+  mkdir -p "$tools/bin"
+  if command -v micromamba >/dev/null 2>&1 &&
+    micromamba create --quiet --yes --prefix "$tools/$program" --channel conda-forge "$package"; then
+    ln -sf "../$program/bin/$program" "$tools/bin/"
+  else
+    "${@:3}" || fail "$program could not be installed; put it on the PATH"
+  fi
+}
+
+compile_tool() {
+  cargo install --quiet --locked --debug --root "$tools" "$1"
+}
+
+# Debian has no package of Helm.
+download_helm() {
+  local platform checksum archive="$tools/helm.tar.gz"
+  case "$(uname -sm)" in
+    "Linux x86_64") platform=linux-amd64 checksum=97dbeb971be4ac4b27e3839976d9564c0fb35c6f3b1da89dd1e292d236af4096 ;;
+    "Linux aarch64") platform=linux-arm64 checksum=1f8de130dfbd04de64978e7b852a7a547be1404956a366608276d2520b678670 ;;
+    *) return 1 ;;
+  esac
+
+  curl --fail --silent --show-error --location --output "$archive" "https://get.helm.sh/helm-v4.2.0-$platform.tar.gz" &&
+    sha256sum --check --quiet <<<"$checksum  $archive" &&
+    tar -xzf "$archive" -C "$tools/bin" --strip-components=1 "$platform/helm"
+}
+
+# Installing Debian's package would also start a Prometheus. From Debian 13 on, promtool has its own.
+unpack_promtool() (
+  mkdir -p "$tools/promtool" && cd "$tools/promtool" &&
+    { apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; } &&
+    dpkg --extract ./*.deb . &&
+    cp usr/bin/promtool ../bin/
+)
+
+prepare_programs() {
+  section "Programs"
+  install_packages
+  for component in fmt clippy; do
+    cargo "$component" --version || fail "cargo $component is missing; add the component with rustup"
+  done
+}
+
+prepare_nextest() {
+  # This version still compiles with the oldest supported Rust.
+  prepare_tool cargo-nextest cargo-nextest=0.9 compile_tool cargo-nextest@0.9.128
+}
+
+prepare_tools() {
+  prepare_peers
+  prepare_linters
+  prepare_tool helm kubernetes-helm=4.2 download_helm
+  prepare_tool promtool prometheus unpack_promtool
+  prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
 }
 
 # Prints the files with this ending, except for those in lint/unchecked.txt.
@@ -142,59 +233,76 @@ lint_scripts() {
   fi
 }
 
+lint_rust() {
+  cargo fmt --all --check
+  cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+}
+
+lint_all() {
+  lint_rust
+  lint_scripts
+  cargo deny --locked check --hide-inclusion-graph licenses bans sources
+}
+
+# Arguments go to cargo. With the list of test programs, the tests need no lock that clippy holds.
+build_tests() {
+  section "Building the tests"
+  cargo nextest list --workspace "$@" --tests --locked --cargo-quiet \
+    --list-type binaries-only --message-format json >"$target/test-programs.json"
+}
+
+# Arguments: a profile of .config/nextest.toml, and the function that lints while the tests wait.
+test_and_lint() {
+  local failed=()
+  section "Tests, with lints beside them"
+  start_background "$2"
+  renice -n 19 -g "$background" >/dev/null || true
+  cargo nextest run --profile "$1" --binaries-metadata "$target/test-programs.json" || failed+=(tests)
+
+  section "The rest of the lints"
+  finish_background || failed+=(lints)
+  [ "${#failed[@]}" -eq 0 ] || fail "failed: ${failed[*]}"
+  printf '\n=== All passed\n'
+}
+
 command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or newer, https://rustup.rs"
 
-if [ "${1:-}" = --alone ]; then
-  for package in $(cargo metadata --no-deps --format-version 1 | grep -o '"name":"[a-z0-9-]*","version"' | cut -d'"' -f4); do
-    section "$package"
-    cargo check --quiet --locked --package "$package"
-  done
-  exit 0
-fi
-
-section "Programs"
-install_packages
-for component in fmt clippy; do
-  cargo "$component" --version || fail "cargo $component is missing; add the component with rustup"
-done
-
-section "Peers and linters in Python"
-prepare_peers
-prepare_python "$linters" lint/requirements.txt 'mypy, ruff'
-printf 'KVATLAS_PYTHON=%s\n' "$KVATLAS_PYTHON"
-if [ "${1:-}" = --prepare ]; then
-  exit 0
-fi
-
-section "Scripts"
-lint_scripts
-if [ "${1:-}" = --scripts ]; then
-  exit 0
-fi
-
-section "Dependencies"
-prepare_deny
-cargo deny --locked check --hide-inclusion-graph licenses bans sources
-
-section "Format"
-cargo fmt --all --check
-
-section "Lints"
-cargo clippy --workspace --all-targets --locked -- -D warnings
-
-section "Building the tests"
-cargo test --workspace --lib --bins --tests --locked --no-run --quiet
-
-section "Tests"
-# The program of this build, for the tests that would build one of their own.
-KVATLAS_BINARY="${KVATLAS_BINARY:-$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/debug/kvatlas}"
-export KVATLAS_BINARY
-if cargo nextest --version >/dev/null 2>&1; then
-  # Tests of whole clusters mostly wait, so one more test than cores keeps the cores busy.
-  export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 1))}"
-  cargo nextest run --workspace --locked --no-fail-fast
-else
-  cargo test --workspace --lib --bins --tests --locked --no-fail-fast
-fi
-
-printf '\n=== All passed\n'
+case "$*" in
+  "")
+    # Without a developer's build to reuse, as in CI, incremental compilation only takes time and disk.
+    compgen -G "$target/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+    prepare_programs
+    prepare_nextest
+    start_background prepare_tools
+    build_tests
+    finish_background
+    test_and_lint default lint_all
+    ;;
+  --quick)
+    prepare_programs
+    prepare_nextest
+    build_tests --exclude 'loadtest-*'
+    test_and_lint quick lint_rust
+    ;;
+  --prepare)
+    prepare_programs
+    prepare_nextest
+    prepare_tools
+    printf 'KVATLAS_PYTHON=%s\nPATH=%s\n' "$KVATLAS_PYTHON" "$PATH"
+    ;;
+  --scripts)
+    prepare_programs
+    section "Scripts"
+    prepare_linters
+    lint_scripts
+    ;;
+  --alone)
+    for package in $(cargo metadata --no-deps --format-version 1 | grep -o '"name":"[a-z0-9-]*","version"' | cut -d'"' -f4); do
+      section "$package"
+      cargo check --quiet --locked --package "$package"
+    done
+    ;;
+  *)
+    fail "unknown arguments: $*; expected none, or one of --quick, --prepare, --scripts and --alone"
+    ;;
+esac

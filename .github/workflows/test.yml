@@ -18,17 +18,26 @@ jobs:
     runs-on: ubuntu-24.04
     # Debian, because test.sh knows its names of packages.
     container: debian:12
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install Rust
         run: |
-          apt-get update -qq && apt-get install -qq -y ca-certificates curl git
+          apt-get update -qq && apt-get install -qq -y ca-certificates curl git zstd
           curl --proto '=https' -fsS https://sh.rustup.rs |
             sh -s -- -y --profile minimal --default-toolchain "$RUSTUP_TOOLCHAIN" -c clippy,rustfmt
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+      # Keeps compiled dependencies until the toolchain or the lock file changes.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
+      # Caches are saved in reverse order, so the tools are saved before rust-cache prunes target/.
+      - uses: actions/cache@v5
+        with:
+          path: target/tools
+          key: tools-${{ runner.arch }}-${{ hashFiles('test.sh') }}
       - run: ./test.sh
       - run: ./test.sh --alone
       - name: Known vulnerabilities

@@ -6,6 +6,10 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
+# ./test.sh installs helm there.
+PATH="$PATH:$PWD/../../target/tools/bin"
+command -v "${HELM:-helm}" >/dev/null || { echo "${HELM:-helm} is missing; ./test.sh --prepare installs helm" >&2; exit 1; }
+
 for size in small replicated; do
   for front_end in picker gateway; do
     for provider in none envoy-gateway istio gke agentgateway ack; do
@@ -19,6 +23,11 @@ for size in small replicated; do
 done
 ./values.sh
 
-./render.sh
-git diff --exit-code -- . || { echo "the manifests differ from the chart; commit what render.sh wrote" >&2; exit 1; }
+rendered="$(mktemp -d)"
+trap 'rm -rf "$rendered"' EXIT
+./render.sh "$rendered"
+for file in "$rendered"/*.yaml "$rendered"/*/*.yaml; do
+  diff -u "${file#"$rendered/"}" "$file" ||
+    { echo "the manifests differ from the chart; run deploy/kubernetes/render.sh" >&2; exit 1; }
+done
 echo "all are right"
