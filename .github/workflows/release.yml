@@ -49,7 +49,7 @@ jobs:
           rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
           python3 -m venv "$RUNNER_TEMP/maturin" && . "$RUNNER_TEMP/maturin/bin/activate"
           pip install 'maturin[zig]>=1.9,<2'
-          maturin build --zig --target "$TARGET" --compatibility manylinux_2_28 --out packages
+          maturin build --profile dist --zig --target "$TARGET" --compatibility manylinux_2_28 --out packages
           # The client's wheel is the same for all processors.
           [ "$ARCH" != amd64 ] || pip wheel --no-deps --wheel-dir packages ./proto/python
       - name: Archive and image, from the wheel's program

@@ -7,13 +7,13 @@
 #
 #   docker buildx build -f deploy/image/Dockerfile --platform linux/amd64,linux/arm64 -t REGISTRY/kvatlas --push .
 #
-# A program that is there already, built for Debian 12 or older, needs no compiler:
+# A program that is there already, built for Debian 13 or older, needs no compiler:
 #
 #   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg BINARY=target/dist/kvatlas .
 #
 # BUILDER may then be any image with a shell.
-ARG BUILDER=docker.io/library/rust:1.90-bookworm
-ARG BASE=gcr.io/distroless/cc-debian12:nonroot
+ARG BUILDER=docker.io/library/rust:1.90-trixie
+ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 FROM ${BUILDER} AS build
 ARG BINARY=""

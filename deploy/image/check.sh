@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 binary="${BINARY:-target/release/kvatlas}"   # below this folder
-base="${BASE:-docker.io/library/debian:bookworm-slim}"
+base="${BASE:-docker.io/library/debian:trixie-slim}"
 podman=(podman ${RUNTIME:+--runtime "$RUNTIME"})
 
 command -v podman >/dev/null || { echo "skipped: podman is missing" >&2; exit 77; }
