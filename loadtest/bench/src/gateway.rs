@@ -31,12 +31,12 @@ use tokio::time::Instant;
 
 pub use client::{Answer, Body, Client, Failure, Feeder, get, post, post_bytes, with_header};
 pub use clusters::{Cluster, Clusters};
-use deployment::GatewayProcess;
+pub(crate) use deployment::GatewayProcess;
 pub use deployment::{Gateway, GatewaySetup};
 pub use echo::{EchoEngine, Seen};
 pub use envoy::{Envoy, Pool};
 pub use index::{Fleet, Index};
-pub(crate) use index::{TOKENIZER, start_engines};
+pub(crate) use index::{TOKENIZER, start_discoverable_engines, start_engines};
 pub use manifests::{Manifests, Mode, Model};
 pub(crate) use pick_in_turn::{PickInTurnArgs, pick_in_turn};
 pub use picker::Picker;

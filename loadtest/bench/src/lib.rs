@@ -4,6 +4,7 @@
 //! subcommand starts the real processes on loopback, compares what they answer with what
 //! simulated engines hold, and gives its figures as a [`Report`].
 
+mod compare;
 mod credentials;
 pub mod fleet;
 pub mod gateway;
@@ -43,6 +44,10 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Benchmark {
+    /// CPU time and memory of two kvatlas binaries, as ratios with confidence intervals.
+    ///
+    /// The exit status is 1 if NEW is worse in any row, and 2 if the comparison fails.
+    Compare(compare::Args),
     /// Engines' events through each store into a scorer: rate, delay, cold start.
     Store(store::Args),
     /// Steady churn of a large index: memory and disk over time, and a scorer that starts late.
@@ -70,6 +75,10 @@ pub fn run() -> Result<ExitCode> {
     let args = Args::parse();
     let reports = match &args.benchmark {
         Benchmark::Fleet(fleet) => fleet::run(fleet)?,
+        Benchmark::Compare(compare) => match compare::run(compare) {
+            Ok(reports) => reports,
+            Err(error) => return Ok(comparison_failed(&error)),
+        },
         others => {
             let work = Box::pin(reports(others, args.kvatlas.as_deref()));
             Runtime::new()?.block_on(until_interrupted(work))?
@@ -94,8 +103,15 @@ async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Re
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::ScoreEcho(args) => score::serve_echo(args).await.map(|()| Vec::new()),
         Benchmark::PickInTurn(args) => gateway::pick_in_turn(args).await.map(|()| Vec::new()),
-        Benchmark::Fleet(_) => Ok(Vec::new()),
+        Benchmark::Fleet(_) | Benchmark::Compare(_) => Ok(Vec::new()),
     }
+}
+
+/// As with `diff`, a failure has another status than a difference.
+#[expect(clippy::print_stderr, reason = "the error is this program's output")]
+fn comparison_failed(error: &anyhow::Error) -> ExitCode {
+    eprintln!("Error: {error:#}");
+    ExitCode::from(2)
 }
 
 /// The `kvatlas` that was named, or the one beside this program.

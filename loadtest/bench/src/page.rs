@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::Report;
 use crate::gateway::{Client, eventually, get};
 use crate::publishers::now_micros;
-use crate::store::{Deployment, Store};
+use crate::store::Deployment;
 use crate::usage::{machine, processor_seconds};
 
 const MODEL: &str = "Qwen/Qwen3-32B";
@@ -49,7 +49,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
-    let deployment = Deployment::start(Store::Embedded, kvatlas, Path::new(""), None, None).await?;
+    let deployment = Deployment::standalone(kvatlas).await?;
     let mut engines = Vec::new();
     for number in 0..args.engines {
         engines.push(engine(&deployment.events, number).await?);

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -30,11 +31,13 @@ const TICK: Duration = Duration::from_millis(1);
 pub(crate) struct MessageMix {
     /// Decode messages after each prefill message. Each stores two of the prompt's 64 blocks, and
     /// removes two.
-    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(..32))]
+    #[arg(long, default_value_t = MessageMix::DEFAULT.decode_messages,
+          value_parser = clap::value_parser!(u8).range(..32))]
     pub(crate) decode_messages: u8,
 }
 
 impl MessageMix {
+    pub(crate) const DEFAULT: Self = Self { decode_messages: 6 };
     pub(crate) const PREFILL_ONLY: Self = Self { decode_messages: 0 };
 
     /// The blocks of a prompt that each of its messages stores.
@@ -52,7 +55,7 @@ pub(crate) struct Fleet {
     /// Applies once a cache is full. Whole prompts fill it sooner.
     mix: MessageMix,
     /// By group, then by prompt. Empty if no prompt ever repeats.
-    messages: Vec<Vec<PromptMessages>>,
+    messages: Arc<[Vec<PromptMessages>]>,
     engines: Vec<Connected>,
     /// The engine that sends next.
     next: usize,
@@ -82,6 +85,38 @@ struct PromptMessages {
     full: Vec<Unsent>,
 }
 
+/// The messages of [`Fleet::connect`], built once for any number of subscribers.
+pub(crate) struct PreparedFleet {
+    engines: Range<usize>,
+    prompts_held: usize,
+    mix: MessageMix,
+    messages: Arc<[Vec<PromptMessages>]>,
+}
+
+impl PreparedFleet {
+    pub(crate) fn new(engines: Range<usize>, prompts_held: usize, mix: MessageMix) -> Result<Self> {
+        let groups = 0..GROUPS.min(engines.len());
+        let messages = groups.map(|group| messages_of_group(group, prompts_held, mix));
+
+        Ok(Self {
+            engines,
+            prompts_held,
+            mix,
+            messages: messages.collect::<Result<_>>().context("make messages")?,
+        })
+    }
+
+    pub(crate) async fn connect(&self, subscriber: &str) -> Result<Fleet> {
+        let engines = self.engines.clone();
+        let fleet = Fleet::with_new_prompts(subscriber, engines, self.prompts_held, self.mix);
+
+        Ok(Fleet {
+            messages: Arc::clone(&self.messages),
+            ..fleet.await?
+        })
+    }
+}
+
 impl Fleet {
     /// Engines that repeat their prompts. The messages are built beforehand, so that sending is
     /// cheap.
@@ -91,12 +126,8 @@ impl Fleet {
         prompts_held: usize,
         mix: MessageMix,
     ) -> Result<Self> {
-        let groups = 0..GROUPS.min(engines.len());
-        let messages = groups.map(|group| messages_of_group(group, prompts_held, mix));
-        let messages = messages.collect::<Result<_>>().context("make messages")?;
-
-        let fleet = Self::with_new_prompts(subscriber, engines, prompts_held, mix).await?;
-        Ok(Self { messages, ..fleet })
+        let prepared = PreparedFleet::new(engines, prompts_held, mix)?;
+        prepared.connect(subscriber).await
     }
 
     /// Engines whose every prompt is new, so that whatever is kept of a removed block adds up.
@@ -118,7 +149,7 @@ impl Fleet {
         Ok(Self {
             prompts_held,
             mix,
-            messages: Vec::new(),
+            messages: Arc::default(),
             engines: connected,
             next: 0,
         })

@@ -20,15 +20,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_engines::{Process, Program, free_port, wait_for_port};
 
-use self::client::Requests;
-pub(crate) use self::client::{Caller, tokens, verify};
+pub(crate) use self::client::{Caller, Requests, matched_tokens, tokens, verify};
 pub(crate) use self::echo::{EchoArgs, serve_echo};
-pub(crate) use self::prompts::Placement;
-use self::prompts::TestPrompt;
+pub(crate) use self::prompts::{Placement, TestPrompt};
 use crate::Report;
 use crate::publishers::Fleet;
 use crate::quantiles::Quantiles;
-use crate::store::{Deployment, Store};
+use crate::store::Deployment;
 use crate::usage::{machine, processor_seconds};
 
 /// The pause after a round, in which the index applies what was sent.
@@ -69,8 +67,7 @@ struct World {
 }
 
 pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
-    let no_redis = Path::new("");
-    let kvatlas = Deployment::start(Store::Embedded, program, no_redis, None, None).await?;
+    let kvatlas = Deployment::standalone(program).await?;
     let placement = Placement::new(args.engines, args.memberships, args.tokens);
     let fleet = placement.publish(&kvatlas.events).await?;
     let prompts = placement.asked();

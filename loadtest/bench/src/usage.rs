@@ -1,13 +1,10 @@
-//! Resource usage of processes and the machine's description, from `/proc`.
+//! Resource usage of processes and the machine's description, on Linux.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-
-/// Ticks per second of processor times in `/proc`: fixed by Linux.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// What a process uses at one moment.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,15 +55,32 @@ fn disk_bytes(folder: &Path) -> u64 {
     entries.map(bytes).sum()
 }
 
-/// Processor time that a process has used, in seconds.
+/// The user and kernel CPU time that a process has used, including threads that have exited.
+///
+/// The process's CPU clock counts nanoseconds, whereas `/proc` counts ticks of 10 ms.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "only libc reads another process's CPU clock")]
 pub(crate) fn processor_seconds(process: u32) -> Result<f64> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat"))
-        .with_context(|| format!("process {process} has ended"))?;
-    // The second field is the name in brackets, and may contain anything.
-    let fields = stat.rsplit_once(')').context("no name")?.1;
-    let mut times = fields.split_whitespace().skip(11);
-    let mut time = || -> Result<f64> { Ok(times.next().context("no time")?.parse()?) };
-    Ok((time()? + time()?) / TICKS_PER_SECOND)
+    let id = libc::pid_t::try_from(process)?;
+    let mut clock = 0;
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+
+    // SAFETY: each call writes only to the local variable that it is given.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(id, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    anyhow::ensure!(is_read, "process {process} has ended");
+
+    Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn processor_seconds(_process: u32) -> Result<f64> {
+    anyhow::bail!("CPU time can be measured only on Linux")
 }
 
 /// Files and sockets that a process has open.
@@ -102,7 +116,8 @@ pub(crate) fn machine() -> String {
     let model = model.map_or("unknown processor", |rest| {
         rest.trim_start_matches([':', ' ', '\t'])
     });
-    format!("{cores} cores, {model}")
+    let unit = if cores == 1 { "core" } else { "cores" };
+    format!("{cores} {unit}, {model}")
 }
 
 #[cfg(test)]
@@ -118,7 +133,7 @@ mod tests {
             sum = (0..10_000).fold(sum, |sum, n| sum ^ std::hint::black_box(n));
         }
         assert!(open_files(process).unwrap() >= 3);
-        assert!(machine().contains("cores"));
+        assert!(machine().contains(" core"));
         // No process has this number.
         assert!(processor_seconds(u32::MAX).is_err());
     }

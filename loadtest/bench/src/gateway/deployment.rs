@@ -132,18 +132,18 @@ impl Gateway {
 
 /// `kvatlas gateway`, without Envoy; killed when dropped.
 #[derive(Debug)]
-pub(super) struct GatewayProcess {
-    pub(super) address: SocketAddr,
+pub(crate) struct GatewayProcess {
+    pub(crate) address: SocketAddr,
     /// Where operators connect.
-    pub(super) http: SocketAddr,
-    pub(super) process: Process,
+    pub(crate) http: SocketAddr,
+    pub(crate) process: Process,
     _folder: TempDir,
 }
 
 impl GatewayProcess {
     /// Without `scorers` the gateway has its own index. Returns when it has answered a request.
-    pub(super) async fn start(
-        programs: &Programs,
+    pub(crate) async fn start(
+        kvatlas: &Path,
         engines: &[SocketAddr],
         scorers: &[SocketAddr],
         settings: &[&str],
@@ -160,7 +160,12 @@ impl GatewayProcess {
         }
         args.extend(engines.iter().map(|engine| format!("--endpoint={engine}")));
         args.extend(settings.iter().map(|setting| format!("--set={setting}")));
-        let program = Program::new(&programs.kvatlas, folder.path(), "gateway", args);
+
+        let mut program = Program::new(kvatlas, folder.path(), "gateway", args);
+        // A gateway saves its prompts there, and the next one on this port would read them.
+        let temporary = ("TMPDIR".to_owned(), folder.path().display().to_string());
+        program.variables.push(temporary);
+
         let mut process = program.start()?;
         let body = json!({"max_tokens": 1, "messages": [{"role": "user", "content": "Hi"}]});
         let request = || post("gateway", "/v1/chat/completions", &body);

@@ -8,6 +8,7 @@
 //! | `hold` | the same, when a step is allowed |
 //! | `status=503` | that status |
 //! | `sse=3` | three events, then `usage` cut in two, then `[DONE]`: every part when a step is allowed |
+//! | `tokens=3` | the same, and each of the three events has a token |
 //! | `die=3` | three events likewise, then the connection is cut |
 //! | `trailers` | JSON, then trailers |
 
@@ -70,6 +71,13 @@ struct State {
     kv_percent: AtomicU32,
     kv_tokens: AtomicU32,
     refuses: AtomicBool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamKind {
+    Empty,
+    Tokens,
+    Dying,
 }
 
 impl EchoEngine {
@@ -218,8 +226,9 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
             Ok(state.completion(&model, StatusCode::OK))
         }
         "status" => Ok(state.completion(&model, StatusCode::from_u16(number)?)),
-        "sse" => Ok(state.events(&test, number, model, false)),
-        "die" => Ok(state.events(&test, number, model, true)),
+        "sse" => Ok(state.events(&test, number, model, StreamKind::Empty)),
+        "tokens" => Ok(state.events(&test, number, model, StreamKind::Tokens)),
+        "die" => Ok(state.events(&test, number, model, StreamKind::Dying)),
         "trailers" => Ok(state.with_trailers().await?),
         _ => Ok(state.completion(&model, StatusCode::OK)),
     }
@@ -275,14 +284,20 @@ impl State {
         Ok(response)
     }
 
-    fn events(self: Arc<Self>, test: &str, count: u16, model: Value, dies: bool) -> Response<Body> {
+    fn events(
+        self: Arc<Self>,
+        test: &str,
+        count: u16,
+        model: Value,
+        kind: StreamKind,
+    ) -> Response<Body> {
         let (feeder, body) = Feeder::body();
         let steps = self.steps(test);
         let response = self.response("text/event-stream", body);
         tokio::spawn(async move {
-            if stream(&feeder, &steps, count, &model, dies).await.is_err() {
+            if stream(&feeder, &steps, count, &model, kind).await.is_err() {
                 self.left.fetch_add(1, Ordering::Relaxed);
-            } else if dies {
+            } else if kind == StreamKind::Dying {
                 feeder.abort().await;
             }
         });
@@ -314,13 +329,17 @@ async fn stream(
     steps: &Semaphore,
     count: u16,
     model: &Value,
-    dies: bool,
+    kind: StreamKind,
 ) -> Result<()> {
+    let choices = match kind {
+        StreamKind::Tokens => json!([{"index": 0, "delta": {"content": " word"}}]),
+        StreamKind::Empty | StreamKind::Dying => json!([]),
+    };
     for index in 0..count {
-        let event = json!({"model": model, "index": index, "choices": []});
+        let event = json!({"model": model, "index": index, "choices": choices});
         part(feeder, steps, format!("data: {event}\n\n")).await?;
     }
-    if dies {
+    if kind == StreamKind::Dying {
         return Ok(());
     }
     let last = json!({"model": model, "choices": [], "usage": usage()});

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::json;
+use simulator::engine::Generation;
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 use tempfile::TempDir;
 
@@ -116,6 +117,22 @@ impl Fleet {
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.engines.iter().map(EngineSim::address).collect()
     }
+}
+
+/// As [`start_engines`], but like vLLM 0.32, which tells a gateway where it publishes KV events.
+pub(crate) async fn start_discoverable_engines(
+    count: usize,
+    model: &str,
+    change: impl Fn(&mut SimConfig),
+) -> Result<Vec<EngineSim>> {
+    start_engines(count, model, |config| {
+        config.engine.generation = Generation::V0_32;
+        config.events = Some(EventsEndpoint::Bind(loopback(0)));
+        config.replay = Some(loopback(0));
+        config.has_topic = false;
+        change(config);
+    })
+    .await
 }
 
 /// Engines with the test model's tokenizer that answer without delay, but for what `change` sets.

@@ -6,12 +6,11 @@ use anyhow::{Context, Result, ensure};
 use http::Request;
 use loadtest_engines::{Process, Program, free_ports, loopback};
 use serde_json::{Value, json};
-use simulator::engine::Generation;
-use simulator::{Core, EngineSim, EventsEndpoint, Faults, SimConfig};
+use simulator::{Core, EngineSim, Faults, SimConfig};
 use tempfile::TempDir;
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
-use crate::gateway::index::{TOKENIZER, start_engines};
+use crate::gateway::index::{TOKENIZER, start_discoverable_engines};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{
     Body, Client, Envoy, GatewaySetup, LIMIT, Manifests, Mode, Pool, Programs, get, post,
@@ -59,13 +58,7 @@ impl Stack {
         engines: usize,
         change: impl Fn(&mut SimConfig),
     ) -> Result<Self> {
-        let engines = start_engines(engines, MODEL, |config| {
-            config.engine.generation = Generation::V0_32;
-            config.events = Some(EventsEndpoint::Bind(loopback(0)));
-            (config.replay, config.has_topic) = (Some(loopback(0)), false);
-            change(config);
-        });
-        let engines = engines.await?;
+        let engines = start_discoverable_engines(engines, MODEL, change).await?;
         let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
         let folder = tempfile::tempdir()?;
         let [listen, http, grpc, events, health] = free_ports().await?.map(loopback);

@@ -146,6 +146,13 @@ pub(super) async fn call_for(
     tasks.join_all().await.into_iter().sum()
 }
 
+/// An answer in the form of [`TestPrompt::held`].
+pub(crate) fn matched_tokens(answer: ScoreResponse) -> BTreeMap<String, u32> {
+    let rows = answer.endpoints.into_iter();
+    let held = rows.filter(|row| row.matched_tokens > 0);
+    held.map(|row| (row.address, row.matched_tokens)).collect()
+}
+
 /// Waits until every prompt, in every form, is answered with what the engines hold. Skips HTTP
 /// under TLS.
 pub(crate) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Result<()> {
@@ -170,11 +177,7 @@ pub(super) async fn verify_scorer(
             loop {
                 // Before the first message the model is not known, which is an error.
                 let answer = caller.score(encoded.clone()).await;
-                let held = answer.map(|answer| {
-                    let rows = answer.endpoints.into_iter();
-                    let held = rows.filter(|row| row.matched_tokens > 0);
-                    BTreeMap::from_iter(held.map(|row| (row.address, row.matched_tokens)))
-                });
+                let held = answer.map(matched_tokens);
                 let wanted = &prompt.held;
                 if held.as_ref().is_ok_and(|held| held == wanted) {
                     break;

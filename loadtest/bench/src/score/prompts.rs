@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use bytes::Bytes;
 use loadtest_engines::{BLOCK_SIZE, Population, Prompt, payload};
 
 use crate::publishers::{Fleet, MessageMix};
@@ -73,6 +74,15 @@ impl Placement {
     pub(crate) async fn publish(&self, subscriber: &str) -> Result<Fleet> {
         let mix = MessageMix::PREFILL_ONLY;
         let mut fleet = Fleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
+        for (engine, message) in self.messages()? {
+            fleet.publish(engine, message).await?;
+        }
+        Ok(fleet)
+    }
+
+    /// The messages that store what the engines hold, each with its engine's number.
+    pub(crate) fn messages(&self) -> Result<Vec<(usize, Bytes)>> {
+        let mut messages = Vec::new();
         let mut time = 0.0;
         for (customer, prompts) in self.customers.iter().enumerate() {
             for (replica, tails) in prompts.chunks_exact(TAILS).enumerate() {
@@ -82,11 +92,11 @@ impl Placement {
                     time += 1.0;
                     let message = payload(time, &[stored])?;
                     let engine = self.engine(customer, replica);
-                    fleet.publish(engine, message.into()).await?;
+                    messages.push((engine, message.into()));
                 }
             }
         }
-        Ok(fleet)
+        Ok(messages)
     }
 
     /// Of each customer, a prompt whose tail an engine holds, and one whose tail no engine

@@ -123,6 +123,11 @@ impl Deployment {
         started.ready().await
     }
 
+    /// `kvatlas standalone` in memory, on all cores and without TLS.
+    pub(crate) async fn standalone(kvatlas: &Path) -> Result<Self> {
+        Self::start(Store::Embedded, kvatlas, Path::new(""), None, None).await
+    }
+
     /// What each process uses. Its data is in the folder of its name.
     pub(crate) fn usage(&mut self) -> Result<Vec<(String, Usage)>> {
         let members = self.members.iter_mut();

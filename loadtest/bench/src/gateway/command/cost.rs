@@ -205,7 +205,8 @@ impl Route {
                 let index = Index::start(programs, MODEL).await?;
                 let scorer = Some(index.grpc);
                 let gateway =
-                    GatewayProcess::start(programs, &engines, scorer.as_slice(), &[]).await?;
+                    GatewayProcess::start(&programs.kvatlas, &engines, scorer.as_slice(), &[])
+                        .await?;
                 Ok(Self {
                     address: gateway.address,
                     envoy: None,

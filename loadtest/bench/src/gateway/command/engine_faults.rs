@@ -83,7 +83,7 @@ async fn kill_and_hang(args: &Args, programs: &Programs) -> Result<Report> {
         engines.push(Engine::start(number, &computations).await?);
     }
     let addresses: Vec<_> = engines.iter().map(|engine| engine.address).collect();
-    let gateway = GatewayProcess::start(programs, &addresses, &[], &[SILENCE]).await?;
+    let gateway = GatewayProcess::start(&programs.kvatlas, &addresses, &[], &[SILENCE]).await?;
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for connection in 0..args.connections {

@@ -39,7 +39,8 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
         let engines = fleet.await?;
         let (addresses, scorer) = (engines.addresses(), Some(index.grpc));
         let gateway =
-            GatewayProcess::start(programs, &addresses, scorer.as_slice(), settings).await?;
+            GatewayProcess::start(&programs.kvatlas, &addresses, scorer.as_slice(), settings)
+                .await?;
         let steady = || mean_seconds(gateway.address, "steady", 6, Duration::from_secs(1));
         let alone = steady().await?;
         let flood = mean_seconds(gateway.address, "flood", FLOOD, Duration::ZERO);

@@ -57,7 +57,7 @@ const COLUMNS: &[&str] = &["after", "MiB", "files", "KiB per stream"];
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let engines = echoes(4).await?;
     let addresses: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-    let gateway = GatewayProcess::start(programs, &addresses, &[], &[]).await?;
+    let gateway = GatewayProcess::start(&programs.kvatlas, &addresses, &[], &[]).await?;
     let mut report = Report::new("Memory of `kvatlas gateway`", COLUMNS);
     measure(&mut report, &gateway, "start", None)?;
     streams(args.streams, &engines, &gateway, &mut report).await?;

@@ -43,7 +43,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     let mut loads = Vec::new();
     for _ in 0..GATEWAYS {
         let engines = fleet.addresses();
-        let gateway = GatewayProcess::start(programs, &engines, &addresses, &[]).await?;
+        let gateway = GatewayProcess::start(&programs.kvatlas, &engines, &addresses, &[]).await?;
         loads.push(Steady::start(
             gateway.address,
             CLIENTS,

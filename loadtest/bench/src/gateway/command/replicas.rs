@@ -118,7 +118,9 @@ async fn run_once(
     let engines = fleet.addresses();
     let mut gateways = Vec::new();
     for _ in 0..gateway_count {
-        gateways.push(GatewayProcess::start(programs, &engines, &[index.grpc], &settings).await?);
+        gateways.push(
+            GatewayProcess::start(&programs.kvatlas, &engines, &[index.grpc], &settings).await?,
+        );
     }
 
     let mut listener = None;

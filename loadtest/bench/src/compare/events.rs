@@ -1,0 +1,69 @@
+//! The workload `event`: engines with full caches store and evict blocks.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::timeout;
+
+use super::round::Subject;
+use crate::gateway::LIMIT;
+use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS, PreparedFleet};
+use crate::store::{Deployment, ScorerView};
+
+const ENGINES: usize = 32;
+
+/// Four prompts of each engine. Their messages must fit into the sockets' buffers.
+const SLICE_BLOCK_EVENTS: u64 = 16_384;
+
+pub(super) struct Events {
+    kvatlas: Deployment,
+    fleet: Fleet,
+    scorer: ScorerView,
+}
+
+impl Events {
+    pub(super) fn prepare(memberships: usize) -> Result<PreparedFleet> {
+        let prompts_held = memberships.div_ceil(ENGINES * PROMPT_BLOCKS);
+        PreparedFleet::new(0..ENGINES, prompts_held, MessageMix::DEFAULT)
+    }
+
+    pub(super) async fn start(binary: &Path, fleet: &PreparedFleet) -> Result<Self> {
+        let kvatlas = Deployment::standalone(binary).await?;
+        let mut fleet = fleet.connect(&kvatlas.events).await?;
+        let mut scorer = ScorerView::connect(kvatlas.grpc, None).await?;
+
+        fleet.fill().await?;
+        scorer.caught_up(&fleet).await?;
+        Ok(Self {
+            kvatlas,
+            fleet,
+            scorer,
+        })
+    }
+}
+
+impl Subject for Events {
+    fn process_id(&self) -> Result<u32> {
+        self.kvatlas.scorer()
+    }
+
+    async fn run_slice(&mut self) -> Result<u64> {
+        let process = Pid::from_raw(self.process_id()?.try_into()?).context("no process")?;
+
+        // The process finds the whole slice waiting. If it raced the sender, a slower binary would
+        // get larger batches, which cost less per event.
+        kill_process(process, Signal::STOP)?;
+        let sending = self.fleet.send_while(|sent| sent < SLICE_BLOCK_EVENTS);
+        let sent = timeout(LIMIT, sending).await;
+        kill_process(process, Signal::CONT)?;
+        let sent = sent.context("a slice does not fit into the sockets' buffers")??;
+
+        self.scorer.caught_up(&self.fleet).await?;
+        Ok(sent)
+    }
+
+    async fn verify(&mut self) -> Result<()> {
+        self.scorer.check(&self.fleet).await
+    }
+}

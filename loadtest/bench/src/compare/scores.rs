@@ -1,0 +1,102 @@
+//! The workload `score`: one gRPC call at a time, to an index that does not change.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use loadtest_engines::Feed;
+
+use super::round::Subject;
+use crate::gateway::eventually;
+use crate::publishers::MODEL;
+use crate::score::{Caller, Placement, Requests, TestPrompt, matched_tokens, tokens};
+use crate::store::Deployment;
+
+const ENGINES: usize = 64;
+const PROMPT_TOKENS: usize = 7_200;
+const SLICE_CALLS: u64 = 16;
+
+pub(super) struct ScoreInputs {
+    messages: Vec<(usize, Bytes)>,
+    prompts: Vec<TestPrompt>,
+    requests: Requests,
+}
+
+impl ScoreInputs {
+    pub(super) fn new(memberships: usize) -> Result<Self> {
+        let placement = Placement::new(ENGINES, memberships, PROMPT_TOKENS);
+        let prompts = placement.asked();
+
+        Ok(Self {
+            messages: placement.messages()?,
+            requests: tokens(&prompts),
+            prompts,
+        })
+    }
+}
+
+pub(super) struct Scores<'a> {
+    kvatlas: Deployment,
+    caller: Caller,
+    inputs: &'a ScoreInputs,
+    right_answers: usize,
+    _feeds: Vec<Feed>,
+}
+
+impl<'a> Scores<'a> {
+    pub(super) async fn start(binary: &Path, inputs: &'a ScoreInputs) -> Result<Self> {
+        let kvatlas = Deployment::standalone(binary).await?;
+
+        let mut feeds = Vec::new();
+        for engine in 0..ENGINES {
+            feeds.push(Feed::connect(&kvatlas.events, engine, MODEL).await?);
+        }
+        for (engine, message) in &inputs.messages {
+            feeds[*engine].publish(message.clone()).await?;
+        }
+
+        let mut scores = Self {
+            caller: Caller::connect(kvatlas.grpc, None).await?,
+            kvatlas,
+            inputs,
+            right_answers: 0,
+            _feeds: feeds,
+        };
+        for _ in &inputs.prompts {
+            let is_right = async || Ok(scores.call_next().await.ok());
+            eventually("a score that matches the engines' caches", is_right).await?;
+        }
+        Ok(scores)
+    }
+
+    /// Fails on a wrong answer. The next call then repeats the prompt.
+    async fn call_next(&mut self) -> Result<()> {
+        let index = self.right_answers % self.inputs.prompts.len();
+        let request = self.inputs.requests[index].clone();
+        let matched = matched_tokens(self.caller.score(request).await?);
+
+        let held = &self.inputs.prompts[index].held;
+        ensure!(matched == *held, "wanted {held:?}, got {matched:?}");
+
+        self.right_answers += 1;
+        Ok(())
+    }
+}
+
+impl Subject for Scores<'_> {
+    fn process_id(&self) -> Result<u32> {
+        self.kvatlas.scorer()
+    }
+
+    async fn run_slice(&mut self) -> Result<u64> {
+        for _ in 0..SLICE_CALLS {
+            self.call_next().await?;
+        }
+        Ok(SLICE_CALLS)
+    }
+
+    /// The slices have checked every answer.
+    async fn verify(&mut self) -> Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,116 @@
+//! The two tables of a comparison. A row in which NEW is worse is a finding.
+
+use super::Measured;
+use super::ratio::{Ratio, RatioVerdict, geometric_mean};
+use super::round::ProcessCost;
+use crate::Report;
+use crate::usage::machine;
+
+const COLUMNS: &[&str] = &[
+    "workload", "old", "new", "new/old", "99% low", "99% high", "verdict",
+];
+
+struct Quantity {
+    title: &'static str,
+    value: fn(&ProcessCost) -> f64,
+    better: &'static str,
+    worse: &'static str,
+}
+
+const CPU_TIME: Quantity = Quantity {
+    title: "CPU time per operation, in microseconds",
+    value: |cost| cost.cpu_seconds_per_operation * 1e6,
+    better: "faster",
+    worse: "slower",
+};
+
+const MEMORY: Quantity = Quantity {
+    title: "Resident memory, in MiB",
+    value: |cost| cost.resident_bytes / f64::from(1 << 20),
+    better: "smaller",
+    worse: "larger",
+};
+
+pub(super) fn reports(results: &[Measured], threshold: f64) -> Vec<Report> {
+    let reports = [CPU_TIME, MEMORY].map(|quantity| {
+        let mut report = Report::new(format!("{} ({})", quantity.title, machine()), COLUMNS);
+        for measured in results {
+            quantity.add_row(&mut report, measured, threshold);
+        }
+        report
+    });
+    reports.into()
+}
+
+impl Quantity {
+    fn add_row(&self, report: &mut Report, measured: &Measured, threshold: f64) {
+        let rounds = &measured.rounds;
+        let old = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.old)));
+        let new = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.new)));
+        let ratios = Vec::from_iter(old.iter().zip(&new).map(|(old, new)| new / old));
+        let ratio = Ratio::of(&ratios);
+
+        let name = measured.workload.name();
+        let verdict = match ratio.verdict(threshold) {
+            RatioVerdict::Same => "same",
+            RatioVerdict::Better => self.better,
+            RatioVerdict::Worse => {
+                let percent = 100.0 * (ratio.mean - 1.0);
+                report.finding(format!("{name}: NEW is {percent:.0}% {}", self.worse));
+                self.worse
+            }
+            RatioVerdict::Unclear => {
+                report.note(format!("{name} needs more --rounds for a verdict"));
+                "unclear"
+            }
+        };
+
+        report.row([
+            name,
+            three_digits(geometric_mean(&old)),
+            three_digits(geometric_mean(&new)),
+            format!("{:.3}", ratio.mean),
+            format!("{:.3}", ratio.low),
+            format!("{:.3}", ratio.high),
+            verdict.to_owned(),
+        ]);
+    }
+}
+
+/// Rounds to three significant digits, or to a whole number if that has more.
+fn three_digits(value: f64) -> String {
+    let decimals = (2.0 - value.log10().floor()).clamp(0.0, 6.0) as usize;
+    format!("{value:.decimals$}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compare::Workload;
+    use crate::compare::round::Costs;
+
+    #[test]
+    fn only_a_worse_row_is_a_finding() {
+        let cost = |cpu_seconds_per_operation, resident_bytes| ProcessCost {
+            cpu_seconds_per_operation,
+            resident_bytes,
+        };
+        // The machine's speed changes far more than the binaries differ.
+        let rounds = [1e-4, 2e-4, 4e-4].map(|seconds| Costs {
+            old: cost(seconds, 2e8),
+            new: cost(1.15 * seconds, 1e8),
+        });
+        let measured = Measured {
+            workload: Workload::Score,
+            rounds: rounds.into(),
+        };
+
+        let reports = reports(&[measured], 0.02);
+
+        let cpu_time = reports[0].json();
+        assert_eq!(cpu_time["rows"][0]["new"], 230);
+        assert_eq!(cpu_time["findings"][0], "score: NEW is 15% slower");
+        assert_eq!(reports[1].json()["rows"][0]["verdict"], "smaller");
+        assert!(reports[1].is_clean());
+    }
+}

@@ -1,0 +1,92 @@
+//! The six workloads, and the inputs that all rounds of a workload share.
+
+use anyhow::{Context as _, Result};
+use clap::ValueEnum;
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use super::Args;
+use super::chats::{Chats, Traffic};
+use super::chunks::Chunks;
+use super::events::Events;
+use super::round::{Costs, Round};
+use super::scores::{ScoreInputs, Scores};
+use crate::gateway::EchoEngine;
+use crate::gateway::command::world::echoes;
+use crate::publishers::PreparedFleet;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Workload {
+    /// A block that an engine stores or evicts.
+    Event,
+    /// A Score call with 7,200 token ids.
+    Score,
+    /// An uncached prompt through the gateway, with its KV events.
+    NewPrompt,
+    /// A conversation's next turn through the gateway, with its KV events.
+    NextTurn,
+    /// A chunk of a streamed response through the gateway.
+    Chunk,
+    /// A request through a gateway with many endpoints.
+    LargePool,
+}
+
+pub(super) enum PreparedWorkload {
+    Events(PreparedFleet),
+    Scores(ScoreInputs),
+    Chats(Traffic),
+    Chunks,
+    LargePool(Vec<EchoEngine>),
+}
+
+impl Workload {
+    pub(super) fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map_or_else(String::new, |value| value.get_name().to_owned())
+    }
+
+    pub(super) async fn prepare(self, args: &Args) -> Result<PreparedWorkload> {
+        let memberships = args.memberships.get();
+        let endpoints = args.endpoints.get();
+
+        Ok(match self {
+            Self::Event => PreparedWorkload::Events(Events::prepare(memberships)?),
+            Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
+            Self::NewPrompt => PreparedWorkload::Chats(Traffic::NewPrompts),
+            Self::NextTurn => PreparedWorkload::Chats(Traffic::NextTurns),
+            Self::Chunk => PreparedWorkload::Chunks,
+            Self::LargePool => {
+                raise_file_limit(endpoints)?;
+                PreparedWorkload::LargePool(echoes(endpoints).await?)
+            }
+        })
+    }
+}
+
+impl PreparedWorkload {
+    pub(super) async fn measure(&self, round: &Round<'_>) -> Result<Costs> {
+        match self {
+            Self::Events(fleet) => round.run(|binary| Events::start(binary, fleet)).await,
+            Self::Scores(inputs) => round.run(|binary| Scores::start(binary, inputs)).await,
+            Self::Chats(traffic) => {
+                let start = |binary| Chats::with_events(binary, *traffic);
+                round.run(start).await
+            }
+            Self::Chunks => round.run(Chunks::start).await,
+            Self::LargePool(engines) => {
+                let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
+                let start = |binary| Chats::with_large_pool(binary, &pool);
+                round.run(start).await
+            }
+        }
+    }
+}
+
+/// Each engine of the large pool has a listener, and up to three connections from each gateway.
+fn raise_file_limit(endpoints: usize) -> Result<()> {
+    let needed = 8 * endpoints as u64;
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.current.map(|current| current.max(needed));
+
+    setrlimit(Resource::Nofile, files)
+        .with_context(|| format!("large-pool needs {needed} open files: raise `ulimit -Hn`"))
+}
