@@ -212,6 +212,10 @@ fn bytes_that_the_vocabulary_lacks_are_passed_over() {
     let ids = |text: &str| complete(&model, json!({"prompt": text})).unwrap().remove(0);
     let expected = [ids("a"), ids("b"), vec![4096]].concat();
     assert_eq!(ids("a\0b<tool>"), expected);
+
+    // Within a pre-token, the byte's neighbours merge as if it were not there.
+    assert_eq!(ids("--").len(), 1);
+    assert_eq!(ids("-\0-"), ids("--"));
 }
 
 #[test]
