@@ -139,7 +139,7 @@ prepare_linters() {
   prepare_python "$linters" lint/requirements.txt 'mypy, ruff'
 }
 
-# Arguments: the program, its package at conda-forge, and the command that installs it otherwise.
+# Arguments: the program, its package at conda-forge if any, and the command that installs it otherwise.
 prepare_tool() {
   local program=$1 package=$2
   if command -v "$program" >/dev/null 2>&1; then
@@ -147,9 +147,9 @@ prepare_tool() {
   fi
 
   printf 'installing %s\n' "$program"
-  rm -rf "${tools:?}/$program"
+  rm -rf "${tools:?}/$program" "${tools:?}/bin/$program"
   mkdir -p "$tools/bin"
-  if command -v micromamba >/dev/null 2>&1 &&
+  if [ -n "$package" ] && command -v micromamba >/dev/null 2>&1 &&
     micromamba create --quiet --yes --prefix "$tools/$program" --channel conda-forge "$package"; then
     ln -sf "../$program/bin/$program" "$tools/bin/"
   else
@@ -177,10 +177,16 @@ download_helm() {
 
 # Installing Debian's package would also start a Prometheus. From Debian 13 on, promtool has its own.
 unpack_promtool() (
-  mkdir -p "$tools/promtool" && cd "$tools/promtool" &&
-    { apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; } &&
+  local folder="$tools/promtool"
+  # With package lists of its own, apt needs no root.
+  local apt=(apt-get -qq -o "Dir::State::lists=$folder/lists" -o "Dir::Cache=$folder")
+
+  mkdir -p "$folder/lists/partial" && cd "$folder" &&
+    "${apt[@]}" update &&
+    { "${apt[@]}" download promtool 2>/dev/null || "${apt[@]}" download prometheus; } &&
     dpkg --extract ./*.deb . &&
-    cp usr/bin/promtool ../bin/
+    cp usr/bin/promtool "$tools/bin/" &&
+    rm -rf "$folder"
 )
 
 prepare_programs() {
@@ -200,7 +206,7 @@ prepare_tools() {
   prepare_peers
   prepare_linters
   prepare_tool helm kubernetes-helm=4.2 download_helm
-  prepare_tool promtool prometheus unpack_promtool
+  prepare_tool promtool "" unpack_promtool
   prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
 }
 
