@@ -151,6 +151,7 @@ fn every_operation_answers_and_fails_as_described() {
     let mut served = BTreeSet::new();
     for folder in [
         "src",
+        "../overview/src",
         "../../common/server/src",
         "../../indexer/ingest/src",
         "../../indexer/store/src",
