@@ -2,7 +2,7 @@
 # Installs what the tests need, runs all of them, and prints the time of each part.
 #
 #   ./test.sh             everything
-#   ./test.sh --quick     format, clippy, and the tests that run no processes or clusters in real time
+#   ./test.sh --quick     format, clippy, and the tests without whole processes, clusters or long simulations
 #   ./test.sh --prepare   only what the tests need; prints the variables to set
 #   ./test.sh --scripts   only the lints of Python, JavaScript and shell files
 #   ./test.sh --alone     checks every crate by itself, without the features of tests
