@@ -137,7 +137,8 @@ impl EngineSim {
                 let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
                 *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();
             }
-            let (mut ranks, mut cores) = (Vec::new(), Vec::new());
+            let mut ranks = Vec::new();
+            let mut cores = Vec::new();
             for number in 0..config.ranks {
                 let engine = Engine::new(&config.engine)?;
                 let publisher = match publisher_config(&config, number)? {
