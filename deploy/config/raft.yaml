@@ -20,8 +20,8 @@ store:
   # tls: {certificate: /etc/kvatlas/tls.crt, key: /etc/kvatlas/tls.key, ca: /etc/kvatlas/ca.crt}
 ingest:
   bind: [{address: "tcp://*:5557"}]
-  # The engines' replay_endpoint: without it an ingestor that was away is suspect
-  # of having missed something.
+  # The engines' replay_endpoint: without it, events that are published while
+  # no ingestor listens are lost.
   replay_port: 5558
 epp:
   # Every role reports to the scorers, so that any page shows the whole cluster. A name

@@ -47,7 +47,7 @@
   summary: The pool cannot be read. New engines get no requests.
 - alert: KVAtlasEventsLost
   expr: sum(increase(kvatlas_ingest_gaps_total{OURS,kind="lost"}[10m])) > 0
-  summary: KV events of an engine were lost. Give engines a replay_endpoint, and set modelServers.replayPort.
+  summary: KV events of an engine were lost, so routing is less precise until its cache is checked. `kvatlas doctor` shows the progress, and says what to do.
 - alert: KVAtlasScorerWithoutStore
   expr: min(kvatlas_scorer_live{OURS}) == 0
   for: 2m

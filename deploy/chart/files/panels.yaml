@@ -79,6 +79,10 @@
   unit: short
   expr: sum by (kind) (increase(kvatlas_ingest_gaps_total{OURS}[$__rate_interval]))
   legend: "{{kind}}"
+- title: Engine ranks whose caches are being learned
+  unit: short
+  expr: max(kvatlas_scorer_learning_publishers{OURS})
+  legend: checking or linking
 - title: Store write latency, P99
   unit: s
   expr: histogram_quantile(0.99, sum by (le) (rate(kvatlas_ingest_append_seconds_bucket{OURS}[$__rate_interval])))

@@ -66,6 +66,9 @@ pub struct EndpointListing {
     pub is_bypassed: bool,
     /// `None` if the engine's metrics are missing or stale.
     pub load: Option<ListedLoad>,
+    /// The capacity of the KV caches of all ranks, if the engine's metrics give it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kv_tokens: Option<u32>,
     /// Why there is no load, unless the engine's metrics may simply be switched off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_load: Option<ListedCause>,

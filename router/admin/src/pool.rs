@@ -105,6 +105,7 @@ impl PoolAdmin {
             is_p2p_source: engine_use.is_source,
             is_bypassed: engine.is_bypassed_for_prefill(),
             load: listed_load(&engine),
+            kv_tokens: kv_tokens(&engine),
             no_load: listed_scrape_trouble(&engine),
             state: state.to_owned(),
             cause,
@@ -125,6 +126,11 @@ fn base_models(engine: &Engine) -> Vec<String> {
     let list = engine.models();
     let models = list.iter().flat_map(|list| list.base_models());
     models.map(|model| model.id.clone()).collect()
+}
+
+fn kv_tokens(engine: &Engine) -> Option<u32> {
+    let tokens = engine.last_load()?.load.kv_tokens;
+    (tokens > 0).then_some(tokens)
 }
 
 fn listed_load(engine: &Engine) -> Option<ListedLoad> {

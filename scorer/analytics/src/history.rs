@@ -22,6 +22,10 @@ const HOUR_S: u64 = 3_600;
 const MODELS_MAX: usize = 64;
 const ENGINES_MAX: usize = 4_096;
 
+/// In a full table, a series gives way once nothing was noted for this long. The engines of a pool and
+/// their base models are noted in every step.
+const IDLE_S: u64 = 60;
+
 /// The name of a model or an engine is cut to this length.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -225,10 +229,17 @@ impl History {
         });
     }
 
-    /// Removes the models and engines whose steps have all expired, so that others can have a series.
+    /// Removes the models and engines whose steps have all expired. A full table also loses its idle
+    /// ones, so that others can have a series.
     pub fn forget_idle(&mut self, now: u64) {
-        for named in [&mut self.models, &mut self.engines] {
+        for (named, limit) in [
+            (&mut self.models, MODELS_MAX),
+            (&mut self.engines, ENGINES_MAX),
+        ] {
             named.retain(|_, series| !series.has_expired(now));
+            if named.len() == limit {
+                remove_longest_idle(named, now);
+            }
         }
     }
 
@@ -284,6 +295,21 @@ impl History {
     }
 }
 
+/// Frees at most an eighth of the table, because an idle series still has figures to show.
+fn remove_longest_idle(named: &mut BTreeMap<String, Series>, now: u64) {
+    let mut idle: Vec<_> = named
+        .iter()
+        .filter(|(_, series)| series.last_noted() + IDLE_S <= now)
+        .map(|(name, series)| (series.last_noted(), name.clone()))
+        .collect();
+    idle.sort_unstable();
+    idle.truncate(named.len() / 8);
+
+    for (_, name) in idle {
+        named.remove(&name);
+    }
+}
+
 fn truncated(name: &str) -> &str {
     let end = (0..=name.len().min(NAME_BYTES_MAX)).rfind(|end| name.is_char_boundary(*end));
     &name[..end.unwrap_or(0)]
@@ -311,6 +337,12 @@ impl Series {
             .iter()
             .find(|(resolution, _)| *resolution == wanted)?;
         Some(steps)
+    }
+
+    /// The start of the latest step.
+    fn last_noted(&self) -> u64 {
+        let latest = self.0.iter().filter_map(|(_, steps)| steps.back());
+        latest.map(|step| step.start).max().unwrap_or(0)
     }
 
     fn has_expired(&self, now: u64) -> bool {

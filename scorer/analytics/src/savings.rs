@@ -13,6 +13,7 @@ mod hits;
 mod more_cache;
 mod prompt_history;
 mod reasons;
+mod repairs;
 mod replay;
 mod requesters;
 mod stored_blocks;
@@ -58,8 +59,8 @@ const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer b
 const FOR_LITTLE_GAIN: &str = "These are too few to be worth more cache.";
 const FOR_OUT_OF_REACH: &str = "Only a far larger cache would keep these, such as a tier on disk.";
 const FOR_THRASHING: &str = "Prefixes are evicted between the turns of their conversations. Give \
-    the engines more cache or add engines, or let new conversations wait for room \
-    (--admit-by-cache).";
+    the engines more cache or add engines. If --admit-by-cache is off, turn it on, so that new \
+    conversations wait for room.";
 const FOR_OTHER_ROUTER: &str = "Route by prefix: send requests through kvatlas gateway, or let \
     your gateway ask kvatlas epp.";
 

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
+use router_admin::PoolListing;
 use services_config::Config;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
@@ -57,6 +58,11 @@ impl AskArgs {
         self.http.clone().unwrap_or_else(usual)
     }
 
+    /// With only `--server`, the usual HTTP port may be that of another cluster.
+    pub(crate) fn knows_http_url(&self) -> bool {
+        self.http.is_some() || self.server.is_none()
+    }
+
     /// With only `--http`, that process is asked for its gRPC port. The usual port of this machine
     /// applies if the process has none, like a picker, and with a warning if it does not answer.
     pub(crate) async fn grpc_url(&self) -> Result<String> {
@@ -80,6 +86,13 @@ impl AskArgs {
         let ports: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let port = serde_json::from_value::<u16>(ports["grpc"].clone());
         Ok(port.map_or(usual, |port| url_with_port(Some(http), port)))
+    }
+
+    /// `None` if the process does not answer, or knows no pool.
+    pub(crate) async fn fetch_pool(&self) -> Option<PoolListing> {
+        let url = format!("{}/v1/pool", self.http_url());
+        let (_status, text) = self.get(&url).await.ok()?;
+        serde_json::from_str(&text).ok()
     }
 
     pub(crate) async fn get(&self, url: &str) -> Result<(u16, String)> {

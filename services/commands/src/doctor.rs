@@ -13,14 +13,17 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    Evidence, FindingsAnswer, IndexSummary, ListedProcess, SILENT_AFTER_S, Scope, examine,
-    examine_scorer,
+    Evidence, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S, Scope,
+    examine, examine_scorer,
 };
 
 use crate::cli::{AskArgs, DoctorArgs};
 use crate::client::{index_client, list_endpoints, status_error};
 use crate::progress::Progress;
 use crate::table::escaped;
+
+/// The publishers whose progress in learning gets a line of its own.
+const LEARNING_LINES_MAX: usize = 3;
 
 /// Exits with status 1 if there is any finding.
 #[expect(
@@ -65,8 +68,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
 
 /// `None` if the process does not answer, or is of a release that knows only itself.
 async fn fetch_answer(args: &DoctorArgs) -> Option<FindingsAnswer> {
-    // With only `--server`, the usual HTTP port may be that of another cluster.
-    if args.ask.server.is_some() && args.ask.http.is_none() {
+    if !args.ask.knows_http_url() {
         return None;
     }
 
@@ -104,14 +106,14 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
         evidence.of_processes = examine_scorer(stats);
     }
 
-    let (listed, scope) = match answer {
+    let (listed, learning, scope) = match answer {
         Some(answer) => {
             evidence.of_processes.extend(answer.findings);
-            (answer.processes, answer.scope)
+            (answer.processes, answer.learning, answer.scope)
         }
         None => {
             processes::add_asked(args, &mut evidence).await;
-            (Vec::new(), Scope::default())
+            (Vec::new(), None, Scope::default())
         }
     };
     processes::add_ingestors(args, &mut evidence).await;
@@ -126,6 +128,7 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
         findings: examine(&evidence),
         processes: listed,
         index: evidence.index.as_ref().map(IndexSummary::of),
+        learning: learning.or_else(|| evidence.learning()),
         scope,
     })
 }
@@ -157,6 +160,7 @@ fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
 
 fn as_text(answer: &FindingsAnswer) -> String {
     let mut text: String = answer.findings.iter().map(format_finding).collect();
+    text.extend(answer.learning.as_ref().map(format_learning));
     if answer.processes.len() > 1 {
         text += &format!(
             "processes: {}\n",
@@ -198,6 +202,20 @@ fn count_processes(processes: &[ListedProcess]) -> String {
     roles.join("; ")
 }
 
+fn format_learning(learning: &FleetLearning) -> String {
+    let mut text = format!("{}\n", escaped(&learning.summary));
+    for publisher in learning.publishers.iter().take(LEARNING_LINES_MAX) {
+        let name = escaped(&publisher.name);
+        text += &format!("  {name}  {}\n", escaped(&publisher.progress));
+    }
+
+    let more = learning.publishers.len().saturating_sub(LEARNING_LINES_MAX);
+    if more > 0 {
+        text += &format!("  and {more} more, which `kvatlas endpoints` lists\n");
+    }
+    text
+}
+
 fn format_finding(diagnosis: &Diagnosis) -> String {
     let level = match diagnosis.level {
         Level::Warning => "warning",
@@ -210,4 +228,28 @@ fn format_finding(diagnosis: &Diagnosis) -> String {
         escaped(&diagnosis.expected),
         escaped(&diagnosis.advice)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_large_fleet_that_is_being_learned_takes_a_few_lines() {
+        let publishers = vec![json!({"name": "e", "progress": "linking"}); 1000];
+        let learning = json!({"summary": "learning", "publishers": publishers});
+        let answer = json!({"findings": [], "processes": [], "learning": learning});
+
+        let text = as_text(&serde_json::from_value(answer).unwrap());
+        assert_eq!(text.lines().count(), 6, "{text}");
+        assert!(text.contains("and 997 more") && text.ends_with("\n0 findings\n"));
+    }
+
+    #[test]
+    fn an_older_scorer_says_nothing_of_learning() {
+        let answer = serde_json::from_value(json!({"findings": [], "processes": []}));
+        assert_eq!(as_text(&answer.unwrap()), "0 findings\n");
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use proto_api::v1::EndpointInfo;
+use services_overview::{CacheSizes, learning_progress};
 
 use crate::cli::AskArgs;
 use crate::client::{index_client, list_endpoints};
@@ -25,12 +26,30 @@ pub(crate) async fn run(args: AskArgs) -> Result<()> {
     } else if endpoints.is_empty() {
         println!("no endpoint has published anything yet");
     } else {
-        print!("{}", as_table(&endpoints));
+        let sizes = fetch_cache_sizes(&args, &endpoints).await;
+        print!("{}", as_table(&endpoints, &sizes));
     }
     Ok(())
 }
 
-fn as_table(endpoints: &[EndpointInfo]) -> String {
+async fn fetch_cache_sizes(args: &AskArgs, endpoints: &[EndpointInfo]) -> CacheSizes {
+    if has_learning(endpoints) && args.knows_http_url() {
+        CacheSizes::of(args.fetch_pool().await.as_ref())
+    } else {
+        CacheSizes::default()
+    }
+}
+
+fn has_learning(endpoints: &[EndpointInfo]) -> bool {
+    endpoints.iter().any(|endpoint| endpoint.learning.is_some())
+}
+
+fn as_table(endpoints: &[EndpointInfo], sizes: &CacheSizes) -> String {
+    let learning = if has_learning(endpoints) {
+        "learning"
+    } else {
+        ""
+    };
     let mut table = Table::new([
         "endpoint",
         "rank",
@@ -44,6 +63,7 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
         "next",
         "lost",
         "last event",
+        learning,
     ]);
 
     for endpoint in endpoints {
@@ -64,6 +84,7 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
                 0 => "never".to_owned(),
                 time => ago(Duration::from_micros(time)),
             },
+            learning_progress(endpoint, sizes).unwrap_or_default(),
         ]);
     }
     table.render()
@@ -78,4 +99,26 @@ fn block_sizes(endpoint: &EndpointInfo) -> String {
         .collect();
     let texts: Vec<String> = sizes.iter().map(u32::to_string).collect();
     texts.join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::v1::{LearningInfo, LearningPhase};
+
+    use super::*;
+
+    #[test]
+    fn learning_is_the_last_column_and_only_where_there_is_any() {
+        let sizes = CacheSizes::default();
+        let mut endpoints = [EndpointInfo::default()];
+        assert!(as_table(&endpoints, &sizes).contains("last event\n"));
+
+        endpoints[0].learning = Some(LearningInfo {
+            phase: LearningPhase::Linking.into(),
+            ..Default::default()
+        });
+        let text = as_table(&endpoints, &sizes);
+        assert!(text.contains("  learning\n"), "{text}");
+        assert!(text.ends_with("linking: 0 blocks listed, 0 waiting\n"));
+    }
 }

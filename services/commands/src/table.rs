@@ -23,7 +23,8 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Rows of text under a heading. Numeric columns are aligned right, others left.
+/// Rows of text under a heading. Numeric columns are aligned right, others left. A column without
+/// a heading and without text is left out.
 pub struct Table<const N: usize> {
     rows: Vec<[String; N]>,
 }
@@ -59,6 +60,10 @@ impl<const N: usize> Table<N> {
         let mut used_width = first.width;
         for index in 1..N {
             let column = self.column(index, width_beside(first.width));
+            if column.width == 0 {
+                continue;
+            }
+
             if columns.len() > 1 && used_width + GAP.len() + column.width > line_width {
                 text += &self.lines(&columns);
                 text.push('\n');

@@ -10,6 +10,7 @@ mod pool;
 mod processes;
 mod publishers;
 mod scorer;
+mod trust;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub use self::pool::{examine_pool_troubles, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer};
 pub(crate) use self::publishers::address_of;
 use crate::cluster::{Backlog, PickerPools};
+use crate::learning::FleetLearning;
 
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
@@ -44,6 +46,12 @@ pub struct Evidence {
 }
 
 impl Evidence {
+    /// `None` if the index is unknown, or has nothing to learn.
+    pub fn learning(&self) -> Option<FleetLearning> {
+        let (endpoints, _) = self.index.as_ref()?;
+        FleetLearning::of(endpoints, self.pool.as_ref())
+    }
+
     /// The publishers that were connected to an ingestor, and are to none.
     pub(crate) fn disconnected_publishers(&self) -> BTreeSet<&str> {
         ingestors::publisher_context(&self.ingestors, false).disconnected
@@ -57,7 +65,8 @@ pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
     }
 
     found.extend_from_slice(&evidence.of_processes);
-    found.extend(ingestors::diagnose(&evidence.ingestors));
+    let is_index_known = evidence.index.is_some();
+    found.extend(ingestors::diagnose(&evidence.ingestors, is_index_known));
     found.extend(evidence.pool.iter().flat_map(pool::diagnose));
     found.extend(backlog::diagnose(&evidence.backlog));
     found

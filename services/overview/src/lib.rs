@@ -12,6 +12,7 @@ mod dashboard;
 mod findings;
 mod fleet;
 mod history;
+mod learning;
 mod names;
 mod overview;
 mod publish;
@@ -29,6 +30,7 @@ pub use findings::{
     refuses_all_requests,
 };
 pub use history::HistoryCounter;
+pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};
 pub use names::FIXED_POOL;
 pub use overview::{Overview, OverviewParts};
 pub use publish::publish_status;

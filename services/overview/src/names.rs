@@ -1,10 +1,12 @@
 //! How pools and lists of processes or engines are named to operators.
 
+use proto_api::v1::EndpointInfo;
+
 /// The name of a pool without manifests.
 pub const FIXED_POOL: &str = "default/fixed";
 
 /// A longer list of names in a finding is cut.
-const NAMES_MAX: usize = 3;
+pub(crate) const NAMES_MAX: usize = 3;
 
 /// Such as `a, b, c and 14 more`.
 pub(crate) fn some_names(names: &[&str]) -> String {
@@ -13,4 +15,12 @@ pub(crate) fn some_names(names: &[&str]) -> String {
         0 => named.join(", "),
         more => format!("{} and {more} more", named.join(", ")),
     }
+}
+
+/// `cluster/address#rank`, as in the reports of ingestors.
+pub(crate) fn publisher_name(endpoint: &EndpointInfo) -> String {
+    format!(
+        "{}/{}#{}",
+        endpoint.cluster, endpoint.address, endpoint.rank
+    )
 }

@@ -81,6 +81,34 @@ fn engines_that_have_left_make_room_for_others() {
 }
 
 #[test]
+fn adapters_and_engines_that_come_and_go_leave_room_for_those_that_stay() {
+    let mut history = History::default();
+    let engines = EngineCount { up: 1, all: 1 };
+
+    for now in (0..500).step_by(SAMPLE_S as usize) {
+        history.forget_idle(now);
+        history.note_engines(now, Model("old base"), engines);
+        if now >= 400 {
+            history.note_engines(now, Model("new base"), engines);
+            history.count(now, &served_by("new engine"), true);
+        }
+
+        for number in 0..100 {
+            let name = format!("{now} {number}");
+            let mut decision = served_by(&name);
+            decision.model = name;
+            history.count(now, &decision, true);
+        }
+        assert!(history.models.len() <= MODELS_MAX && history.engines.len() <= ENGINES_MAX);
+    }
+
+    let first_step = history.sum(Model("old base"), Resolution::FINE, 0, 5.0);
+    assert_eq!(first_step.engines, Some(engines));
+    assert!(history.models.contains_key("new base"));
+    assert_eq!(of_engine(&history, "new engine").requests, 20);
+}
+
+#[test]
 fn requests_are_counted_once_by_how_they_end() {
     let mut history = History::default();
     let mut silent = ended("a", 200, 100);

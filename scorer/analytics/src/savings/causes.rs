@@ -132,6 +132,8 @@ impl<'a> Answered<'a> {
         if self.tokens.reported {
             let reason = if self.decision.held_prefix_removed {
                 Reason::Removed
+            } else if self.decision.learning {
+                Reason::Learning
             } else {
                 Reason::MissedHit
             };
@@ -223,6 +225,9 @@ impl<'a> Answered<'a> {
             return self.reason_of_eviction();
         }
 
+        if comparison.was_computed_while_learning() {
+            return self.reason_while_learning(comparison);
+        }
         if trace.block_size == 0 || !self.decision.is_by_tokens() || !comparison.was_indexed() {
             return Reason::NoEvents;
         }
@@ -235,6 +240,19 @@ impl<'a> Answered<'a> {
             Reason::Template
         } else {
             Reason::NoEvidence
+        }
+    }
+
+    /// The index is to blame only if it was asked, knew of no longer prefix than the hit, and the
+    /// request then went to another engine than before.
+    fn reason_while_learning(&self, comparison: &Comparison<'_>) -> Reason {
+        let known = self.trace.held_tokens.max(self.trace.past_tokens);
+        let was_unknown = self.decision.is_by_tokens() && known <= self.tokens.cached.unwrap_or(0);
+
+        if was_unknown && comparison.was_sent_elsewhere() {
+            Reason::NotIndexed
+        } else {
+            Reason::Learning
         }
     }
 
@@ -325,6 +343,7 @@ impl Explanation {
             changed: self.tokens_of(CauseKind::Changed),
             rewritten: self.tokens_of(CauseKind::Rewritten),
             not_cacheable: self.tokens_of(CauseKind::NotCacheable),
+            not_indexed: self.tokens_of(CauseKind::NotIndexed),
             unexplained: self.tokens_of(CauseKind::Unexplained),
             unused_ms: self.unused_ms,
             changed_at: self.changed_at.clone(),

@@ -19,6 +19,7 @@ const BANDS: [u64; 3] = [1, 2, 4];
 
 /// About 2 MB. Larger fleets get a thinner sample.
 const KEYS_MAX: u64 = 1 << 14;
+const KEYS_MIN: u64 = KEYS_MAX / 16;
 
 /// The evicted blocks of each model that an engine serves.
 ///
@@ -114,8 +115,17 @@ impl EvictedBlocks {
     /// One engine's capacity has changed.
     pub(super) fn resize(&mut self, from: u64, to: u64) {
         self.capacity = self.capacity + to - from;
+        let blocks = self.capacity * BANDS.iter().sum::<u64>();
 
-        while self.capacity * BANDS.iter().sum::<u64>() / self.weight() > KEYS_MAX {
+        // A sample cannot get denser, so a fleet that has shrunk begins a new one.
+        if self.halved > 0 && blocks / self.weight() < KEYS_MIN {
+            *self = Self {
+                capacity: self.capacity,
+                ..Self::default()
+            };
+        }
+
+        while blocks / self.weight() > KEYS_MAX {
             self.halved += 1;
             let weight = self.weight();
             let is_sampled = |key: &BlockKey| key.0.is_multiple_of(weight);
@@ -166,6 +176,16 @@ impl EvictedBlocks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sample_follows_the_engines_that_are_left() {
+        let mut evicted = EvictedBlocks::default();
+        evicted.resize(0, 10_000 * 1_000);
+        assert_eq!(evicted.weight(), 8192);
+
+        evicted.resize(9_996 * 1_000, 0);
+        assert_eq!(evicted.weight(), 2);
+    }
 
     #[test]
     fn a_model_without_holders_frees_its_slot() {

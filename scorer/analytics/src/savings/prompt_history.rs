@@ -56,10 +56,17 @@ pub(super) struct Use {
     reply_tokens: u16,
     /// A hash of the address of the engine that computed the prompt.
     engine: u16,
-    /// That engine had exact events.
-    has_exact_events: bool,
-    /// It has computed the whole prompt, which was neither truncated nor abandoned.
+    coverage: Coverage,
+    /// The engine has computed the whole prompt, which was neither truncated nor abandoned.
     is_computed: bool,
+}
+
+/// What the index knew of the cache of the engine that computed a prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Complete,
+    Learning,
+    Unknown,
 }
 
 /// One prompt beside the longest prefix of it that was sent before.
@@ -229,6 +236,13 @@ impl Use {
 
         let engine = decision.prefill.as_ref().unwrap_or(&result.served_by);
         let has_answered = result.complete || result.first_token_us.is_some();
+        let coverage = if decision.learning {
+            Coverage::Learning
+        } else if decision.has_exact_events {
+            Coverage::Complete
+        } else {
+            Coverage::Unknown
+        };
 
         Self {
             first: began,
@@ -239,7 +253,7 @@ impl Use {
             is_open: true,
             reply_tokens: u16::try_from(tokens.completion).unwrap_or(u16::MAX),
             engine: BuildHasherDefault::<DefaultHasher>::new().hash_one(engine) as u16,
-            has_exact_events: decision.has_exact_events,
+            coverage,
             is_computed: has_answered && obstacle != Obstacle::Truncated,
         }
     }
@@ -261,18 +275,27 @@ impl Comparison<'_> {
 
     /// Whether another engine was still at work on the known prefix.
     pub(super) fn is_running_elsewhere(&self) -> bool {
-        let is_elsewhere = self
-            .earlier()
-            .is_some_and(|earlier| earlier.engine != self.own.engine);
-        is_elsewhere && self.unused_ms().is_none()
+        self.was_sent_elsewhere() && self.unused_ms().is_none()
+    }
+
+    pub(super) fn was_sent_elsewhere(&self) -> bool {
+        self.earlier()
+            .is_some_and(|earlier| earlier.engine != self.own.engine)
+    }
+
+    /// Whether the known prefix was computed by an engine whose cache the index had not learned yet.
+    pub(super) fn was_computed_while_learning(&self) -> bool {
+        self.earlier()
+            .is_some_and(|earlier| earlier.is_computed && earlier.coverage == Coverage::Learning)
     }
 
     /// Whether an engine with exact events has computed the known prefix. An engine's events are
     /// unknown at its first request, and known at its next.
     pub(super) fn was_indexed(&self) -> bool {
         self.earlier().is_some_and(|earlier| {
-            let is_known_since = earlier.engine == self.own.engine && self.own.has_exact_events;
-            earlier.is_computed && (earlier.has_exact_events || is_known_since)
+            let is_known_since =
+                earlier.engine == self.own.engine && self.own.coverage == Coverage::Complete;
+            earlier.is_computed && (earlier.coverage == Coverage::Complete || is_known_since)
         })
     }
 

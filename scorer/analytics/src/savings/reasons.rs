@@ -15,6 +15,7 @@ pub(super) enum CauseKind {
     Changed,
     Rewritten,
     NotCacheable,
+    NotIndexed,
     Unexplained,
 }
 
@@ -36,6 +37,8 @@ pub(super) enum Reason {
     Template,
     PromptLogprobs,
     Truncated,
+    NotIndexed,
+    Learning,
     NotCompared,
     NoEvents,
     SeveralPrompts,
@@ -53,13 +56,14 @@ pub(super) struct ReasonText {
 }
 
 impl CauseKind {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::New,
         Self::HeldElsewhere,
         Self::Evicted,
         Self::Changed,
         Self::Rewritten,
         Self::NotCacheable,
+        Self::NotIndexed,
         Self::Unexplained,
     ];
 
@@ -72,6 +76,7 @@ impl CauseKind {
             Self::Changed => "changed",
             Self::Rewritten => "rewritten",
             Self::NotCacheable => "not_cacheable",
+            Self::NotIndexed => "not_indexed",
             Self::Unexplained => "unexplained",
         }
     }
@@ -82,6 +87,7 @@ impl CauseKind {
             Self::Changed => "changed by the client",
             Self::Rewritten => "rewritten by the chat template",
             Self::NotCacheable => "not cacheable",
+            Self::NotIndexed => "not in the index yet",
             Self::New | Self::Evicted | Self::Unexplained => self.name(),
         }
     }
@@ -94,6 +100,7 @@ impl CauseKind {
             Self::Changed => causes.changed,
             Self::Rewritten => causes.rewritten,
             Self::NotCacheable => causes.not_cacheable,
+            Self::NotIndexed => causes.not_indexed,
             Self::Unexplained => causes.unexplained,
         }
     }
@@ -105,7 +112,7 @@ impl CauseKind {
 }
 
 impl Reason {
-    pub(super) const ALL: [Self; 20] = [
+    pub(super) const ALL: [Self; 22] = [
         Self::New,
         Self::BusyHolder,
         Self::IneligibleHolder,
@@ -121,6 +128,8 @@ impl Reason {
         Self::Template,
         Self::PromptLogprobs,
         Self::Truncated,
+        Self::NotIndexed,
+        Self::Learning,
         Self::NotCompared,
         Self::NoEvents,
         Self::SeveralPrompts,
@@ -142,8 +151,8 @@ impl Reason {
                 cause: CauseKind::HeldElsewhere,
                 name: "busy_holder",
                 detail: None,
-                remedy: "The engine with the prefix was too busy. Let engines fetch prefixes from \
-                    each other (--fetch), or add engines.",
+                remedy: "The engine with the prefix was too busy. Add engines. If --fetch is off, \
+                    turn it on first, so that engines fetch prefixes from each other.",
             },
             Self::IneligibleHolder => &ReasonText {
                 cause: CauseKind::HeldElsewhere,
@@ -242,6 +251,21 @@ impl Reason {
                          time. Let the client shorten it rarely and in large steps.",
             },
 
+            Self::NotIndexed => &ReasonText {
+                cause: CauseKind::NotIndexed,
+                name: "not_indexed",
+                detail: Some("sent before to another engine, whose cache KVAtlas was learning"),
+                remedy: "KVAtlas started after that engine, or has missed some of its KV events. \
+                    `kvatlas doctor` says how far the learning is, and what holds it up.",
+            },
+
+            Self::Learning => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "learning",
+                detail: Some("sent before, while KVAtlas was learning the engine's cache"),
+                remedy: "Only a complete index tells an eviction from other misses. `kvatlas doctor` \
+                    says how far the learning is, and what holds it up.",
+            },
             Self::NotCompared => &ReasonText {
                 cause: CauseKind::Unexplained,
                 name: "not_compared",
@@ -253,8 +277,9 @@ impl Reason {
                 name: "no_events",
                 detail: Some("sent before, but not checked against KV events"),
                 remedy: "Only exact KV events and the model's tokenizer tell an eviction from \
-                         other misses, and only up to a prompt's first image. Start the engines \
-                         with --kv-events-config, and give KVAtlas the tokenizer with --model.",
+                         other misses, and only up to a prompt's first image. `kvatlas endpoints` \
+                         shows which engines publish events, and `kvatlas doctor` names a \
+                         missing tokenizer.",
             },
             Self::SeveralPrompts => &ReasonText {
                 cause: CauseKind::Unexplained,

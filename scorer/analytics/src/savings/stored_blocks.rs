@@ -1,8 +1,9 @@
 //! Counts, from one store's deltas alone, the tokens that engines computed although another engine
 //! held them or a larger cache would have.
 //!
-//! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, blocks that
-//! come from another tier or a P2P source, and all blocks of decode engines in disaggregated prefill.
+//! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, repairs of
+//! the index, blocks that come from another tier or a P2P source, and all blocks of decode engines in
+//! disaggregated prefill.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, S
 use super::decode_engines::DecodeEngines;
 use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
 use super::more_cache::TIMES;
+use super::repairs::{Repair, RepairDetector};
 use super::replay::ReplayDetector;
 use super::tally::{Sum, Tally};
 use crate::{BlockHistory, IndexView, ObservedIndex};
@@ -36,6 +38,7 @@ struct State {
     streams: HashMap<Holder, Stream>,
     evicted: EvictedByModel,
     decode_engines: DecodeEngines,
+    repairs: RepairDetector,
 }
 
 /// The events of one holder.
@@ -45,6 +48,8 @@ struct Stream {
     model: Option<StreamModel>,
     /// The most blocks that the engine held at an eviction.
     capacity: u64,
+    /// The capacity was measured while the index listed only blocks that exist.
+    is_capacity_sure: bool,
     replay: ReplayDetector,
 }
 
@@ -63,6 +68,7 @@ struct Batch<'a> {
     now: Instant,
     /// Whether the batch is no replay. It is judged once, at the first stored block.
     is_live: Option<bool>,
+    repair: Repair,
 }
 
 /// Blocks that are about to be added to a holder's GPU.
@@ -115,6 +121,7 @@ impl StoredBlocks {
                 applied_at_ms,
                 now,
                 is_live: None,
+                repair: state.repairs.judge(deltas, status),
             };
 
             for (position, delta) in deltas.iter().enumerate() {
@@ -163,6 +170,7 @@ impl StoredBlocks {
         }
         state.streams = HashMap::new();
         state.evicted = EvictedByModel::default();
+        state.repairs = RepairDetector::default();
     }
 
     /// Takes the address of each engine of the pool, and whether that engine only decodes.
@@ -197,7 +205,9 @@ impl State {
                 holder,
                 medium,
                 keys,
-            } => self.removed(&index.view(), *holder, *medium, keys, batch.now),
+            } if !batch.repair.is_sweep => {
+                self.removed(&index.view(), *holder, *medium, keys, batch);
+            }
             Delta::Stored {
                 holder,
                 medium: Medium::Gpu,
@@ -226,11 +236,12 @@ impl State {
         holder: Holder,
         medium: Medium,
         keys: &[BlockKey],
-        now: Instant,
+        batch: &Batch<'_>,
     ) {
         let Some(Stream {
             model: Some(model),
             capacity,
+            is_capacity_sure,
             ..
         }) = stream_of(holder, view, &mut self.streams, &mut self.evicted)
         else {
@@ -242,7 +253,7 @@ impl State {
         let sampled: Vec<_> = keys.iter().copied().filter(is_sampled).collect();
         view.prefetch(&sampled);
 
-        let mut is_measured = false;
+        let mut is_measured = *is_capacity_sure && batch.repair.is_checking;
         for key in &sampled {
             // A new capacity may have thinned the sample.
             if !evicted.samples(*key) {
@@ -255,12 +266,14 @@ impl State {
 
             // An engine that evicts is full. Its largest tier also has what the faster ones have.
             if !is_measured {
-                let held = view.held_by(holder).into_iter().fold(*capacity, u64::max);
+                let least = if *is_capacity_sure { *capacity } else { 0 };
+                let held = view.held_by(holder).into_iter().fold(least, u64::max);
                 evicted.resize(*capacity, held);
                 *capacity = held;
+                *is_capacity_sure = !batch.repair.is_checking;
                 is_measured = true;
             }
-            evicted.evict(*key, copies.elsewhere.is_empty(), now);
+            evicted.evict(*key, copies.elsewhere.is_empty(), batch.now);
         }
     }
 
@@ -283,6 +296,9 @@ impl State {
 
         // Blocks that do not count are back in a cache all the same.
         let recomputed = blocks.take_from(&mut self.evicted[model.slot], batch.now);
+        if batch.repair.is_link {
+            return;
+        }
 
         let is_live = *batch
             .is_live

@@ -5,8 +5,9 @@ use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, Prediction, PrefixTrace};
 use proto_api::{PromptCheckpoint, PromptPart};
 use proto_model::{
-    BlockKey, Cursor, Delta, Extras, Holder, Incarnation, KeySpace, Medium, MediumSet, Profile,
-    Publisher, PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp, Trust,
+    BlockKey, Cursor, Delta, EngineHash, Extras, Holder, Incarnation, KeySpace, Learning,
+    LearningPhase, Medium, MediumSet, Profile, Publisher, PublisherStatus, Rank, Source,
+    SpaceAnnounced, Timestamp, Trust,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -197,6 +198,36 @@ fn text_that_was_sent_before_gets_the_cause_that_the_index_shows() {
 }
 
 #[test]
+fn learning_is_the_cause_only_where_the_index_lacked_a_prompt_of_another_engine() {
+    #[rustfmt::skip]
+    let table = [
+        ("b", true, 0, "768 not in the index yet, sent before to another engine"),
+        ("b", true, 1024, "768 evicted"),
+        ("b", true, 400, "624 unexplained, sent before, while KVAtlas was learning"),
+        ("a", true, 0, "768 unexplained, sent before, while KVAtlas was learning"),
+        ("b", false, 0, "768 unexplained, sent before, but not checked"),
+    ];
+
+    for (engine, learning, past_tokens, expected) in table {
+        let mut first = Decision {
+            learning,
+            has_exact_events: false,
+            ..decision("s1 u1 a1 u2", 0, [0, 0])
+        };
+        result_of(&mut first).served_by = engine.to_owned();
+        let next_turn = decision("s1 u1 a1 u2 a2", 10_000, [1, 1]);
+        let next_turn = traced(next_turn, |trace| trace.past_tokens = past_tokens);
+        let reports = vec![first, next_turn];
+
+        let said = explained(reports.clone());
+        assert!(said.starts_with(expected), "{said}");
+        for cause in savings_of(reports).causes {
+            assert!(!cause.remedy.contains("--kv-events-config"));
+        }
+    }
+}
+
+#[test]
 fn dropped_reasoning_is_neither_rewritten_nor_new() {
     let mut next_turn = decision("s1 u1 a1 u2 a2", 10_000, [1, 1]);
     result_of(&mut next_turn).prompt_tokens = Some(1280 - 400);
@@ -357,6 +388,10 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
         ) = (any(), any(), any());
         report.prompt_tokens = any().unwrap_or(9) as u32;
         (report.model, report.fallback) = ((number % 99).to_string(), any().map(|_| String::new()));
+        if number % 5 == 0 {
+            report.learning = true;
+            result_of(&mut report).served_by = "b".to_owned();
+        }
         let [past, obstacle] = [(); 2].map(|()| random.random_range(0..4));
         let report = traced(report, |trace| {
             trace.past_tokens = [0, 0, 600, u32::MAX][past];
@@ -713,6 +748,53 @@ fn only_blocks_that_an_engine_computes_count() {
     // More cache does not outlast a restart.
     live(2, &[Delta::HolderEnded { holder: Holder(2) }]);
     assert_eq!(live(1, &[stored(1, Gpu, 37..100)]), [300, 74, 63]);
+}
+
+fn learning(engine: u32, phase: LearningPhase) -> Delta {
+    Delta::Learning {
+        publisher: publisher(engine),
+        learning: Some(Learning {
+            phase,
+            has_proven_hashes: true,
+        }),
+    }
+}
+
+#[test]
+fn linked_blocks_are_not_counted_as_computed() {
+    let engines = Engines::new();
+    let closed = Delta::QuestionClosed {
+        publisher: publisher(2),
+        parent: EngineHash(7),
+    };
+    engines.publish(1, 1, 0, &[stored(1, Medium::Gpu, 0..30)]);
+    engines.publish(2, 1, 0, &[learning(2, LearningPhase::Linking)]);
+
+    let answer = [stored(2, Medium::Gpu, 0..30), closed.clone()];
+    assert_eq!(engines.publish(2, 1, 0, &answer), [30, 0, 0]);
+    let events = [stored(2, Medium::Gpu, 30..35), closed];
+    assert_eq!(engines.publish(2, 2, 0, &events), [35, 0, 0]);
+}
+
+#[test]
+fn swept_blocks_are_neither_fresh_evictions_nor_capacity() {
+    use Medium::Gpu;
+    let engines = Engines::new();
+    let within_twice = |deltas: &[Delta]| engines.publish(1, 1, 0, deltas)[2];
+
+    // The cache holds 10 blocks, and the index lists 100 more.
+    let checking = learning(1, LearningPhase::Checking { percent: 50 });
+    within_twice(&[stored(1, Gpu, 0..110), removed(1, Gpu, 100..101), checking]);
+    within_twice(&[removed(1, Gpu, 0..100), learning(1, LearningPhase::Done)]);
+    assert_eq!(within_twice(&[stored(1, Gpu, 99..100)]), 0);
+
+    for key in 101..140 {
+        within_twice(&[
+            removed(1, Gpu, key..key + 1),
+            stored(1, Gpu, key + 9..key + 10),
+        ]);
+    }
+    assert_eq!(within_twice(&[stored(1, Gpu, 101..140)]), 10);
 }
 
 #[test]

@@ -6,7 +6,6 @@ use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
-use router_admin::PoolListing;
 use services_overview::{Evidence, examine_pool_troubles, not_ready, refuses_all_requests};
 
 use crate::cli::{AskArgs, DoctorArgs};
@@ -40,7 +39,7 @@ pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut Evidence) {
         add_ingest_report(&args.ask, &url, evidence).await;
     }
 
-    evidence.pool = fetch_pool(&args.ask).await;
+    evidence.pool = args.ask.fetch_pool().await;
     if let Some(pool) = &evidence.pool {
         let found = &mut evidence.of_processes;
         found.extend(refuses_all_requests(&pool.endpoints));
@@ -80,13 +79,6 @@ async fn add_ingest_report(ask: &AskArgs, url: &str, evidence: &mut Evidence) {
         Ok(report) => evidence.ingestors.push(Arc::new(report)),
         Err(error) => evidence.of_processes.push(silent_ingestor(url, &error)),
     }
-}
-
-/// `None` if the process has no pool.
-async fn fetch_pool(ask: &AskArgs) -> Option<PoolListing> {
-    let url = format!("{}/v1/pool", ask.http_url());
-    let (_status, text) = ask.get(&url).await.ok()?;
-    serde_json::from_str(&text).ok()
 }
 
 /// A process's unmet readiness conditions and its own findings.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::browser::Browser;
 use crate::gateway::engine;
 use crate::replicated::role::{Role, curl, free_port, ready};
-use crate::running::{Engine, Running, parsed, recordings, run, settled, wait_for};
+use crate::running::{Engine, Running, parsed, recordings, run, settled, text, wait_for};
 
 const TAG: &str = "v0.32.0-sha256_cbor";
 
@@ -41,6 +41,41 @@ fn endpoints_shared_blocks_and_findings_are_shown_and_names_stay_text() {
     let _same = Engine::play(&standalone, TAG, &format!("kv@10.9.8.6:8000@{model}"));
     browser.click("a[href='#sharing']");
     browser.shows("#sharing tbody", "default/10.9.8.6:8000");
+}
+
+#[test]
+fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
+    let events = recordings().join(format!("traces/{TAG}.events.jsonl"));
+    let events = fs::read_to_string(events).expect("events");
+    let mut messages = events.lines().filter(|line| line.contains("payload_b64"));
+    let second = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&second, messages.nth(1).expect("two messages")).expect("written");
+
+    let standalone = Running::start(&[]);
+    let to = std::slice::from_ref(&standalone.events);
+    let _engine = Engine::connect(to, second.path(), "kv@10.9.8.7:8000@Qwen3-32B", &[]);
+    let ask = |command| text(&run(&[command, "--http", &standalone.http]).stdout);
+    wait_for("the second message", || {
+        let list = parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]));
+        (list[0]["next_sequence"] == 2).then_some(())
+    });
+
+    let table = ask("endpoints");
+    let progress = table[table.find("linking: ").expect(&table)..].trim();
+    let summary = "learning the caches of 1 of 1 endpoints";
+    let doctor = ask("doctor");
+    assert!(
+        doctor.contains(summary) && doctor.contains(progress),
+        "{doctor}"
+    );
+    assert!(!doctor.contains("replay"), "{doctor}");
+
+    let browser = Browser::open(&standalone.http);
+    browser.shows("#learning", summary);
+    browser.click("#learning a");
+    browser.shows("#endpoints tbody", progress);
+    browser.click("#endpoints td a");
+    browser.shows("#engine dl", progress);
 }
 
 #[test]

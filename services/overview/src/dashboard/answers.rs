@@ -6,6 +6,7 @@ use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterProcess, Processes};
+use crate::learning::FleetLearning;
 use crate::relay::NoScorer;
 
 /// Whether an answer covers the cluster.
@@ -38,6 +39,7 @@ pub struct FindingsAnswer {
     pub processes: Vec<ListedProcess>,
     /// `None` without a scorer.
     pub index: Option<IndexSummary>,
+    pub learning: Option<FleetLearning>,
     #[serde(flatten)]
     pub scope: Scope,
 }

@@ -20,6 +20,7 @@ use crate::comparison::ComparisonFigures;
 use crate::findings::examine;
 use crate::fleet::{Component, Fleet};
 use crate::history::RECENT_S;
+use crate::learning::FleetLearning;
 use crate::overview::Overview;
 use crate::relay::{NoScorer, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
 
@@ -103,6 +104,7 @@ struct OverviewAnswer {
     /// The nodes of each Raft store.
     stores: Vec<Vec<Component>>,
     index: Option<IndexFigures>,
+    learning: Option<FleetLearning>,
     processes: Vec<ListedProcess>,
     under_way: Option<RequestFigures>,
     saturated: Vec<SaturatedModel>,
@@ -154,6 +156,7 @@ async fn get_findings(
         .evidence(&processes, asking)
         .map_err(internal_error)?;
     let index = evidence.index.as_ref().map(IndexSummary::of);
+    let learning = evidence.learning();
 
     if let Some(seconds) = parameters.silent_after {
         evidence.silent_after_s = seconds;
@@ -167,6 +170,7 @@ async fn get_findings(
         findings: examine(&evidence),
         processes: ListedProcess::all(&processes),
         index,
+        learning,
         scope: Scope::of(no_scorer.as_deref()),
     }))
 }
@@ -234,6 +238,7 @@ async fn get_overview(
         peers: fleet.peers,
         stores,
         index,
+        learning: evidence.learning(),
         processes: ListedProcess::all(&processes),
         saturated: evidence.backlog.saturated.iter().cloned().collect(),
         is_relayed: asking.is_some(),

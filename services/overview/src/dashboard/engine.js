@@ -13,7 +13,8 @@ import { alike, article } from './trouble.js';
  * An entry of `GET /v1/pools`, and one of `GET /v1/endpoints` with it; `openapi.yaml` describes both.
  * @typedef {{kind: string, version: string | null, role?: string, models: string[], requests: number, conversations: number,
  *   load: {kv_usage: number} | null, disagreement?: string, peer?: {region: string | null}}} PooledEngine
- * @typedef {{pooled?: PooledEngine, rank?: number, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>}} Rank
+ * @typedef {{pooled?: PooledEngine, rank?: number, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>,
+ *   learning?: {phase: string} | null, progress?: string}} Rank
  */
 
 /** The address of the engine whose data the view has. @type {string | undefined} */
@@ -86,10 +87,13 @@ function cacheFacts(ranks) {
   const trust = joined(...new Set(ranks.map((rank) => rank.trust)));
   const rankCount = new Set(ranks.map((row) => row.rank ?? 0)).size;
   const lastEventUs = Math.max(...ranks.map((rank) => rank.last_event_us ?? 0));
+  const learning = ranks.filter((row) => row.learning)
+    .map((row) => `${rankCount > 1 ? `rank ${row.rank} ` : ''}${row.progress ?? row.learning?.phase}`);
 
   return [
     ['Cached blocks', joined(...tiers) || 'none known'],
     ['KV events', lastEventUs ? `last one ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago (trust: ${trust})` : 'none received'],
+    ['Learning', plain(learning.join('; '), 600)],
     ['Data-parallel ranks', rankCount > 1 && count(rankCount)],
   ];
 }

@@ -23,6 +23,7 @@ import { enginesOf } from './trouble.js';
  * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, peers: Member[], stores: Member[][], index: {state: string, blocks: number} | null,
  *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[],
+ *   learning?: {summary: string, publishers: {name: string, progress: string}[]} | null,
  *   demo?: import('./comparison.js').Comparison}} Overview
  */
 

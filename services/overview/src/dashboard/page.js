@@ -58,6 +58,7 @@ const stateOf = (row) => row.pooled?.state ?? states.get(row.address);
 const modelOf = (row) => row.model || row.pooled?.models[0];
 const secondsSince = (row) => (row.last_event_us ? Date.now() / 1e3 - row.last_event_us / 1e6 : undefined);
 const blocksOf = (row) => row.blocks && MEDIA.reduce((sum, medium) => sum + row.blocks[medium], 0);
+const learningOf = (row) => row.progress ?? row.learning?.phase;
 const load = (name, field, hint) => ({ name, hint, of: (row) => row.pooled?.load?.[field] });
 
 let endpoints = [];
@@ -73,6 +74,7 @@ const fleet = new Table(find('#endpoints .rows'), [
   { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
   { name: 'blocks', of: blocksOf, look: 'bar', paint: (cell, row) => bar(cell, row.blocks, largest) },
   { name: 'trust', of: (row) => row.trust, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: events were lost; estimated: known from requests only' },
+  { name: 'learning', of: learningOf, look: 'long', hint: 'KVAtlas has missed KV events. checking: listed blocks may be gone; linking: blocks may be missing; done: the index has recovered' },
   { name: 'last event', of: secondsSince, text: (row) => (row.last_event_us ? ago(secondsSince(row)) : '') },
   { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the engine' },
   { name: 'requests/s', of: (row) => rates.get(row.address), hint: 'from all pickers, over the last 10 s' },
@@ -102,7 +104,7 @@ function byAddress(entries) {
 }
 
 async function showEndpoints(overview) {
-  const { index, has_pool: hasPool, engines } = await overview;
+  const { index, has_pool: hasPool, engines, learning } = await overview;
   const [known, pool, traffic] = await Promise.all([index ? listed() : [], hasPool ? get('v1/pools') : null, index && get('v1/decisions?limit=0')]);
   rates = byAddress(Object.entries(traffic?.requests_per_second ?? {}));
   states = new Map(engines.map((engine) => [engine.name, engine.state]));
@@ -111,6 +113,8 @@ async function showEndpoints(overview) {
   // Pickers name their cluster only where addresses overlap.
   const pooled = byAddress(entries.map((entry) => [`${entry.cluster ?? ''}/${entry.address}`, entry]));
   endpoints = known.map((endpoint) => ({ ...endpoint, pooled: pooled.get(`${endpoint.cluster}/${endpoint.address}`) ?? pooled.get(`/${endpoint.address}`) }));
+  const progress = new Map(learning?.publishers.map((publisher) => [publisher.name, publisher.progress]));
+  for (const row of endpoints) row.progress = progress.get(`${row.cluster}/${row.address}#${row.rank}`);
   const heard = new Set(endpoints.map((endpoint) => endpoint.pooled));
   const silent = entries.filter((entry) => !heard.has(entry));
   endpoints.push(...silent.map((entry) => ({ cluster: entry.cluster, address: entry.address, pooled: entry })));
@@ -125,7 +129,7 @@ async function followEngine(overview) {
 
 function filter() {
   const wanted = (place().wanted.get('q') ?? '').toLowerCase();
-  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''}`.toLowerCase().includes(wanted));
+  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''} ${row.progress ? `learning ${row.learning?.phase}` : ''}`.toLowerCase().includes(wanted));
   find('#endpoints .faint').textContent = `${count(rows.length)} of ${count(endpoints.length)}${endpoints.some((row) => row.rank) ? ' data-parallel ranks' : ''}`;
   fleet.show(rows);
 }
@@ -180,7 +184,7 @@ const wholeBlocks = (row) => (row.block_size ? Math.floor(row.prompt_tokens / ro
 // Where the match ends, and why.
 function ending(row) {
   const notes = {
-    partial: '. Its first events were not seen: it may hold more',
+    partial: row.learning === 'done' ? '' : '. KVAtlas has not learned all of its cache: it may hold more',
     suspect: '. Events of it were lost: this may be gone',
     estimated: '. Known only from requests that were sent there',
   };

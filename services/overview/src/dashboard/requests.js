@@ -10,7 +10,7 @@ import { count, find, plain, Table } from './table.js';
  *   requests: number, waiting: number | null, running: number | null, peer?: {name: string}}} Candidate
  * @typedef {{served_by: string, status: number | null, complete: boolean, predicted_tokens: number | null, cached_tokens: number | null,
  *   prompt_tokens: number | null, duration_us: number | null, first_token_us: number | null, refusal: string | null}} Result
- * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, rewritten?: number, not_cacheable?: number,
+ * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, rewritten?: number, not_cacheable?: number, not_indexed?: number,
  *   unexplained?: number, reasons?: string[], unused_ms: number | null, changed_at: string | null}} Causes
  * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, reason: string, fallback: string | null, prompt_tokens: number,
  *   decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
@@ -224,6 +224,7 @@ function facts(row) {
       causes.evicted && `${count(causes.evicted)} evicted${causes.unused_ms ? ` (last used ${duration(causes.unused_ms / 1e3)} before)` : ''}`,
       causes.changed && `${count(causes.changed)} changed by the client${causes.changed_at ? ` at ${plain(causes.changed_at)}` : ''}`,
       causes.rewritten && `${count(causes.rewritten)} rewritten by the chat template`, causes.not_cacheable && `${count(causes.not_cacheable)} not cacheable`,
+      causes.not_indexed && `${count(causes.not_indexed)} not in the index yet`,
       causes.unexplained && `${count(causes.unexplained)} unexplained`)],
     ['Reasons', plain(causes?.reasons?.join(', '))],
     ['Picker', plain(row.picker)],

@@ -60,9 +60,16 @@ function showScope({ own_part_only: reason }) {
   redraw(find('#scope'), reason ? `The dashboard shows only the part of this process, because ${plain(reason, 400)}.` : '');
 }
 
+/** Learning is no trouble, so it leaves the verdict alone. @param {Overview} overview */
+function showLearning({ learning }) {
+  find('#learning').hidden = !learning;
+  if (learning) redraw(find('#learning'), `KVAtlas is ${plain(learning.summary)}. `, link('#endpoints?q=learning', 'See the progress'));
+}
+
 /** @param {Overview} overview */
 export function showTrouble(overview) {
   showScope(overview);
+  showLearning(overview);
   const { findings, now, peers, stores } = overview;
   const { up, all } = enginesOf(overview);
   const drained = overview.engines.length - all;

@@ -9,14 +9,16 @@ use indexer_ingest::IngestReport;
 use super::publishers::PublisherContext;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
-const EXPLAINS_TRUST: [&str; 6] = [
-    "lost",
+const EXPLAINS_TRUST: [&str; 5] = [
     "unreadable",
     "clock_went_back",
     "no_replay",
     "shared_name",
     "shared_socket",
 ];
+
+/// The kind of an ingestor's finding about messages that it could not recover.
+const LOST: &str = "lost";
 
 /// What all ingestors together know of publishers.
 pub(super) fn publisher_context(
@@ -32,10 +34,15 @@ pub(super) fn publisher_context(
         for finding in &report.findings {
             if EXPLAINS_TRUST.contains(&finding.kind.as_str()) {
                 context.explained.insert(&finding.subject);
+            } else if finding.kind == LOST {
+                context.with_losses.insert(&finding.subject);
             }
         }
 
         for reported in &report.publishers {
+            if reported.replayable {
+                context.with_replay.insert(&reported.publisher);
+            }
             if reported.connections > 0 {
                 context.connected.insert(&reported.publisher);
             } else {
@@ -59,12 +66,17 @@ pub(super) fn publisher_context(
 }
 
 /// The ingestors' findings, and the publishers that are connected to none of them.
-pub(super) fn diagnose(reports: &[Arc<IngestReport>]) -> Vec<Diagnosis> {
+pub(super) fn diagnose(reports: &[Arc<IngestReport>], is_index_known: bool) -> Vec<Diagnosis> {
     let mut found = Vec::new();
 
     // Several ingestors may subscribe to the same engine, and then have the same findings.
     let mut listed = BTreeSet::new();
     for finding in reports.iter().flat_map(|report| &report.findings) {
+        // The index says whether a loss still matters, so `trust` reports it.
+        if finding.kind == LOST && is_index_known {
+            continue;
+        }
+
         if listed.insert((&finding.kind, &finding.subject)) {
             found.push(Diagnosis {
                 level: Level::Error,
@@ -134,9 +146,10 @@ mod tests {
             ..IngestReport::default()
         });
         let reports = reports.map(Arc::new);
-        assert_eq!(diagnose(&reports).len(), 1);
+        assert_eq!(diagnose(&reports, false).len(), 1);
+        assert_eq!(diagnose(&reports, true), []);
         assert_eq!(
-            publisher_context(&reports, false).explained,
+            publisher_context(&reports, false).with_losses,
             BTreeSet::from(["a"])
         );
     }
@@ -144,7 +157,7 @@ mod tests {
     #[test]
     fn a_publisher_is_gone_only_if_no_ingestor_hears_it() {
         let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
-        let found = diagnose(&reports.map(Arc::new));
+        let found = diagnose(&reports.map(Arc::new), false);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
         assert_eq!(subjects, ["b"]);
     }

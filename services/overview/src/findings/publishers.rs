@@ -5,7 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::Candidate;
-use proto_api::v1::{EndpointInfo, Trust};
+use proto_api::v1::EndpointInfo;
+
+use super::trust;
+use crate::names::publisher_name;
 
 /// What is known of publishers besides the scorer's list.
 #[derive(Debug, Default)]
@@ -16,6 +19,10 @@ pub(super) struct PublisherContext<'a> {
     pub(super) connected: BTreeSet<&'a str>,
     /// Publishers that were connected to an ingestor, and are to none.
     pub(super) disconnected: BTreeSet<&'a str>,
+    /// Publishers whose replay socket an ingestor knows.
+    pub(super) with_replay: BTreeSet<&'a str>,
+    /// Publishers with messages that an ingestor could not recover.
+    pub(super) with_losses: BTreeSet<&'a str>,
     /// The index is full, which makes every publisher suspect.
     pub(super) is_index_full: bool,
     /// The scorer has lost its store, so it sees no lease renewed.
@@ -76,9 +83,9 @@ pub(super) fn endpoints(
         return Vec::from_iter(no_publisher(context));
     }
 
-    let mut found = Vec::new();
+    let mut found = trust::diagnose(&heard, context);
     for endpoint in &heard {
-        found.extend(publisher(endpoint, now_s, silent_after_s, context));
+        found.extend(lack_of_contact(endpoint, now_s, silent_after_s, context));
     }
     found.extend(without_events(&heard, &unheard, context));
     found
@@ -135,7 +142,10 @@ fn without_events(
                 subject: address.clone(),
                 seen: "it gets requests, and has never sent an event".to_owned(),
                 expected: "KV events, as from other engines".to_owned(),
-                advice: START_WITH_EVENTS.to_owned(),
+                advice: format!(
+                    "if its KV events are on, check the network between the engine and the ingestors. \
+                     Otherwise {START_WITH_EVENTS}"
+                ),
             });
         }
     }
@@ -159,35 +169,15 @@ fn without_events(
     found
 }
 
-fn publisher(
+fn lack_of_contact(
     endpoint: &EndpointInfo,
     now_s: u64,
     silent_after_s: u64,
     context: &PublisherContext<'_>,
-) -> Vec<Diagnosis> {
-    let subject = format!(
-        "{}/{}#{}",
-        endpoint.cluster, endpoint.address, endpoint.rank
-    );
-    let mut found = Vec::new();
-
+) -> Option<Diagnosis> {
+    let subject = publisher_name(endpoint);
     if endpoint.unheard_ms > 0 {
-        return Vec::from_iter(unheard(endpoint, &subject, context));
-    }
-
-    if !context.explained.contains(subject.as_str()) {
-        found.extend(lack_of_trust(endpoint, &subject, context));
-        if endpoint.parked > 0 {
-            found.push(warning(
-                &subject,
-                &format!(
-                    "{} blocks wait for a parent that was never seen",
-                    endpoint.parked
-                ),
-                "every block's parent known",
-                "they count again once the engine stores the parent; a replay socket avoids it",
-            ));
-        }
+        return unheard(endpoint, &subject, context);
     }
 
     // An idle engine is silent too, but keeps its connection. A lost connection is its own finding.
@@ -195,15 +185,16 @@ fn publisher(
         || context.disconnected.contains(subject.as_str())
         || context.may_be_idle(&subject);
     let silent_s = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
-    if silent_s > silent_after_s && endpoint.last_event_us > 0 && !is_known_to_ingestor {
-        found.push(warning(
-            &subject,
-            &format!("silent for {silent_s} s"),
-            "a connection to an ingestor",
-            "if the engine is gone: kvatlas forget CLUSTER/ADDRESS",
-        ));
+    if silent_s <= silent_after_s || endpoint.last_event_us == 0 || is_known_to_ingestor {
+        return None;
     }
-    found
+
+    Some(warning(
+        &subject,
+        &format!("silent for {silent_s} s"),
+        "a connection to an ingestor",
+        "if the engine is gone: kvatlas forget CLUSTER/ADDRESS",
+    ))
 }
 
 /// An ingestor that has lost the connection reports that itself. An engine that has restarted is
@@ -243,57 +234,7 @@ fn unheard(
     ))
 }
 
-/// The end of the advice to start an engine with a replay.
-const WITH_REPLAY: &str = "the engine with replay_endpoint tcp://*:5558. If the engine connects to \
-    KVAtlas, add --replay-port 5558 (the chart's modelServers.replayPort)";
-
-fn lack_of_trust(
-    endpoint: &EndpointInfo,
-    subject: &str,
-    context: &PublisherContext<'_>,
-) -> Option<Diagnosis> {
-    // Without lost messages, the full index is the finding.
-    if endpoint.lost == 0 && context.is_index_full {
-        return None;
-    }
-
-    match endpoint.trust() {
-        Trust::Partial if endpoint.lost == 0 => Some(warning(
-            subject,
-            "trust partial: some of its blocks were left out",
-            "trust exact",
-            "raise store.blocks if the store was full; the engine's restart restores trust",
-        )),
-        Trust::Partial => Some(warning(
-            subject,
-            "trust partial: its first messages were not seen",
-            "trust exact: all KV events since the engine started were received",
-            &format!("start KVAtlas before the engine, or {WITH_REPLAY}"),
-        )),
-        // The lost connection is the finding, unless the engine is back.
-        Trust::Suspect if context.disconnected.contains(subject) => None,
-        Trust::Suspect => {
-            let seen = match endpoint.lost {
-                0 => "trust suspect: its connection was renewed, what it sent contradicts itself, \
-                      or the store was full"
-                    .to_owned(),
-                lost => format!("trust suspect: {lost} messages lost"),
-            };
-            Some(warning(
-                subject,
-                &seen,
-                "no gap that the replay socket cannot fill",
-                &format!(
-                    "start {WITH_REPLAY}; until the engine restarts, the index may list blocks \
-                     that it has evicted"
-                ),
-            ))
-        }
-        _ => None,
-    }
-}
-
-fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
+pub(super) fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
         subject: subject.to_owned(),
@@ -305,6 +246,8 @@ fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis
 
 #[cfg(test)]
 mod tests {
+    use proto_api::v1::Trust;
+
     use super::*;
 
     fn endpoint(trust: Trust) -> EndpointInfo {

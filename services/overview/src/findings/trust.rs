@@ -1,0 +1,287 @@
+//! Checks of the publishers whose trust is not `exact`, or whose blocks wait for a parent.
+//!
+//! A late start needs no operator, and neither does a loss that the index has recovered from. The scorer
+//! itself reports the engines whose blocks it cannot link.
+
+use std::collections::BTreeMap;
+
+use common_server::diagnosis::Diagnosis;
+use proto_api::v1::{EndpointInfo, LearningPhase, Trust};
+
+use super::publishers::{PublisherContext, warning};
+use crate::learning::phase_of;
+use crate::names::{NAMES_MAX, publisher_name, some_names};
+
+const NO_GAP: &str = "no gap that the replay socket cannot fill";
+
+const TRUST_RETURNS: &str = "trust returns by itself when the engine has replaced its cache";
+
+const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, such as tcp://*:5558. If \
+    the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \
+    modelServers.replayPort)";
+
+const SWITCH_FORMAT: &str = "KVAtlas cannot learn this cache, because the store's format has not \
+    switched, or the scorer is of an older release. Upgrade all processes, and \
+    run them without store.keep_format";
+
+/// One event often hits a whole fleet, so many publishers with the same trouble share one finding.
+pub(super) fn diagnose(heard: &[&EndpointInfo], context: &PublisherContext<'_>) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+    for endpoint in heard.iter().filter(|endpoint| endpoint.unheard_ms == 0) {
+        let subject = publisher_name(endpoint);
+        if !context.explained.contains(subject.as_str()) {
+            found.extend(lack_of_trust(endpoint, &subject, context));
+            found.extend(waiting_blocks(endpoint, &subject));
+        }
+    }
+    merge_alike(found)
+}
+
+fn lack_of_trust(
+    endpoint: &EndpointInfo,
+    subject: &str,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
+    // The full index is the finding, unless there is also a loss that nothing repairs.
+    if (endpoint.lost == 0 || endpoint.learning.is_some()) && context.is_index_full {
+        return None;
+    }
+
+    match (endpoint.trust(), phase_of(endpoint)) {
+        (Trust::Partial, LearningPhase::Unspecified) => Some(stays_partial(endpoint, subject)),
+        // The lost connection is the finding, unless the engine is back.
+        (Trust::Suspect, _) if context.disconnected.contains(subject) => None,
+        (Trust::Suspect, LearningPhase::Checking) => avoidable_loss(subject, context),
+        (Trust::Suspect, _) => stays_suspect(endpoint, subject, context),
+        _ => None,
+    }
+}
+
+fn stays_partial(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
+    if endpoint.lost == 0 {
+        return warning(
+            subject,
+            "trust partial: some of its blocks were left out",
+            "trust exact",
+            "raise store.blocks if the store was full. KVAtlas learns the missing blocks once the \
+             store's format has switched",
+        );
+    }
+
+    warning(
+        subject,
+        "trust partial: its first messages were not seen",
+        "an index that learns what the engine has cached",
+        SWITCH_FORMAT,
+    )
+}
+
+/// `None` if no setting would have helped, as after a restore of the store.
+fn avoidable_loss(subject: &str, context: &PublisherContext<'_>) -> Option<Diagnosis> {
+    let has_replay = context.with_replay.contains(subject);
+
+    if !has_replay && context.connected.contains(subject) {
+        let seen =
+            "trust suspect: KV events may have been lost, and KVAtlas knows no replay socket";
+        let advice = format!("{TRUST_RETURNS}. {ADD_REPLAY}");
+        return Some(warning(subject, seen, NO_GAP, &advice));
+    }
+
+    if has_replay && context.with_losses.contains(subject) {
+        let seen = "trust suspect: KV events were lost, and its replay did not reach back to them";
+        let advice = format!(
+            "{TRUST_RETURNS}. If this recurs, look for outages of the ingestors, the store or the network"
+        );
+        return Some(warning(subject, seen, NO_GAP, &advice));
+    }
+    None
+}
+
+fn stays_suspect(
+    endpoint: &EndpointInfo,
+    subject: &str,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
+    if endpoint.lost > 0 && endpoint.learning.is_none() {
+        let seen = format!("trust suspect: {} messages lost", endpoint.lost);
+        return Some(warning(subject, &seen, NO_GAP, SWITCH_FORMAT));
+    }
+
+    // An engine that has published nothing has no entries that could be wrong.
+    let has_replay = context.with_replay.contains(subject);
+    if has_replay && endpoint.next_sequence == 0 {
+        return None;
+    }
+
+    let mut advice =
+        "the index may list blocks that the engine has evicted. See the known gaps in the \
+        KV events reference, and whether the store's format has switched"
+            .to_owned();
+    if !has_replay {
+        advice = format!("{advice}. {ADD_REPLAY}");
+    }
+    let seen = "trust suspect: its connection was renewed, what it sent contradicts itself, or the store \
+        was full or restored";
+    Some(warning(subject, seen, NO_GAP, &advice))
+}
+
+fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
+    if endpoint.parked == 0 || endpoint.learning.is_some() {
+        return None;
+    }
+
+    let advice = match endpoint.lost {
+        0 => "they count again once the engine stores the parent",
+        _ => SWITCH_FORMAT,
+    };
+    let seen = format!(
+        "{} blocks wait for a parent that was never seen",
+        endpoint.parked
+    );
+    Some(warning(
+        subject,
+        &seen,
+        "every block's parent known",
+        advice,
+    ))
+}
+
+fn merge_alike(found: Vec<Diagnosis>) -> Vec<Diagnosis> {
+    let mut positions = BTreeMap::new();
+    let mut kinds: Vec<Vec<Diagnosis>> = Vec::new();
+    for finding in found {
+        let kind = (finding.expected.clone(), finding.advice.clone());
+        let position = *positions.entry(kind).or_insert_with(|| {
+            kinds.push(Vec::new());
+            kinds.len() - 1
+        });
+        kinds[position].push(finding);
+    }
+
+    for alike in kinds.iter_mut().filter(|alike| alike.len() > NAMES_MAX) {
+        let names = Vec::from_iter(alike.iter().map(|finding| finding.subject.as_str()));
+        let mut merged = Diagnosis {
+            subject: some_names(&names),
+            ..alike[0].clone()
+        };
+        if alike.iter().any(|finding| finding.seen != merged.seen) {
+            merged.seen += ", at the first of them";
+        }
+        *alike = vec![merged];
+    }
+    kinds.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proto_api::v1::{LearningInfo, StatsResponse};
+    use serde_json::json;
+
+    use super::*;
+    use crate::findings::{Evidence, examine};
+
+    fn lossy(trust: Trust, phase: Option<LearningPhase>) -> EndpointInfo {
+        EndpointInfo {
+            cluster: "c".to_owned(),
+            trust: trust.into(),
+            incarnation: 1,
+            next_sequence: 50,
+            lost: 10,
+            parked: 3,
+            learning: phase.map(|phase| LearningInfo {
+                phase: phase.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    /// The findings about 1,000 such engines, whose losses their ingestor reports.
+    fn of_fleet(engine: &EndpointInfo, has_replay: bool) -> Vec<Diagnosis> {
+        let endpoints = Vec::from_iter((0..1000).map(|port| EndpointInfo {
+            address: format!("10.0.0.1:{port}"),
+            ..engine.clone()
+        }));
+
+        let mut publishers = Vec::new();
+        let mut findings = Vec::new();
+        for name in endpoints.iter().map(publisher_name) {
+            publishers.push(
+                json!({"publisher": name, "connections": 1, "replaying": false,
+                "replayable": has_replay, "restarts": 0, "lag": 0}),
+            );
+            if engine.lost > 0 {
+                findings.push(
+                    json!({"kind": "lost", "subject": name, "seen": "", "expected": "",
+                    "advice": "raise its buffer_steps", "count": 1}),
+                );
+            }
+        }
+
+        let report = json!({"publishers": publishers, "findings": findings});
+        examine(&Evidence {
+            index: Some((endpoints, StatsResponse::default())),
+            ingestors: vec![Arc::new(serde_json::from_value(report).unwrap())],
+            ..Evidence::default()
+        })
+    }
+
+    #[test]
+    fn a_late_start_and_a_healed_loss_are_no_findings() {
+        for phase in [
+            LearningPhase::Checking,
+            LearningPhase::Linking,
+            LearningPhase::Done,
+        ] {
+            for has_replay in [false, true] {
+                assert_eq!(
+                    of_fleet(&lossy(Trust::Partial, Some(phase)), has_replay),
+                    []
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_loss_is_one_finding_that_asks_only_for_a_missing_replay() {
+        let engine = lossy(Trust::Suspect, Some(LearningPhase::Checking));
+        for has_replay in [false, true] {
+            let found = of_fleet(&engine, has_replay);
+            assert_eq!(found.len(), 1);
+            assert!(found[0].subject.ends_with("and 997 more"));
+            assert_eq!(found[0].advice.contains("replay"), !has_replay);
+            assert!(!found[0].advice.contains("buffer_steps"));
+        }
+    }
+
+    #[test]
+    fn an_old_format_is_named_as_the_reason_why_nothing_is_learned() {
+        for trust in [Trust::Partial, Trust::Suspect] {
+            let found = of_fleet(&lossy(trust, None), true);
+            assert_eq!(found.len(), 2);
+            assert!(found.iter().all(|found| found.advice == SWITCH_FORMAT));
+        }
+    }
+
+    #[test]
+    fn a_restored_engine_with_a_replay_is_not_advised_to_get_one() {
+        let restored = |next_sequence, phase| EndpointInfo {
+            next_sequence,
+            lost: 0,
+            parked: 0,
+            ..lossy(Trust::Suspect, phase)
+        };
+        assert_eq!(of_fleet(&restored(0, None), true), []);
+        assert_eq!(
+            of_fleet(&restored(9, Some(LearningPhase::Checking)), true),
+            []
+        );
+        assert!(
+            !of_fleet(&restored(9, None), true)[0]
+                .advice
+                .contains("replay")
+        );
+    }
+}
