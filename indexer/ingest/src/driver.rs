@@ -24,7 +24,7 @@ use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::lease::{Division, RENEWAL_INTERVAL};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::publishers::{PublisherWork, Publishers};
+use crate::publishers::{IdleCheck, PublisherWork, Publishers};
 use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
 use crate::settings::IngestSettings;
@@ -38,11 +38,15 @@ const APPENDS: usize = 4;
 /// The most messages that the driver takes from the queue before it looks at its other inputs.
 const INBOUND_BURST: usize = 32;
 
+/// Most checks of idle engines at a time.
+const IDLE_CHECKS: usize = 256;
+
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
     Publishers(oneshot::Sender<Vec<PublisherView>>),
     SilentHosts(oneshot::Sender<Vec<IpAddr>>),
     Absent(oneshot::Sender<Vec<Publisher>>),
+    HeardIdle(oneshot::Sender<Vec<Publisher>>),
     Forget(Publisher),
     /// The sender is dropped when the ingestor may stop.
     Leave(oneshot::Sender<()>),
@@ -68,6 +72,7 @@ pub(crate) struct Driver {
     appends_with_work: usize,
     /// Whether the last renewal was in a batch that the store found too large.
     renews_alone: bool,
+    idle_checks: FuturesUnordered<BoxFuture<'static, IdleCheck>>,
     division: watch::Sender<Division>,
     leaving: Option<oneshot::Sender<()>>,
 }
@@ -102,6 +107,7 @@ impl Driver {
             appends: FuturesUnordered::new(),
             appends_with_work: 0,
             renews_alone: false,
+            idle_checks: FuturesUnordered::new(),
             division,
             leaving: None,
         }
@@ -144,6 +150,7 @@ impl Driver {
                         self.publishers.verify();
                     }
                 }
+                Some(check) = self.idle_checks.next() => self.publishers.idle_checked(&check),
                 () = &mut batch_timer, if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
                     Some(inbound) => self.handle_burst(inbound, &mut inputs.inbound),
@@ -160,6 +167,15 @@ impl Driver {
                     is_queue_open = false;
                 }
             }
+        }
+
+        // If this fails, idle engines are only `suspect` until their next message.
+        if let Some(renewal) = self.publishers.final_renewal() {
+            let batch = Batch {
+                commands: vec![Command::RenewLease(renewal)],
+            };
+            let appending = self.writer.append(&batch);
+            tokio::time::timeout(RENEWAL_INTERVAL, appending).await.ok();
         }
     }
 
@@ -196,7 +212,10 @@ impl Driver {
             }
             Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
             Inbound::Live(live) => self.publishers.live(*live),
-            Inbound::Closed { connection } => self.publishers.closed(connection),
+            Inbound::Closed {
+                connection,
+                is_drained,
+            } => self.publishers.closed(connection, is_drained),
         }
     }
 
@@ -210,6 +229,9 @@ impl Driver {
             }
             MonitorRequest::Absent(answer) => {
                 answer.send(self.publishers.absent()).ok();
+            }
+            MonitorRequest::HeardIdle(answer) => {
+                answer.send(self.publishers.heard_idle()).ok();
             }
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
             MonitorRequest::Leave(answer) => {
@@ -366,6 +388,10 @@ impl Driver {
 
     fn finish_renewal(&mut self, table: Option<LeaseTable>) {
         self.publishers.renewed(table);
+
+        let limit = IDLE_CHECKS - self.idle_checks.len();
+        let checks = self.publishers.find_idle(&self.writer, limit);
+        self.idle_checks.extend(checks);
 
         let division = self.publishers.division();
         if *self.division.borrow() != division {

@@ -76,6 +76,10 @@ impl Expiry {
                 }
             }
         }
+
+        for publisher in monitor.heard_idle().await {
+            absent.remove(&publisher);
+        }
         absent
     }
 

@@ -7,15 +7,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::metrics::ByKind;
 
 /// Log lines of one kind within [`LOG_PERIOD`].
 const LOG_LINES: u32 = 128;
 const LOG_PERIOD: Duration = Duration::from_secs(60);
+
+/// A finding that has not recurred for this long is dropped if it is an incident, or if its kind's
+/// capacity is used up. Redis does not tell a writer of a recovery, and a subject can go without notice.
+const STALE_AFTER: Duration = Duration::from_secs(3600);
 
 /// The subject of the entry for a kind's findings beyond its capacity.
 const OTHERS: &str = "others";
@@ -57,6 +62,11 @@ pub enum FindingKind {
 }
 
 impl FindingKind {
+    /// Whether the finding is about past messages, which the index recovers from.
+    fn is_incident(self) -> bool {
+        matches!(self, Self::Lost | Self::Unreadable | Self::ClockWentBack)
+    }
+
     /// The name used in metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -112,7 +122,8 @@ pub struct Findings {
 
 #[derive(Debug, Default)]
 struct KindFindings {
-    by_subject: BTreeMap<String, Finding>,
+    /// Each with the time when it was last seen.
+    by_subject: BTreeMap<String, (Finding, Instant)>,
     /// One entry for all findings beyond the capacity.
     others: Option<Finding>,
     log: LogRate,
@@ -131,10 +142,19 @@ impl Findings {
     /// All findings, ordered by kind and subject.
     #[must_use]
     pub fn list(&self) -> Vec<Finding> {
-        let by_kind = self.by_kind.lock();
+        let mut by_kind = self.by_kind.lock();
+        for (kind, known) in by_kind.iter_mut() {
+            if kind.is_incident() {
+                known.drop_stale(Instant::now());
+            }
+        }
+
         by_kind
             .values()
-            .flat_map(|kind| kind.by_subject.values().chain(&kind.others))
+            .flat_map(|kind| {
+                let listed = kind.by_subject.values().map(|(finding, _)| finding);
+                listed.chain(&kind.others)
+            })
             .cloned()
             .collect()
     }
@@ -143,13 +163,20 @@ impl Findings {
     pub fn add(&self, kind: FindingKind, subject: &str, describe: impl FnOnce() -> Description) {
         let mut by_kind = self.by_kind.lock();
         let known = by_kind.entry(kind).or_default();
-        if let Some(finding) = known.by_subject.get_mut(subject) {
+        let now = Instant::now();
+        if let Some((finding, seen_at)) = known.by_subject.get_mut(subject) {
+            *seen_at = now;
             finding.count = finding.count.saturating_add(1);
             return;
         }
 
         self.metric.add(kind.as_str(), 1);
-        let not_logged = known.log.admit(Instant::now());
+        let not_logged = known.log.admit(now);
+        // The log's rate also limits the cost of this search.
+        if not_logged.is_some() && known.by_subject.len() >= self.per_kind {
+            known.drop_stale(now);
+        }
+
         let fits = known.by_subject.len() < self.per_kind;
         if !fits && let Some(others) = &mut known.others {
             others.count = others.count.saturating_add(1);
@@ -177,7 +204,7 @@ impl Findings {
             count: 1,
         };
         if fits {
-            known.by_subject.insert(subject.to_owned(), finding);
+            known.by_subject.insert(subject.to_owned(), (finding, now));
         } else if known.others.is_none() {
             known.others = Some(Finding {
                 subject: OTHERS.to_owned(),
@@ -203,6 +230,15 @@ impl Findings {
 }
 
 impl KindFindings {
+    fn drop_stale(&mut self, now: Instant) {
+        let before = self.by_subject.len();
+        self.by_subject
+            .retain(|_, (_, seen_at)| now - *seen_at < STALE_AFTER);
+        if self.by_subject.len() < before {
+            self.others = None;
+        }
+    }
+
     fn clear(&mut self, subject: &str) {
         if self.by_subject.remove(subject).is_some() {
             // There is capacity again. Findings that still apply will recur and get their own
@@ -282,6 +318,27 @@ mod tests {
         assert_eq!(seen, [("engine", 1), ("0", 1), ("1", 1), ("others", 98)]);
         assert_eq!(list[3].seen, "2: stranger");
         assert_eq!(metric.get("unknown_source"), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn findings_about_senders_that_are_gone_give_way() {
+        let findings = Findings::new(2, ByKind::default());
+        let add = |subject| findings.add(FindingKind::TooLarge, subject, || text("large"));
+        for subject in ["gone", "staying", "beyond"] {
+            add(subject);
+        }
+        findings.add(FindingKind::Lost, "recovered", || text("lost"));
+
+        tokio::time::advance(STALE_AFTER).await;
+        add("staying");
+        add("new");
+
+        let subjects: Vec<_> = findings
+            .list()
+            .into_iter()
+            .map(|finding| finding.subject)
+            .collect();
+        assert_eq!(subjects, ["new", "staying"]);
     }
 
     #[test]

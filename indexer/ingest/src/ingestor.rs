@@ -101,6 +101,14 @@ impl Monitor {
         absent.await.unwrap_or_default()
     }
 
+    /// The publishers that are heard through connections that have not named them yet.
+    pub(crate) async fn heard_idle(&self) -> Vec<Publisher> {
+        let (answer, idle) = oneshot::channel();
+        let request = MonitorRequest::HeardIdle(answer);
+        self.requests.send(request).await.ok();
+        idle.await.unwrap_or_default()
+    }
+
     /// Returns when other ingestors hear this one's engines, or if there is none to do so.
     async fn hand_over(&self) {
         let (answer, handed_over) = oneshot::channel();

@@ -43,6 +43,9 @@ const PAUSE_PER_PUBLISHER: Duration = Duration::from_micros(50);
 /// Senders choose their publishers' names, so evicted ones stay in the lease only up to here.
 const ENTRIES_MAX: usize = 20_000;
 
+/// The number of the renewal that an ingestor makes after its last append. No count gets this high.
+const FINAL_NUMBER: u64 = 1 << 52;
+
 /// How one publisher stands when the lease is renewed.
 pub(crate) struct Standing<'a> {
     pub(crate) publisher: &'a Publisher,
@@ -214,6 +217,30 @@ impl LeaseKeeper {
         self.others.hear(publisher)
     }
 
+    pub(crate) fn is_named_elsewhere(&self, publisher: &Publisher) -> bool {
+        self.others.name(publisher)
+    }
+
+    /// The publishers that have lost their connection or their ingestor, and that no other ingestor
+    /// hears. One may come twice.
+    pub(crate) fn abandoned(&self) -> impl Iterator<Item = &Publisher> {
+        let of_stopped = self
+            .others
+            .stopped()
+            .flat_map(|lease| lease.publishers.iter());
+        of_stopped
+            .map(|listed| &listed.publisher)
+            .chain(self.disconnected())
+            .filter(|publisher| !self.is_heard_elsewhere(publisher))
+    }
+
+    /// Whether an ingestor that stopped in order heard the publisher so shortly before `time` that the
+    /// engine cannot have restarted in between.
+    pub(crate) fn follows_handover(&self, publisher: &Publisher, time: Instant) -> bool {
+        self.clock
+            .is_some_and(|clock| self.others.handed_over(publisher, clock.at_most(time)))
+    }
+
     /// The publishers without a connection, the adopted ones included.
     pub(crate) fn disconnected(&self) -> impl Iterator<Item = &Publisher> {
         let entries = self.entries.iter();
@@ -231,6 +258,11 @@ impl LeaseKeeper {
         if self.entries.len() > ENTRIES_MAX {
             return self.forget(publisher);
         }
+        self.stop_hearing(publisher, now);
+    }
+
+    /// The publisher has no [`Standing`] from now on.
+    pub(crate) fn stop_hearing(&mut self, publisher: &Publisher, now: Instant) {
         if let Some(entry) = self.entries.get_mut(publisher) {
             *entry = Entry::unheard(entry.heard_at, now);
         }
@@ -243,6 +275,13 @@ impl LeaseKeeper {
     /// Asks the other ingestors to take over.
     pub(crate) fn leave(&mut self) {
         self.leaving_from = Some(self.number + 1);
+    }
+
+    /// Makes the next renewal the final one.
+    pub(crate) fn finish(&mut self) {
+        self.number = FINAL_NUMBER - 1;
+        self.list_sent_at = None;
+        self.leave();
     }
 
     /// Whether the ingestor can stop without a break in the hearing that another could prevent. It is

@@ -29,7 +29,9 @@
 //! - That replay is empty though the state has messages: the engine has restarted and is idle;
 //!   `Reset`.
 //! - That replay begins exactly at the state's cursor, without the overlap, so nothing proves that
-//!   it continues the same incarnation: `Reset`, then `partial`.
+//!   it continues the same incarnation: `Reset`, then `partial`. Not if the state has no message.
+//! - The engine's buffer overtakes the only ingestor's late first replay: `Reset`, and go on with the
+//!   same replay. The publisher is `partial`, where a `Gap` alone would make it `suspect`.
 //! - Before every replay: pause, then read the state's cursor again. If it has moved, another
 //!   ingestor is delivering the same messages, and the engine is not asked twice. The same applies
 //!   if the cursor moves while the replay delivers nothing new.
@@ -42,7 +44,10 @@
 //! - The same on one of several connections: an empty `Gap`.
 //! - Stale, and the connection's messages belonged to an incarnation that has ended since: drop.
 //! - No replay, a new connection, and its first message (not 0) is exactly the expected one: append
-//!   it, then an empty `Gap`.
+//!   it, then an empty `Gap`, because a restart of the engine may have ended the last connection.
+//! - The same on this ingestor's first connection to the publisher: only append it. That is wrong
+//!   only if the engine has restarted, and has then sent, unheard, exactly as many messages as the
+//!   state has of its previous run. The blocks of those messages then stay until the next sweep.
 //! - The replay socket does not answer at all: continue as without one until it answers.
 //! - The engine is absent: the lease says so. A store without leases gets an empty `Gap` instead.
 //!   When the engine is back there, replay from 0; if the engine still has message 0, `Reset` and
@@ -68,7 +73,7 @@ mod tests;
 mod verification;
 mod work;
 
-use proto_model::{Cursor, Incarnation, Outcome};
+use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::pending::PendingMessage;
 use doubt::Doubt;
@@ -157,7 +162,7 @@ pub(crate) struct Sequencer {
     in_flight: bool,
     /// The cursor in the state's latest outcome. The outer `None`: no outcome yet.
     cursor: Option<Option<Cursor>>,
-    /// The expected sequence that a replay failed to deliver, and the newest live sequence when
+    /// The expected sequence that a replay failed to deliver, and the newest known sequence when
     /// that replay ended.
     failed_replay: Option<(u64, u64)>,
     stale: StaleSequenceDetector,
@@ -167,6 +172,8 @@ pub(crate) struct Sequencer {
     was_replay_complete: bool,
     /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
     awaits_first_message: bool,
+    /// The connections that the publisher has had to this ingestor.
+    connections: u64,
     /// Whether the newest live message arrived on the publisher's only open connection.
     alone: bool,
     /// The incarnation that live messages of this connection were applied to.
@@ -201,6 +208,7 @@ impl Sequencer {
             unanswered: false,
             was_replay_complete: false,
             awaits_first_message: false,
+            connections: 0,
             alone: true,
             live_incarnation: None,
             doubted: false,
@@ -223,6 +231,7 @@ impl Sequencer {
     /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an
     /// unobserved restart, even if the engine is idle. Live messages wait meanwhile.
     pub(crate) fn connected(&mut self) {
+        self.connections += 1;
         self.live_incarnation = None;
         self.confirmation.connected();
         self.ask_again();
@@ -279,7 +288,7 @@ impl Sequencer {
             }
             LiveVerdict::Pass => {
                 let is_first = std::mem::take(&mut self.awaits_first_message);
-                pending.unverified = is_first && message.sequence > 0;
+                pending.unverified = is_first && self.connections > 1 && message.sequence > 0;
             }
         }
 
@@ -331,6 +340,7 @@ impl Sequencer {
         }
 
         match work {
+            Work::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
             Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => self.compare_cursor(),
             Work::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
@@ -358,6 +368,11 @@ impl Sequencer {
         {
             self.failed_replay = None;
             self.doubted = false;
+        }
+
+        let was_suspect = self.cursor().is_some_and(|old| old.trust <= Trust::Suspect);
+        if was_suspect && cursor.is_some_and(|new| new.trust == Trust::Partial) {
+            self.notes.push(Note::Healed);
         }
         self.cursor = Some(cursor);
     }

@@ -2,9 +2,11 @@
 
 mod clashes;
 mod connections;
+mod idle;
 mod lease;
 mod tracked;
 
+pub(crate) use idle::IdleCheck;
 pub use tracked::PublisherView;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -25,6 +27,7 @@ use crate::settings::IngestSettings;
 use crate::translate::models::Models;
 use crate::translate::{TranslateContext, Translator};
 use connections::OpenConnection;
+use idle::IdleEngines;
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -55,12 +58,15 @@ pub(crate) struct Publishers {
     replays: HashMap<TcpAddress, Arc<Publisher>>,
     /// Publishers without a connection.
     disconnected: BTreeSet<Arc<Publisher>>,
+    idle: IdleEngines,
     /// Publishers with something to append, first in, first out.
     ready: VecDeque<Arc<Publisher>>,
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
     lease: LeaseKeeper,
     wants_renewal: bool,
+    /// Whether the ingestor is stopping, and has read a connection to its end.
+    has_drained: bool,
     /// Publishers whose next command waits for a renewal of the lease.
     waiting: Vec<Arc<Publisher>>,
     /// Whether a publisher has joined `waiting` since the last renewal. It may be back in `ready`.
@@ -89,6 +95,7 @@ impl Publishers {
             models: Models::new(&settings.models),
             lease: LeaseKeeper::new(id, settings.is_alone),
             wants_renewal: true,
+            has_drained: false,
             waiting: Vec::new(),
             is_renewal_awaited: false,
             settings,
@@ -98,6 +105,7 @@ impl Publishers {
             connections: HashMap::new(),
             replays: HashMap::new(),
             disconnected: BTreeSet::new(),
+            idle: IdleEngines::default(),
             ready: VecDeque::new(),
             due: None,
             pending_bytes: 0,
@@ -183,8 +191,9 @@ impl Publishers {
                 }
 
                 known.sequencer.replay_ended(run, end);
-                if end == ReplayEnd::Complete && known.is_pooled {
-                    known.sequencer.introduce(&known.translator.model().name);
+                if end == ReplayEnd::Complete {
+                    let model = &known.translator.model().name;
+                    known.sequencer.confirm_empty(model, known.is_pooled);
                 }
             }
             ReplayNews::Absent => {}
@@ -359,6 +368,7 @@ impl Publishers {
 
     /// Forgets a publisher that was removed from the store, unless a connection delivers it.
     pub(crate) fn forget(&mut self, publisher: &Publisher) {
+        self.end_idle(|idle, _| idle == publisher);
         self.forget_if_disconnected(publisher);
         if !self.known.contains_key(publisher) {
             self.lease.forget(publisher);
@@ -383,7 +393,7 @@ impl Publishers {
         self.known.remove(publisher);
         self.replays.retain(|_, owner| **owner != *publisher);
         self.context.metrics.publishers.dec();
-        self.context.findings.forget(&publisher.to_string());
+        self.context.forget(publisher);
     }
 
     /// Reports a full table once for all publishers, because senders choose their names.

@@ -8,6 +8,7 @@ pub(crate) mod resolver;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
 use crate::translate::{PayloadReader, PayloadSettings};
 use crate::zmtp::{
-    Budget, Heartbeat, Incoming, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError,
+    Budget, Dialler, Incoming, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError,
 };
 use queue::{ConnectionId, Inbound, LiveMessage, QueueSender};
 use resolver::{PublisherResolver, StreamCache};
@@ -33,6 +34,9 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Wait after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a stopping ingestor reads on, until an engine closes its connection.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// What all connections share.
 #[derive(Debug)]
@@ -98,8 +102,10 @@ impl ReceiveContext {
         match self.stop.run_until_cancelled(opening).await {
             None => {}
             Some(Ok(connection)) => {
-                self.receive_all(connection, resolver, remote, &self.stop)
-                    .await
+                // Each message polls the token, so connections do not share one.
+                let stop = self.stop.child_token();
+                self.receive_all(connection, resolver, remote, Dialler::Engine, &stop)
+                    .await;
             }
             Some(Err(error)) => {
                 self.metrics.connection_errors.add(error.label(), 1);
@@ -134,11 +140,13 @@ impl ReceiveContext {
         mut connection: ZmtpConnection,
         resolver: &PublisherResolver,
         remote: SocketAddr,
+        dialler: Dialler,
         stop: &CancellationToken,
     ) {
         let id = ConnectionId {
             number: self.connections.fetch_add(1, Ordering::Relaxed),
             remote: remote.ip(),
+            dialler,
         };
         self.metrics.connections.inc();
         let opened = Inbound::Opened {
@@ -156,15 +164,29 @@ impl ReceiveContext {
             cache: StreamCache::default(),
             payloads: PayloadReader::new(self.payloads.clone()),
         };
-        let receiving = receiver.run(&mut connection);
-        if let Some(error) = stop.run_until_cancelled(receiving).await {
+        let given_up = async {
+            stop.cancelled().await;
+            if dialler == Dialler::Engine {
+                tokio::time::sleep(DRAIN_TIME).await;
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            () = given_up => Ok(false),
+            ended = receiver.run(&mut connection, stop) => ended,
+        };
+        let is_drained = matches!(ended, Ok(true));
+        if let Err(error) = ended {
             self.report_end(&error, remote);
         }
 
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
         self.findings.forget(&remote.ip().to_string());
-        let closed = Inbound::Closed { connection: id };
+        let closed = Inbound::Closed {
+            connection: id,
+            is_drained,
+        };
         self.queue.send(closed).await;
     }
 
@@ -200,29 +222,59 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
-        let mut heartbeat = Heartbeat::new();
+    /// After `stop`, returns whether the connection was read to its end.
+    async fn run(
+        &mut self,
+        connection: &mut ZmtpConnection,
+        stop: &CancellationToken,
+    ) -> Result<bool, ZmtpError> {
+        let dialler = self.id.dialler;
         let does_replay_work = Arc::new(AtomicBool::new(false));
-        loop {
-            heartbeat.can_reconnect_and_replay =
-                self.resolver.is_dialled_with_replay() && does_replay_work.load(Ordering::Relaxed);
+        let mut stopped = pin!(stop.cancelled());
 
-            let is_queued = match connection.receive_or_sign(&mut heartbeat).await {
-                Ok(Incoming::Message(message)) => self.forward(message).await,
-                Ok(Incoming::Alive(time)) => {
-                    let alive = Inbound::Alive {
+        loop {
+            let can_replay = self.resolver.has_replay() && does_replay_work.load(Ordering::Relaxed);
+            connection.set_recovery(dialler, can_replay);
+
+            let incoming = tokio::select! {
+                biased;
+                () = &mut stopped, if dialler == Dialler::Engine => break,
+                incoming = connection.receive_or_sign() => incoming?,
+            };
+            let is_queued = match incoming {
+                Incoming::Message(message) => {
+                    connection.keep_alive_during(self.forward(message)).await?
+                }
+                Incoming::Alive(time) => {
+                    let sending = self.context.queue.send(Inbound::Alive {
                         connection: self.id,
                         time,
                         does_replay_work: Arc::clone(&does_replay_work),
-                    };
-                    self.context.queue.send(alive).await
+                    });
+                    connection.keep_alive_during(sending).await?
                 }
-                Err(error) => return error,
             };
             if !is_queued {
-                return ZmtpError::Closed;
+                return Err(ZmtpError::Closed);
             }
             self.context.queue.time_slice.yield_if_used();
+        }
+
+        Ok(self.drain(connection).await)
+    }
+
+    /// Receives the messages that are on their way. An engine that connects keeps all later ones for
+    /// its next connection, so the ingestor's restart loses none.
+    async fn drain(&mut self, connection: &mut ZmtpConnection) -> bool {
+        connection.close_for_writing().await;
+        loop {
+            let message = match connection.receive().await {
+                Ok(message) => message,
+                Err(error) => return matches!(error, ZmtpError::Closed),
+            };
+            if !self.forward(message).await {
+                return false;
+            }
         }
     }
 

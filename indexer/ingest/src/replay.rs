@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_store::Backoff;
-use proto_model::Publisher;
+use proto_model::{Cursor, Publisher};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -254,6 +254,35 @@ impl Replayer {
         self.tasks
             .spawn(stop.run_until_cancelled_owned(watch))
             .abort_handle()
+    }
+
+    /// Whether the engine's newest message is the newest one at `cursor`. The driver gets no messages.
+    pub(crate) async fn ends_at(
+        mut self,
+        publisher: Arc<Publisher>,
+        address: &TcpAddress,
+        cursor: Cursor,
+    ) -> bool {
+        let (news, mut replayed) = mpsc::channel(1);
+        self.news = news;
+        let newest = cursor.next.checked_sub(1);
+        let request = ReplayRequest {
+            from: newest.unwrap_or(0),
+            ..PROBE
+        };
+
+        // Either future ends the other by dropping its end of the channel.
+        let fetching = async move { self.fetch(&publisher, address, request).await };
+        let comparing = async move {
+            let first = match replayed.recv().await.map(|first| first.news) {
+                Some(ReplayNews::Message(first, _)) => Some((first.sequence, first.timestamp)),
+                _ => None,
+            };
+            first == newest.zip(Some(cursor.timestamp)) && replayed.recv().await.is_none()
+        };
+
+        let (fetched, is_same) = tokio::join!(fetching, comparing);
+        fetched.is_ok() && is_same
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -71,6 +71,12 @@ impl TranslateContext {
             offloaded,
         }
     }
+
+    /// Drops a publisher's findings, and stops comparing other engines' hashes with its own.
+    pub(crate) fn forget(&self, publisher: &Publisher) {
+        self.findings.forget(&publisher.to_string());
+        self.first_blocks.lock().forget(publisher);
+    }
 }
 
 /// Translates the messages of one publisher.
@@ -250,7 +256,9 @@ impl Translator {
         context: &TranslateContext,
     ) {
         let metrics = &context.metrics.events;
-        if store.blocks.is_empty() {
+        // For an ingestor that joins late, an empty store may be the only sign of a sparse group.
+        let group_kind = store.kind.group.kind.as_ref();
+        if store.blocks.is_empty() && group_kind.is_none_or(|kind| kind.is_prefix_complete()) {
             return metrics.add("empty", store.events);
         }
 
@@ -374,6 +382,7 @@ impl Translator {
         };
 
         let (outcome, hashes) = match needs {
+            _ if store.blocks.is_empty() => ("empty", Vec::new()),
             GroupNeeds::Unknown => ("dropped_group", Vec::new()),
             _ => ("marked", store.blocks.into_hashes()),
         };

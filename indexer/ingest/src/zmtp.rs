@@ -26,7 +26,7 @@ pub(crate) use frame::{encode_command, encode_message};
 pub(crate) use handshake::SocketType;
 #[cfg(test)]
 pub(crate) use handshake::opening;
-pub(crate) use heartbeat::{Heartbeat, Incoming};
+pub(crate) use heartbeat::{Dialler, Incoming};
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]

@@ -6,22 +6,27 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank};
+use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank, Timestamp};
 use tokio::time::Instant;
 
 use super::clock::StoreClock;
-use super::{HEARD_WITHIN, RENEWAL_INTERVAL};
+use super::{FINAL_NUMBER, HEARD_WITHIN, RENEWAL_INTERVAL};
 use crate::order::Witness;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
 /// well before the lease lapses, and a needless takeover costs only a replay.
 const TAKE_OVER_AFTER: Duration = Duration::from_secs(3);
 
+/// No engine ends, loads its model again and opens its sockets in less time.
+const ENGINE_RESTART_MIN: Duration = Duration::from_secs(15);
+
 #[derive(Debug)]
 pub(super) struct OtherLeases {
     own: IngestorId,
     is_alone: bool,
     by_ingestor: BTreeMap<IngestorId, OtherLease>,
+    /// The final leases of ingestors that have just stopped in order. The store may have ended them.
+    left: BTreeMap<IngestorId, Lease>,
     /// When the leases were last asked for, and when that answer came.
     last_read: Option<(Instant, Instant)>,
     /// When the store last came back. The others may then be behind without having lost a message.
@@ -50,6 +55,7 @@ impl OtherLeases {
             own,
             is_alone,
             by_ingestor: BTreeMap::new(),
+            left: BTreeMap::new(),
             last_read: None,
             store_back_at: None,
         }
@@ -68,6 +74,16 @@ impl OtherLeases {
         // While the store was away, the others could not renew either.
         let elapsed = last_read.map_or(Duration::ZERO, |(_, answered_at)| now - answered_at);
         let elapsed = elapsed.min(RENEWAL_INTERVAL * 3 / 2);
+
+        for lease in table
+            .leases
+            .iter()
+            .filter(|lease| lease.term.number == FINAL_NUMBER)
+        {
+            self.left.insert(lease.term.ingestor, lease.clone());
+        }
+        self.left
+            .retain(|_, lease| is_heard_within(lease, 2 * ENGINE_RESTART_MIN, table.now));
 
         let before = std::mem::take(&mut self.by_ingestor);
         for lease in table.leases {
@@ -106,6 +122,26 @@ impl OtherLeases {
     /// Whether a running ingestor hears the publisher.
     pub(super) fn hear(&self, publisher: &Publisher) -> bool {
         self.running().any(|lease| lease.hears(publisher))
+    }
+
+    /// Whether a running ingestor has the publisher in its lease.
+    pub(super) fn name(&self, publisher: &Publisher) -> bool {
+        self.running()
+            .any(|lease| lease.entry_of(publisher).is_some())
+    }
+
+    pub(super) fn stopped(&self) -> impl Iterator<Item = &Lease> {
+        let others = self.by_ingestor.values();
+        others
+            .filter(|other| self.is_alone || other.silent_for >= TAKE_OVER_AFTER)
+            .filter(|other| !other.is_of_older_ingestors())
+            .map(|other| &other.lease)
+    }
+
+    pub(super) fn handed_over(&self, publisher: &Publisher, time: Timestamp) -> bool {
+        let mut leases = self.left.values();
+        leases
+            .any(|lease| lease.hears(publisher) && is_heard_within(lease, ENGINE_RESTART_MIN, time))
     }
 
     /// A time in a lease alone proves nothing, because the store's clock may have gone back since.
@@ -163,6 +199,10 @@ impl OtherLeases {
     fn staying(&self) -> impl Iterator<Item = &Lease> {
         self.running().filter(|lease| !lease.term.is_leaving)
     }
+}
+
+fn is_heard_within(lease: &Lease, limit: Duration, time: Timestamp) -> bool {
+    Duration::from_micros(time.0.abs_diff(lease.term.heard_at.0)) <= limit
 }
 
 impl OtherLease {

@@ -5,11 +5,15 @@
 //! step is dropped if there is one, and appended once no other ingestor hears the publisher.
 //! Meanwhile this ingestor does not count as hearing it, so two that have the same doubt do not wait
 //! for each other.
+//!
+//! An ingestor that is starting or stopping is no witness, but may still deliver the missing messages.
+//! So the cursor is read once more before a `Gap`.
 
+use proto_model::Cursor;
 use tokio::time::Instant;
 
 use super::work::AppendStep;
-use super::{Note, Sequencer};
+use super::{Note, Sequencer, position};
 
 /// What the other ingestors' leases say of a publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +31,8 @@ pub(super) struct Doubt {
     asked_at: Option<Instant>,
     /// Whether nobody contradicts the step at the front of the queue.
     is_upheld: bool,
+    /// Whether the cursor has yet to be read again, if the step is a `Gap`.
+    needs_recheck: bool,
     /// What is reported if the step is appended.
     note: Option<Note>,
 }
@@ -36,6 +42,7 @@ impl Sequencer {
     pub(super) fn raise_doubt(&mut self, note: Note) {
         self.doubt = Doubt {
             note: Some(note),
+            needs_recheck: !self.settings.is_alone,
             ..Doubt::default()
         };
         if self.settings.is_alone {
@@ -80,7 +87,27 @@ impl Sequencer {
     fn uphold_doubt(&mut self) {
         self.doubt.is_upheld = true;
         self.doubt.asked_at = None;
-        self.notes.extend(self.doubt.note.take());
+        if !self.rechecks_gap() {
+            self.doubt.needs_recheck = false;
+            self.notes.extend(self.doubt.note.take());
+        }
+    }
+
+    pub(super) fn rechecks_gap(&self) -> bool {
+        self.doubt.needs_recheck && matches!(self.ready.front(), Some(AppendStep::Gap { .. }))
+    }
+
+    /// Drops the `Gap` if the state has moved since `before`. The messages behind the `Gap` then show
+    /// whether any are still missing.
+    pub(super) fn finish_recheck(&mut self, before: Option<Cursor>) {
+        self.doubt.needs_recheck = false;
+        let note = self.doubt.note.take();
+
+        if self.position() == position(before) {
+            self.notes.extend(note);
+        } else {
+            self.ready.pop_front();
+        }
     }
 
     /// The store is up to date without this ingestor, which has been connected since before.

@@ -57,10 +57,16 @@ impl Sequencer {
         self.reset_because(ResetCause::Ended(self.incarnation()));
     }
 
-    /// Makes a publisher whose replay is empty known to the state, as `exact` and without blocks.
-    /// The state adds a publisher only with a message, so it gets an empty one and a reset.
-    pub(crate) fn introduce(&mut self, model: &Arc<str>) {
-        if self.cursor == Some(None) && self.idle() {
+    /// Makes a publisher whose replay is empty `exact` and without blocks. The state adds a publisher,
+    /// or confirms a restored one, only with a message. So it gets an empty one and a reset.
+    pub(crate) fn confirm_empty(&mut self, model: &Arc<str>, may_add: bool) {
+        let is_needed = match self.cursor {
+            None => false,
+            Some(None) => may_add,
+            Some(Some(cursor)) => cursor.next == 0 && cursor.trust < Trust::Exact,
+        };
+
+        if is_needed && self.idle() {
             let message = PendingMessage::placeholder(Arc::clone(model));
             self.ready.push_back(AppendStep::Message(message));
             self.ready

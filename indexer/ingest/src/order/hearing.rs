@@ -53,6 +53,11 @@ impl Sequencer {
         *received = (*received).max(Some(time));
     }
 
+    /// The store is known from elsewhere to have all that the engine had sent at `time`.
+    pub(crate) fn inherit_confirmation(&mut self, time: Option<Instant>) {
+        self.confirmation.confirmed = self.confirmation.confirmed.max(time);
+    }
+
     /// The engine has ended, or whatever it has sent since its last connection is lost.
     pub(crate) fn gone(&mut self) {
         self.confirmation.received = None;

@@ -1,6 +1,6 @@
 //! Replays, gaps that cannot be filled, and restarts that only the ingestor can detect.
 
-use proto_model::{Cursor, Message, SequenceGap, Timestamp};
+use proto_model::{Cursor, Message, SequenceGap, Timestamp, Trust};
 
 use super::work::{AppendStep, ResetCause};
 use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
@@ -120,7 +120,7 @@ impl Sequencer {
         let first = messages
             .iter()
             .position(|pending| pending.message.sequence == gap.found);
-        let mut left_out = messages.split_off(first.unwrap_or(0));
+        let left_out = messages.split_off(first.unwrap_or(0));
 
         let is_unfillable = match &self.phase {
             // These messages belong to the incarnation that is being ended.
@@ -136,13 +136,19 @@ impl Sequencer {
 
         let missing = gap.found.saturating_sub(gap.expected);
         if is_unfillable || !self.is_replayable() {
-            // The gap already records that this message may not continue the stored ones.
-            if let Some(found) = left_out.first_mut() {
-                found.unverified = false;
-            }
+            let is_replayed = left_out.first().is_some_and(|found| found.replayed);
+            let is_late_start = self
+                .cursor()
+                .is_none_or(|cursor| has_just_joined(&cursor) || (cursor.next == 0 && is_replayed));
+            let note = if is_late_start {
+                Note::JoinedLate(missing)
+            } else {
+                Note::GapGivenUp(missing)
+            };
+
             self.put_messages_back(left_out);
             self.ready.push_front(AppendStep::Gap { next: gap.found });
-            return self.raise_doubt(Note::GapGivenUp(missing));
+            return self.raise_doubt(note);
         }
 
         self.put_messages_back(left_out);
@@ -186,8 +192,12 @@ impl Sequencer {
         self.raise_doubt(Note::ResetNeeded);
     }
 
-    /// Fetches the new incarnation from its beginning.
+    /// Fetches the new incarnation from its beginning, unless the reset is part of a replay.
     pub(super) fn after_reset(&mut self) {
+        if !matches!(self.phase, SequencerPhase::Resetting) {
+            return;
+        }
+
         self.failed_replay = None;
         if self.is_replayable() {
             self.pause();
@@ -223,9 +233,34 @@ impl Sequencer {
             }
         }
 
-        current.last = Some((sequence, message.timestamp));
+        let before = current.last.replace((sequence, message.timestamp));
+        let skipped = before.map_or(0, |(last, _)| {
+            sequence.saturating_sub(last).saturating_sub(1)
+        });
+        if skipped > 0 && current.expected == 0 {
+            self.discard_replayed(skipped);
+        }
+
         pending.replayed = true;
         self.ready.push_back(AppendStep::Message(pending));
+    }
+
+    /// The engine's buffer has overtaken the replay that fills an empty index. The `skipped` messages
+    /// may have removed any block that was replayed so far, so the index begins after them.
+    /// Stored blocks are left to the sweep if they go back to message 0, or may be another ingestor's.
+    fn discard_replayed(&mut self, skipped: u64) {
+        let is_partial = self
+            .cursor()
+            .is_some_and(|cursor| cursor.trust == Trust::Partial);
+
+        if self.expected() == 0 && !self.in_flight {
+            self.ready.clear();
+        } else if is_partial && self.settings.is_alone {
+            self.ready.clear();
+            let cause = ResetCause::Ended(self.incarnation());
+            self.ready.push_back(AppendStep::Reset(cause));
+            self.raise_doubt(Note::GapFound(skipped));
+        }
     }
 
     /// Replay `run` is over.
@@ -273,7 +308,8 @@ impl Sequencer {
             return self.reset_because(ResetCause::Ended(self.incarnation()));
         }
 
-        self.failed_replay = newest.map(|newest| (expected, newest));
+        let reached = newest.max(last.map(|(sequence, _)| sequence));
+        self.failed_replay = reached.map(|reached| (expected, reached));
         self.confirmation.lacks_replay = end != ReplayEnd::Complete && newest.is_none();
         self.release_held(last);
 
@@ -293,6 +329,11 @@ impl Sequencer {
 
     pub(crate) fn was_replay_complete(&self) -> bool {
         self.was_replay_complete
+    }
+
+    /// Whether a replay is delivering messages, or the latest one was complete.
+    pub(crate) fn does_replay_answer(&self) -> bool {
+        self.is_replaying() || self.was_replay_complete
     }
 
     /// Whether the replay socket must be probed until it answers.
@@ -362,5 +403,10 @@ fn reveals_restart(message: &Message, cursor: &Cursor) -> bool {
 
     // The overlap has left the engine's buffer, so nothing proves that this message continues the
     // stored ones.
-    message.sequence == cursor.next && cursor.next > 0
+    message.sequence == cursor.next && cursor.next > 0 && !has_just_joined(cursor)
+}
+
+/// Whether the state has the `Gap` of a late start, and no message after it.
+fn has_just_joined(cursor: &Cursor) -> bool {
+    cursor.trust == Trust::Partial && cursor.timestamp == UNKNOWN_TIME
 }

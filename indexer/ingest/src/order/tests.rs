@@ -1,4 +1,5 @@
 mod clocks;
+mod joining;
 mod losses;
 mod model;
 mod replays;

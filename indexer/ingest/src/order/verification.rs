@@ -2,7 +2,7 @@
 //!
 //! A busy publisher's next message reveals such a loss as a gap. An idle one has no next message.
 
-use proto_model::Cursor;
+use proto_model::{Cursor, Trust};
 
 use super::work::AppendStep;
 use super::{Note, Sequencer, SequencerPhase, position};
@@ -50,7 +50,8 @@ impl Sequencer {
         let acknowledged = check.acknowledged;
 
         let is_behind = position(stored) < position(Some(acknowledged));
-        let is_doubted = stored.is_some_and(|stored| stored.trust < acknowledged.trust);
+        // The acknowledged trust says nothing here, because it may have risen since.
+        let is_doubted = stored.is_some_and(|stored| stored.trust <= Trust::Suspect);
         let may_replay = check.is_connected && !check.has_replayed && self.is_replayable();
         if (is_behind || is_doubted) && may_replay {
             self.verification = Some(Verification {

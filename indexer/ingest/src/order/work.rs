@@ -56,12 +56,18 @@ impl Sequencer {
             Some(AppendStep::Message(_)) => {
                 Some(Work::Messages(self.ready.next_messages(messages, bytes)))
             }
+            Some(AppendStep::Gap { .. }) if self.rechecks_gap() => Some(Work::AskCursor),
             Some(AppendStep::Gap { next }) => {
                 let work = Work::Gap {
                     incarnation: self.incarnation(),
                     next: *next,
                 };
                 self.ready.pop_front();
+
+                // The gap records that the next message may not continue the stored ones.
+                if let Some(AppendStep::Message(found)) = self.ready.steps.front_mut() {
+                    found.unverified = false;
+                }
                 Some(work)
             }
             // These two steps name the incarnation, so the cursor must be read first.
@@ -177,6 +183,10 @@ pub(crate) enum Note {
     GapFound(u64),
     /// This many messages are given up as lost.
     GapGivenUp(u64),
+    /// The engine had sent this many messages before the first one that the index gets.
+    JoinedLate(u64),
+    /// The state has dropped the blocks that it doubted, and the trust has risen.
+    Healed,
     /// The engine restarted, and the state noticed.
     Restarted,
     /// The engine restarted in a way that only the ingestor can see.
@@ -214,7 +224,7 @@ pub(super) type KnownIncarnation = Option<Incarnation>;
 pub(super) enum ResetCause {
     /// The engine's messages do not fit the stored ones, perhaps because its clock went back.
     Contradicted(KnownIncarnation),
-    /// Another process has the engine's address, and has sent nothing yet.
+    /// The stored blocks are out of date, and the engine's clock is not in doubt.
     Ended(KnownIncarnation),
     /// The incarnation has only the placeholder that made the publisher known.
     Placeholder,

@@ -16,8 +16,9 @@ use crate::receive::resolver::Stream;
 pub(super) struct OpenConnection {
     /// The publishers that it has delivered.
     pub(super) publishers: Vec<Arc<Publisher>>,
+    pub(super) opened_at: Option<Instant>,
     /// Its newest sign of life.
-    alive_at: Option<Instant>,
+    pub(super) alive_at: Option<Instant>,
 }
 
 impl Publishers {
@@ -28,7 +29,10 @@ impl Publishers {
         stream: Option<&Stream>,
         time: Instant,
     ) {
-        self.connections.entry(connection).or_default().alive_at = Some(time);
+        let open = self.connections.entry(connection).or_default();
+        open.opened_at = Some(time);
+        open.alive_at = Some(time);
+
         if let Some(stream) = stream
             && let Err(full) = self.admit(connection, stream)
         {
@@ -82,6 +86,7 @@ impl Publishers {
         open.publishers.push(Arc::clone(publisher));
         let alive_at = open.alive_at;
         self.disconnected.remove(publisher);
+        let heard_idle_at = self.identified(connection, publisher);
 
         check_port(publisher, stream, &self.context.findings);
         let shares_replay = self.claim_replay(publisher, stream);
@@ -109,13 +114,26 @@ impl Publishers {
 
             known.is_joining = true;
             known.sequencer.connected();
+            known.sequencer.inherit_confirmation(heard_idle_at);
             if let Some(alive_at) = alive_at {
                 known.sequencer.alive(alive_at);
             }
         });
     }
 
-    pub(crate) fn closed(&mut self, connection: ConnectionId) {
+    pub(crate) fn closed(&mut self, connection: ConnectionId, is_drained: bool) {
+        self.has_drained |= is_drained;
+
+        // A stopping ingestor's last lease tells its successor which engines it heard to the end.
+        let is_silent = self
+            .connections
+            .get(&connection)
+            .is_some_and(|open| open.publishers.is_empty());
+        if is_silent && is_drained {
+            return;
+        }
+        self.end_idle(|_, connections| connections.contains(&connection));
+
         let closed = self.connections.remove(&connection).unwrap_or_default();
         for publisher in closed.publishers {
             let Some(known) = self.known.get_mut(&publisher) else {
@@ -123,6 +141,7 @@ impl Publishers {
             };
             known.connections.retain(|(other, _)| *other != connection);
             known.contradictions = 0;
+            known.is_drained = is_drained;
 
             let findings = &self.context.findings;
             let subject = publisher.to_string();
@@ -185,6 +204,7 @@ impl Publishers {
 
     /// Checks every publisher's cursor, because the store may have lost batches.
     pub(crate) fn verify(&mut self) {
+        self.end_idle(|_, _| true);
         for publisher in self.known.keys().cloned().collect::<Vec<_>>() {
             self.update(&publisher, |known, _| {
                 known.sequencer.verify(!known.connections.is_empty());

@@ -5,7 +5,6 @@
 //! connection up to date go with a renewal too, so that readers get them and their trust at once.
 
 use std::collections::HashSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use proto_model::{LeaseRenewal, LeaseTable, Publisher};
@@ -14,6 +13,7 @@ use tokio::time::Instant;
 use super::tracked::TrackedPublisher;
 use super::{COMMAND_BYTES, PublisherWork, Publishers};
 use crate::lease::{Division, Standing};
+use crate::receive::resolver::ip_of;
 
 impl Publishers {
     /// The lease is to be renewed as soon as it may be.
@@ -64,7 +64,27 @@ impl Publishers {
                 is_dialled: known.is_pooled || dials_all,
             });
         }
+
+        standings.retain(|standing| !self.idle.hears(standing.publisher));
+        standings.extend(self.idle.standings(&self.connections));
         self.lease.renewal(&standings, now)
+    }
+
+    /// The renewal after the last append, which vouches for the publishers that have lost no message.
+    /// `None` if no engine's next ingestor needs it.
+    pub(crate) fn final_renewal(&mut self) -> Option<LeaseRenewal> {
+        if !self.has_drained || !self.lease.is_established() || self.settings.replay_port.is_some()
+        {
+            return None;
+        }
+
+        for known in self.known.values_mut() {
+            if !known.is_drained || !known.sequencer.is_up_to_date() {
+                known.sequencer.gone();
+            }
+        }
+        self.lease.finish();
+        Some(self.renewal(&[]))
     }
 
     /// The last renewal was not appended, for no fault of its own.
@@ -124,10 +144,7 @@ impl Publishers {
     pub(crate) fn absent(&self) -> Vec<Publisher> {
         let silent_hosts: HashSet<_> = self.silent_hosts().into_iter().collect();
         let may_be_idle = |publisher: &Publisher| {
-            let address = publisher.endpoint.address();
-            let with_port = address.parse().map(|socket: SocketAddr| socket.ip());
-            let host = with_port.or_else(|_| address.trim_matches(['[', ']']).parse());
-            host.is_ok_and(|host| silent_hosts.contains(&host))
+            ip_of(&publisher.endpoint).is_some_and(|host| silent_hosts.contains(&host))
         };
 
         let adopted = self

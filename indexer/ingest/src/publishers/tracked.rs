@@ -98,6 +98,10 @@ pub(crate) struct TrackedPublisher {
     pub(crate) heard: Option<(u64, Instant)>,
     /// Whether the store refused it when it was last asked.
     pub(crate) refused: bool,
+    /// Whether a stopping ingestor has read its last connection to the end.
+    pub(crate) is_drained: bool,
+    /// Whether a replay address was given up.
+    had_replay: bool,
     restarts: u64,
     lost: u64,
 }
@@ -146,6 +150,8 @@ impl TrackedPublisher {
             contradictions: 0,
             heard: None,
             refused: false,
+            is_drained: false,
+            had_replay: false,
             restarts: 0,
             lost: 0,
         }
@@ -158,7 +164,7 @@ impl TrackedPublisher {
 
     /// Stops using the replay socket.
     pub(crate) fn lose_replay(&mut self) {
-        self.replay = None;
+        self.had_replay |= self.replay.take().is_some();
         let tasks = [self.replay_task.take(), self.replay_watch.take()];
         for task in tasks.into_iter().flatten() {
             task.abort();
@@ -182,6 +188,19 @@ impl TrackedPublisher {
                 // A shared name causes gaps, and has a finding of its own.
                 if !self.has_shared_name() {
                     findings.add(FindingKind::Lost, &subject(), || self.describe_loss(count));
+                }
+            }
+            Note::JoinedLate(count) => {
+                metrics.gaps.add("before_start", count);
+                tracing::info!(%publisher, earlier_messages = count, "joined a running engine");
+            }
+            Note::Healed => {
+                for kind in [
+                    FindingKind::Lost,
+                    FindingKind::Unreadable,
+                    FindingKind::ClockWentBack,
+                ] {
+                    findings.clear(kind, &subject());
                 }
             }
             Note::Restarted => {
@@ -216,7 +235,11 @@ impl TrackedPublisher {
 
     fn describe_loss(&self, count: u64) -> Description {
         let advice = match self.replay {
-            Some(_) => "the engine's replay buffer no longer has them: raise its buffer_steps",
+            Some(_) if self.sequencer.does_replay_answer() => {
+                "the engine's replay buffer is too short for them: raise its buffer_steps"
+            }
+            Some(_) => "the replay failed: check that KVAtlas can reach the engine's replay port",
+            None if self.had_replay => "check that the engine's replay port is open and its own",
             None if self.is_pooled => "start the engine with a replay_endpoint",
             None => {
                 "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with \
@@ -225,7 +248,7 @@ impl TrackedPublisher {
         };
         Description {
             seen: format!("{count} messages missing"),
-            expected: "every message from 0 on".to_owned(),
+            expected: "consecutive messages".to_owned(),
             advice: advice.to_owned(),
         }
     }
@@ -235,8 +258,8 @@ impl TrackedPublisher {
         Description {
             seen: format!("no replay from {}", address.unwrap_or_default()),
             expected: "a response from the engine's replay socket".to_owned(),
-            advice: "set the engine's replay_endpoint to this port and let KVAtlas reach \
-                     it, or leave out --replay-port (ingest.replay_port)"
+            advice: "check that the engine listens for replays on this port, and that no firewall \
+                     or network policy blocks it"
                 .to_owned(),
         }
     }
@@ -263,17 +286,17 @@ fn describe_clock() -> Description {
     Description {
         seen: "messages in order that are older than those before them".to_owned(),
         expected: "an engine clock that goes forward".to_owned(),
-        advice: "keep the engine's clock in step (NTP), and restart the engine: \
-                 without a replay address, what it holds is uncertain until then"
-            .to_owned(),
+        advice: "let NTP adjust the engine's clock gradually instead of in steps".to_owned(),
     }
 }
 
 fn describe_refusal() -> Description {
     Description {
         seen: "the store rejected the publisher's messages".to_owned(),
-        expected: "fewer publishers and key spaces than the store's limits".to_owned(),
-        advice: "raise the store's limits, or remove endpoints that are gone".to_owned(),
+        expected: "fewer publishers than the store's limit".to_owned(),
+        advice: "remove endpoints that are gone with `kvatlas forget`. If the engine has served \
+                 about 1,000 adapters, let the store switch to its newest format"
+            .to_owned(),
     }
 }
 

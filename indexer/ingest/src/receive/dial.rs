@@ -18,7 +18,7 @@ use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::TcpAddress;
 use crate::findings::{Description, FindingKind};
 use crate::network::{self, Socket};
-use crate::zmtp::ZmtpError;
+use crate::zmtp::{Dialler, ZmtpError};
 
 /// How often names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -154,7 +154,7 @@ pub(crate) async fn stay_connected(
                 failures = 1;
                 context.findings.clear(FindingKind::NotConnected, &subject);
                 context
-                    .receive_all(connection, resolver, remote, stop)
+                    .receive_all(connection, resolver, remote, Dialler::Ingestor, stop)
                     .await;
             }
             Some(Err(error)) => {

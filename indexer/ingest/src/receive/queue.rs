@@ -20,7 +20,7 @@ use super::resolver::Stream;
 use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
 use crate::translate::ReceivedMessage;
-use crate::zmtp::{Budget, Reservation};
+use crate::zmtp::{Budget, Dialler, Reservation};
 
 /// Bytes on the wire of one connection's messages that wait for a batch. A message counts as 1 KiB
 /// at least, and a larger one than the share waits alone.
@@ -31,6 +31,7 @@ pub(crate) struct ConnectionId {
     /// Unique within the ingestor.
     pub(crate) number: u64,
     pub(crate) remote: IpAddr,
+    pub(crate) dialler: Dialler,
 }
 
 /// What connections tell the driver.
@@ -54,6 +55,8 @@ pub(crate) enum Inbound {
     Live(Box<LiveMessage>),
     Closed {
         connection: ConnectionId,
+        /// Whether the ingestor is stopping, and has read the connection to its end.
+        is_drained: bool,
     },
 }
 

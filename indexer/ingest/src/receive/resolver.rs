@@ -154,12 +154,8 @@ impl PublisherResolver {
         self.is_pooled
     }
 
-    /// Whether the ingestor makes the connection, and the engine has a replay socket.
-    pub(crate) fn is_dialled_with_replay(&self) -> bool {
-        matches!(
-            self.replay,
-            ReplaySocket::Address(_) | ReplaySocket::RemotePort(_)
-        )
+    pub(crate) fn has_replay(&self) -> bool {
+        !matches!(self.replay, ReplaySocket::Absent)
     }
 
     /// The stream that the configuration names, known before the first message.
@@ -232,9 +228,7 @@ impl PublisherResolver {
         let replay = match &self.replay {
             ReplaySocket::Absent => None,
             ReplaySocket::Address(address) => Some(address.clone()),
-            ReplaySocket::TopicPort(port) => TcpAddress::new(host_of(endpoint.address()), *port)
-                .and_then(|address| address.for_rank(rank))
-                .ok(),
+            ReplaySocket::TopicPort(port) => replay_address(&endpoint, *port, rank),
             ReplaySocket::RemotePort(port) => {
                 TcpAddress::new(&remote.to_canonical().to_string(), *port).ok()
             }
@@ -263,6 +257,17 @@ fn identity(
         return Ok(None);
     };
     Ok(Some((Endpoint::new(cluster, address)?.canonical(), model)))
+}
+
+/// The replay socket of an engine that connects to the ingestor. `port` is that of rank 0.
+pub(crate) fn replay_address(endpoint: &Endpoint, port: u16, rank: u32) -> Option<TcpAddress> {
+    let first = TcpAddress::new(host_of(endpoint.address()), port).ok()?;
+    first.for_rank(rank).ok()
+}
+
+/// `None` if the endpoint has a host name.
+pub(crate) fn ip_of(endpoint: &Endpoint) -> Option<IpAddr> {
+    host_of(endpoint.address()).parse().ok()
 }
 
 /// The host of `ip`, `ip:port`, `[ipv6]:port` or a bare IPv6 address.

@@ -27,6 +27,10 @@ pub(super) enum OtherHash {
 }
 
 impl FirstBlocks {
+    pub(super) fn forget(&mut self, publisher: &Publisher) {
+        self.seen.retain(|_, (_, owner)| **owner != *publisher);
+    }
+
     /// Records a first block of a key space. Returns a comparison if the block's previous
     /// announcement came from another publisher.
     pub(super) fn note(

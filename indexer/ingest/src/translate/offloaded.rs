@@ -7,7 +7,7 @@
 //! the removals are added to a message, so ingestors that hear the same, and have equal shares,
 //! remove the same blocks.
 //!
-//! Copies that were announced before the ingestor started stay until the engine restarts.
+//! Copies that were announced before the ingestor started do not expire here.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

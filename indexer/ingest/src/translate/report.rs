@@ -19,8 +19,7 @@ impl Translator {
             seen: problem.to_string(),
             expected: "a msgpack batch of KV events".to_owned(),
             advice: "send nothing else to this port (vLLM's encoder-cache events need one of \
-                     their own), or report the engine's version; until the engine restarts, what \
-                     it holds is uncertain"
+                     their own), or report the engine's version"
                 .to_owned(),
         });
     }

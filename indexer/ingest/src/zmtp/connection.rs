@@ -1,5 +1,6 @@
 //! One TCP connection to a ZeroMQ socket, after the handshake.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,7 +12,7 @@ use super::handshake::{
     GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, has_heartbeats,
     opening,
 };
-use super::heartbeat::{Beat, Heartbeat, Incoming, PING, PONG};
+use super::heartbeat::{Beat, Dialler, Heartbeat, Incoming, PING, PONG};
 use super::{Budget, Decoder, Item, MessageLimits, Reservation, ZmtpError};
 use crate::network::Socket;
 
@@ -37,8 +38,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
     reservation: Option<Reservation>,
     /// The deadline of the unfinished message.
     deadline: Option<Instant>,
-    /// Whether the other side's version has heartbeats.
-    has_heartbeats: bool,
+    heartbeat: Heartbeat,
 }
 
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             budget,
             reservation: None,
             deadline: None,
-            has_heartbeats: false,
+            heartbeat: Heartbeat::new(),
         };
 
         match tokio::time::timeout(timeout, connection.handshake(kind)).await {
@@ -88,7 +88,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         let mut greeting = [0; GREETING_BYTES];
         greeting.copy_from_slice(&self.buffer.split_to(GREETING_BYTES));
         check_greeting(&greeting)?;
-        self.has_heartbeats = has_heartbeats(&greeting);
+        self.heartbeat.is_enabled = has_heartbeats(&greeting);
 
         match self.next_item().await? {
             Item::Command(body) => check_ready(kind, &body)?,
@@ -134,28 +134,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     /// As [`Self::receive`], with a sign of life about every second.
-    pub(crate) async fn receive_or_sign(
-        &mut self,
-        heartbeat: &mut Heartbeat,
-    ) -> Result<Incoming, ZmtpError> {
+    pub(crate) async fn receive_or_sign(&mut self) -> Result<Incoming, ZmtpError> {
         loop {
             if self.is_between_messages() {
-                if let Some(time) = heartbeat.take_sign() {
+                if let Some(time) = self.heartbeat.take_sign() {
                     return Ok(Incoming::Alive(time));
                 }
 
                 // A read between messages is safe to cancel.
-                let has_heartbeats = self.has_heartbeats;
                 let beat = tokio::select! {
                     biased;
-                    beat = heartbeat.beat(has_heartbeats) => Some(beat),
-                    read = self.read_some() => read.map(|()| None)?,
+                    beat = self.heartbeat.beat() => Some(beat),
+                    length = read_into(&mut self.buffer, &mut self.stream) => match length? {
+                        0 => return Err(ZmtpError::Closed),
+                        _ => None,
+                    },
                 };
                 if let Some(beat) = beat {
                     self.act_on(beat).await?;
                     continue;
                 }
-                heartbeat.received();
+                self.heartbeat.received();
             }
 
             match self.next_item().await? {
@@ -166,20 +165,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                         reservation,
                     }));
                 }
-                Item::Command(body) if body.starts_with(PONG) => heartbeat.answered(),
+                Item::Command(body) if body.starts_with(PONG) => {
+                    self.heartbeat.answered(&body[PONG.len()..]);
+                }
                 Item::Command(body) => self.answer_heartbeat(&body).await?,
             }
         }
+    }
+
+    /// Decides how long a silence may last, and which side ends it.
+    pub(crate) fn set_recovery(&mut self, dialler: Dialler, can_replay: bool) {
+        self.heartbeat.dialler = dialler;
+        self.heartbeat.can_replay = can_replay;
+    }
+
+    /// Awaits `work` without reading, and keeps the engine from giving the connection up.
+    pub(crate) async fn keep_alive_during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, ZmtpError> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return Ok(done),
+                () = self.heartbeat.renewal_due() => self.act_on(Beat::Ping).await?,
+            }
+        }
+    }
+
+    /// Asks the engine to close the connection. Its messages until then can still be received.
+    pub(crate) async fn close_for_writing(&mut self) {
+        self.heartbeat.is_enabled = false;
+        self.stream.shutdown().await.ok();
     }
 
     async fn act_on(&mut self, beat: Beat) -> Result<(), ZmtpError> {
         match beat {
             Beat::Nothing => Ok(()),
             // An engine that has ended may have left messages, so the end is left to the reading.
-            Beat::Ping => match self.send_command(PING).await {
-                Err(ZmtpError::Io(_)) => Ok(()),
-                sent => sent,
-            },
+            Beat::Ping => {
+                let ping = self.heartbeat.ping();
+                match self.send_command(&ping).await {
+                    Err(ZmtpError::Io(_)) => Ok(()),
+                    sent => sent,
+                }
+            }
             Beat::GiveUp(silence) => Err(ZmtpError::Silent {
                 seconds: silence.as_secs(),
             }),
@@ -191,11 +222,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     async fn answer_heartbeat(&mut self, body: &[u8]) -> Result<(), ZmtpError> {
-        // `04 PING | time to live (2) | context (at most 16)`
-        let Some(context) = body
-            .strip_prefix(b"\x04PING")
-            .and_then(|rest| rest.get(2..))
-        else {
+        let Some(context) = body.strip_prefix(PING).and_then(|rest| rest.get(2..)) else {
             return Ok(());
         };
 
@@ -234,20 +261,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                 return Ok(item);
             }
 
-            self.reserve_announced().await;
+            self.reserve_announced().await?;
             self.read_some().await?;
         }
     }
 
     /// Reserves memory for the announced message, and extends its deadline by the wait.
-    async fn reserve_announced(&mut self) {
+    async fn reserve_announced(&mut self) -> Result<(), ZmtpError> {
         let announced = self.decoder.announced();
         if announced <= SMALL_BYTES {
-            return;
+            return Ok(());
         }
 
         let since = Instant::now();
-        self.budget.grow(&mut self.reservation, announced).await;
+        let budget = self.budget.clone();
+        let mut reservation = self.reservation.take();
+        self.keep_alive_during(budget.grow(&mut reservation, announced))
+            .await?;
+        self.reservation = reservation;
         if let Some(deadline) = &mut self.deadline {
             *deadline += since.elapsed();
         }
@@ -255,34 +286,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         // The buffer grows in one step, because doubling could take twice the reserved memory.
         let missing = (announced + 2 * READ_BYTES).saturating_sub(self.buffer.len());
         self.buffer.reserve(missing);
+        Ok(())
     }
 
+    /// May read nothing, if a heartbeat is due within a message.
     async fn read_some(&mut self) -> Result<(), ZmtpError> {
-        let between_messages = self.is_between_messages();
-        self.buffer.reserve(READ_BYTES);
-        let mut piece = (&mut self.buffer).limit(READ_BYTES);
-        let reading = self.stream.read_buf(&mut piece);
+        if self.is_between_messages() {
+            return match read_into(&mut self.buffer, &mut self.stream).await? {
+                0 => Err(ZmtpError::Closed),
+                _ => Ok(()),
+            };
+        }
 
-        let length = if between_messages {
-            reading.await?
-        } else {
-            let deadline = self
-                .deadline
-                .get_or_insert_with(|| Instant::now() + MESSAGE_TIME);
-            timeout_at(*deadline, reading)
-                .await
-                .map_err(|_| ZmtpError::MessageTimeout {
-                    bytes: self.decoder.announced(),
-                    seconds: MESSAGE_TIME.as_secs(),
-                })??
+        let deadline = *self
+            .deadline
+            .get_or_insert_with(|| Instant::now() + MESSAGE_TIME);
+        let read = tokio::select! {
+            biased;
+            () = self.heartbeat.renewal_due() => return self.act_on(Beat::Ping).await,
+            read = timeout_at(deadline, read_into(&mut self.buffer, &mut self.stream)) => read,
         };
 
+        let length = read.map_err(|_| ZmtpError::MessageTimeout {
+            bytes: self.decoder.announced(),
+            seconds: MESSAGE_TIME.as_secs(),
+        })??;
         match length {
-            0 if between_messages => Err(ZmtpError::Closed),
             0 => Err(ZmtpError::Truncated),
             _ => Ok(()),
         }
     }
+}
+
+/// Safe to cancel.
+async fn read_into(
+    buffer: &mut BytesMut,
+    stream: &mut (impl AsyncRead + Unpin),
+) -> std::io::Result<usize> {
+    buffer.reserve(READ_BYTES);
+    stream.read_buf(&mut buffer.limit(READ_BYTES)).await
 }
 
 #[cfg(test)]

@@ -9,4 +9,5 @@ mod many;
 mod order;
 mod pool;
 mod recordings;
+mod restarts;
 mod support;

@@ -133,7 +133,7 @@ fn without_replay_a_gap_is_declared_and_the_messages_come_again() {
     );
     sequencer.done(work, &at(cursor(1, 7, 0)));
     append(&mut sequencer, &[7], &at(cursor(1, 8, 10)));
-    assert_eq!(sequencer.take_notes(), [Note::GapGivenUp(7)]);
+    assert_eq!(sequencer.take_notes(), [Note::JoinedLate(7)]);
 }
 
 #[test]

@@ -130,3 +130,74 @@ async fn a_large_message_takes_the_memory_that_was_counted() {
     let taken = connection.buffer.capacity();
     assert!(taken <= MIB + 3 * READ_BYTES, "{taken}");
 }
+
+/// The bodies of the commands that the peer has got since the handshake.
+async fn commands(peer: &mut DuplexStream) -> Vec<Vec<u8>> {
+    let mut bytes = BytesMut::with_capacity(MIB);
+    peer.read_buf(&mut bytes).await.unwrap();
+    let mut bytes = bytes.split_off(opening("SUB").len());
+
+    let mut decoder = Decoder::new(LIMITS);
+    decoder.greeted();
+    let mut bodies = Vec::new();
+    while let Some(Item::Command(body)) = decoder.next(&mut bytes).unwrap() {
+        bodies.push(body.to_vec());
+    }
+    bodies
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_engine_that_connects_gets_a_ttl() {
+    for (dialler, can_replay, tenths) in [
+        (Dialler::Ingestor, true, 0_u16),
+        (Dialler::Engine, true, 150),
+        (Dialler::Engine, false, 600),
+    ] {
+        let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+        connection.heartbeat.is_enabled = true;
+        connection.set_recovery(dialler, can_replay);
+
+        let receiving = tokio::time::timeout(Duration::from_secs(1), connection.receive_or_sign());
+        receiving.await.unwrap_err();
+        assert_eq!(commands(&mut peer).await[0][5..7], tenths.to_be_bytes());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_ttl_is_renewed_whatever_the_connection_waits_for() {
+    // A message, the rest of one, and memory for a large one.
+    for sent in [vec![], vec![1, 1, 0], header(2, MIB)] {
+        let budget = Budget::new(MIB);
+        let _taken = budget.try_take(MIB);
+        let (mut connection, mut peer) = open(&budget).await;
+        connection.heartbeat.is_enabled = true;
+        connection.set_recovery(Dialler::Engine, true);
+        peer.write_all(&sent).await.unwrap();
+
+        let receiving = tokio::time::timeout(Duration::from_secs(20), connection.receive_or_sign());
+        receiving.await.unwrap_err();
+        assert!(commands(&mut peer).await.len() >= 19, "{sent:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_back_pressure_an_answer_confirms_the_time_of_its_own_heartbeat() {
+    let start = Instant::now();
+    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    connection.heartbeat.is_enabled = true;
+    connection.set_recovery(Dialler::Engine, false);
+
+    let full_queue = tokio::time::sleep(Duration::from_secs(300));
+    connection.keep_alive_during(full_queue).await.unwrap();
+    let pings = commands(&mut peer).await;
+    assert!(pings.len() >= 299);
+
+    let mut answer = BytesMut::new();
+    encode_command(&[PONG, &pings[9][7..]].concat(), &mut answer);
+    peer.write_all(&answer).await.unwrap();
+    let sign = connection.receive_or_sign().await.unwrap();
+    assert!(
+        matches!(sign, Incoming::Alive(time) if (time - start).as_secs() == 10),
+        "{sign:?}"
+    );
+}
