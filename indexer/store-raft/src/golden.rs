@@ -17,9 +17,9 @@ use openraft::{
 };
 use proto_api::v1::RaftHeader;
 use proto_model::{
-    Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint, Endpoint,
-    HistoryId, Holder, Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher,
-    Medium, Publisher, Rank, Revision, Rules, Timestamp,
+    Ancestry, BlockKey, Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint,
+    Endpoint, EngineHash, HistoryId, Holder, Incarnation, IngestorId, Lease, LeaseRenewal,
+    LeaseTerm, LeasedPublisher, Medium, Publisher, Rank, Revision, Rules, Scope, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -273,4 +273,19 @@ fn a_lease_in_a_batch_and_in_an_image() {
     let publishers = [entry].into();
     let piece = ImagePiece::Lease(Lease { term, publishers });
     assert_bytes(&piece, &[&[12], term_bytes, list_bytes].concat());
+}
+
+/// What format 6 adds to entries. Its snapshots are files like those in `testdata/store/format-5`.
+#[test]
+fn an_answer_in_a_batch() {
+    let command = Command::Answer(Ancestry {
+        publisher: Publisher {
+            endpoint: Endpoint::new("c", "a").expect("a valid address"),
+            rank: Rank(6),
+        },
+        scope: Scope(7),
+        keys: vec![BlockKey(8)],
+        hashes: vec![EngineHash(9)],
+    });
+    assert_bytes(&command, b"\x0a\x01c\x01a\x06\x07\x01\x08\x01\x09");
 }

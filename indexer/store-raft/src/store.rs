@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use indexer_state::State;
 use indexer_store::{
     AppendError, Appended, Backup, History, HistoryStats, IndexWatch, IndexWriter, Position,
-    WatchStream,
+    WatchStream, register_history,
 };
 use openraft::{Config, Raft, Snapshot, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -124,6 +124,9 @@ impl RaftStore {
         let node = Arc::clone(&self.node);
         let status = move || (node.report().into(), node.machine.disk.stats());
         self.node.metrics.register(registry, status);
+
+        let history = self.node.machine.history.clone();
+        register_history(registry, move || Some(history.clone()));
     }
 
     /// A publisher's cursor; `None` if the publisher is not known.

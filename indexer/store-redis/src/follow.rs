@@ -25,7 +25,7 @@ mod watcher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use indexer_store::{History, clock};
+use indexer_store::{History, steady_ms};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +71,7 @@ pub(crate) struct FollowerStatus {
 #[derive(Debug, Clone)]
 pub(crate) struct Unwritable {
     pub(crate) reason: String,
-    /// Milliseconds since the Unix epoch.
+    /// By [`steady_ms`].
     pub(crate) since_ms: u64,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Unwritable {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Confirmed {
     pub(crate) at: Instant,
-    /// Milliseconds since the Unix epoch.
+    /// By [`steady_ms`].
     pub(crate) at_ms: u64,
 }
 
@@ -88,7 +88,7 @@ impl Confirmed {
     fn now() -> Self {
         Self {
             at: Instant::now(),
-            at_ms: clock().0 / 1000,
+            at_ms: steady_ms(),
         }
     }
 }

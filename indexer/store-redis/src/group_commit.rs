@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use indexer_state::StateLimits;
 use indexer_store::{AppendError, Appended, Backoff};
-use proto_model::{Endpoint, HistoryId, Outcome, Revision};
+use proto_model::{Endpoint, HistoryId, Outcome, Revision, Rules};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
@@ -23,6 +24,7 @@ use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs, millis};
 use crate::metrics::RedisMetrics;
+use crate::negotiation::rules_in_force;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
 
@@ -39,6 +41,9 @@ const CONFLICTS_WITHOUT_DELAY: u32 = 3;
 /// is rarely approached.
 const TRIES_MAX: u32 = 64;
 
+/// How often a store of an older format is asked whether it has switched.
+const RULES_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Commits groups, one at a time.
 pub(crate) struct GroupCommitter {
     pub(crate) settings: Arc<RedisSettings>,
@@ -47,6 +52,9 @@ pub(crate) struct GroupCommitter {
     follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
     headers: HeaderCache,
+    /// The rules that batches are judged by. Within an epoch they never go back.
+    rules: Rules,
+    read_rules_at: Instant,
     tail: Tail,
     /// Set from the sign of another epoch until it is opened, which may take more than one append.
     must_reopen: bool,
@@ -86,6 +94,8 @@ impl GroupCommitter {
             follower,
             metrics,
             headers: HeaderCache::default(),
+            rules: Rules::FIRST,
+            read_rules_at: Instant::now(),
             tail: Tail::default(),
             must_reopen: false,
             server: opened.server,
@@ -108,7 +118,7 @@ impl GroupCommitter {
         deadline: Instant,
         group: &[&EncodedBatch],
     ) -> Result<Vec<Appended>, AppendError> {
-        self.headers.clear_if_oversized();
+        self.headers.clear_if_due();
 
         let committed = tokio::time::timeout_at(deadline, self.commit(group)).await;
         committed.unwrap_or_else(|_| {
@@ -158,6 +168,8 @@ impl GroupCommitter {
     /// Reopens the history, and drops the cached headers, which may be outdated.
     async fn reopen(&mut self) -> Result<(), LinkError> {
         self.headers.clear();
+        self.rules = Rules::FIRST;
+        self.read_rules_at = Instant::now();
         let opened = open(&self.link, &self.keys, Revision(0)).await?;
         self.metrics.opened(&opened);
 
@@ -196,6 +208,10 @@ impl GroupCommitter {
         &mut self,
         group: &[&EncodedBatch],
     ) -> Result<Option<Vec<Appended>>, AppendError> {
+        if self.rules < Rules::NEWEST && Instant::now() >= self.read_rules_at {
+            self.rules = rules_in_force(&self.link, &self.keys).await?;
+            self.read_rules_at = Instant::now() + RULES_INTERVAL;
+        }
         self.read_headers(group).await?;
         let plan = self.judge(group)?;
 
@@ -236,8 +252,11 @@ impl GroupCommitter {
     }
 
     fn judge(&self, group: &[&EncodedBatch]) -> Result<Plan, LinkError> {
-        let limits = &self.settings.history.limits;
-        let mut judge = Judge::new(&self.headers, limits, self.publishers);
+        let limits = StateLimits {
+            rules: self.rules,
+            ..self.settings.history.limits.clone()
+        };
+        let mut judge = Judge::new(&self.headers, &limits, self.publishers);
 
         let mut payloads = Vec::new();
         let mut outcomes = Vec::new();

@@ -17,6 +17,7 @@ mod commit;
 mod compat;
 mod epoch;
 mod error;
+mod expiry;
 mod follow;
 mod group_commit;
 mod lazy;

@@ -6,8 +6,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use common_server::diagnosis::Diagnoses;
-use indexer_store::{Offer, configuring, negotiate};
+use indexer_store::{AgreementFindings, Offer, configuring, negotiate};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
@@ -25,6 +24,10 @@ static CONFIGURE: LazyLock<Script> =
 /// Rounds within the time that a registration lasts.
 const ROUNDS_PER_REGISTRATION: u32 = 30;
 
+/// Rounds for which an offer still counts after its registration has gone. A step of the server's
+/// clock makes all registrations look expired, and the format must not switch before they are renewed.
+const GRACE_ROUNDS: u32 = 5;
+
 pub(crate) struct Negotiator {
     settings: Arc<RedisSettings>,
     keys: Keys,
@@ -40,7 +43,9 @@ pub(crate) struct Negotiator {
     needs_no_challenge: bool,
     /// The rules that were last seen in force. Redis may have lost them since.
     rules_seen: Option<Rules>,
-    diagnoses: Diagnoses,
+    /// The distinct offers that count, each with the rounds since it was last in `readers`.
+    offers: Vec<(Offer, u32)>,
+    findings: AgreementFindings,
 }
 
 /// A field of `readers`. Times are milliseconds by the server's clock.
@@ -61,7 +66,8 @@ impl Negotiator {
             epoch_seen_at: Instant::now(),
             needs_no_challenge: began_history && !settings.history.keep_format,
             rules_seen: None,
-            diagnoses: Diagnoses::default(),
+            offers: Vec::new(),
+            findings: AgreementFindings::new(settings.history.offer()),
             settings,
         }
     }
@@ -87,6 +93,7 @@ impl Negotiator {
     async fn round(&mut self) -> Result<(), LinkError> {
         let now_ms = self.link.server().await?.now().0 / 1000;
         let registered = self.register(now_ms).await?;
+        self.note_offers(&registered);
 
         let mut read = redis::cmd("HMGET");
         read.arg(self.keys.meta())
@@ -105,10 +112,7 @@ impl Negotiator {
         });
         self.observe(epoch, current);
 
-        let mut offers: Vec<_> = registered
-            .iter()
-            .map(|process| Some(process.offer))
-            .collect();
+        let mut offers: Vec<_> = self.offers.iter().map(|(offer, _)| Some(*offer)).collect();
         if let Some(rules) = self.rules_seen
             && self.epoch_seen_at.elapsed() < self.settings.registration
         {
@@ -148,17 +152,27 @@ impl Negotiator {
         Ok(())
     }
 
-    /// Records the epoch and the configuration that Redis has, and reports a limit that differs
-    /// from this process's own.
+    fn note_offers(&mut self, registered: &[Registration]) {
+        self.offers.retain_mut(|(_, rounds)| {
+            *rounds += 1;
+            *rounds <= GRACE_ROUNDS
+        });
+
+        for process in registered {
+            self.offers.retain(|(offer, _)| *offer != process.offer);
+            self.offers.push((process.offer, 0));
+        }
+    }
+
+    /// Records the epoch and the configuration that Redis has, and reports a configuration that
+    /// differs from this process's own.
     fn observe(&mut self, epoch: String, current: Option<Configuration>) {
         if let Some(current) = current {
             self.needs_no_challenge = true;
             self.rules_seen = Some(current.rules);
         }
 
-        let own = self.settings.history.offer();
-        let finding = own.finding(current.map(|configuration| configuration.blocks));
-        self.diagnoses.set(finding.into_iter().collect());
+        self.findings.report(current);
 
         if epoch != self.epoch {
             self.epoch = epoch;
@@ -166,10 +180,16 @@ impl Negotiator {
         }
     }
 
-    /// Renews this process's registration, and removes expired ones. Returns the others and its own.
+    /// Renews this process's registration, and removes expired ones. Returns all that were there.
     async fn register(&self, now_ms: u64) -> Result<Vec<Registration>, LinkError> {
         let key = self.keys.readers();
-        let own = self.settings.history.offer();
+
+        // A kept format must come back if Redis loses its configuration.
+        let mut own = self.settings.history.offer();
+        if let Some(seen) = self.rules_seen {
+            own.rules = seen.clamp(own.rules, Rules::NEWEST);
+        }
+
         let uptime_ms = millis(self.started.elapsed());
         let value = format!("{} {} {now_ms} {uptime_ms}", own.rules.0, own.blocks);
 
@@ -179,20 +199,23 @@ impl Negotiator {
         let (fields,): (Vec<(String, String)>,) = self.link.commands(&commands).await?;
 
         let ttl_ms = millis(self.settings.registration);
-        let mut live = Vec::new();
+        let mut registered = Vec::new();
         let mut expired = Vec::new();
         for (token, value) in fields {
-            match registration(&value) {
-                Some(process) if process.renewed_ms.abs_diff(now_ms) < ttl_ms => live.push(process),
-                _ => expired.push(token),
+            let process = registration(&value);
+            let has_expired =
+                |process: &Registration| process.renewed_ms.abs_diff(now_ms) >= ttl_ms;
+            if process.as_ref().is_none_or(has_expired) {
+                expired.push(token);
             }
+            registered.extend(process);
         }
 
         if !expired.is_empty() {
             let remove = redis::Cmd::hdel(&key, expired);
             self.link.command::<()>(&remove).await?;
         }
-        Ok(live)
+        Ok(registered)
     }
 }
 

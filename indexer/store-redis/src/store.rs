@@ -8,15 +8,16 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use indexer_store::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream, batch_weight,
-    needs_store_time, stamped,
+    needs_store_time, register_history, stamped,
 };
 use prometheus_client::registry::Registry;
-use proto_model::{Batch, Revision, Rules};
+use proto_model::{Batch, Command, Revision, Rules};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::Committer;
 use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
+use crate::expiry::ExpiryClock;
 use crate::follow::{StreamFollower, start_watch};
 use crate::leases;
 use crate::link::{Link, check_commands, check_tls};
@@ -36,6 +37,7 @@ pub struct RedisStore {
     /// The link for the server's clock, the negotiation and the leases. It is separate from the committer's,
     /// because `WAIT` needs a link that no other task reconnects.
     clock: Link,
+    expiry: ExpiryClock,
     keys: Keys,
     follower: StreamFollower,
     metrics: RedisMetrics,
@@ -99,6 +101,7 @@ impl RedisStore {
             Ok(Arc::new(Self {
                 committer,
                 clock,
+                expiry: ExpiryClock::default(),
                 keys,
                 follower,
                 metrics,
@@ -109,9 +112,12 @@ impl RedisStore {
         })
     }
 
-    /// Lists the store's metrics, all under `kvatlas_store_redis`.
+    /// Lists the store's metrics, named `kvatlas_store_*`.
     pub fn register(&self, registry: &mut Registry) {
         self.metrics.register(registry);
+
+        let status = self.follower.status();
+        register_history(registry, move || status.borrow().history.clone());
     }
 
     /// Commits a batch that has the store's time.
@@ -147,7 +153,10 @@ impl IndexWriter for RedisStore {
         let started_at = tokio::time::Instant::now();
         let appended = if needs_store_time(batch) {
             // Use the server's clock, because the writers' clocks differ.
-            let now = self.clock.server().await?.now();
+            let mut now = self.clock.server().await?.now();
+            if let [Command::Expire { .. }] = batch.commands[..] {
+                now = self.expiry.until(now);
+            }
             self.commit(&stamped(batch, || now)).await
         } else {
             self.commit(batch).await

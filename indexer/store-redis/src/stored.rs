@@ -78,8 +78,9 @@ impl Keys {
     }
 }
 
-/// The newest format. Format 3 lacks drains, format 2 also a configuration, and format 1 also routes.
-pub const FORMAT: u8 = 4;
+/// The newest format. Format 4 lacks healing, format 3 also drains, format 2 also a configuration, and
+/// format 1 also routes.
+pub const FORMAT: u8 = 5;
 
 /// The oldest format that has `rules`. A value is written with it, so that older releases read all
 /// that they can.
@@ -87,6 +88,7 @@ fn format_of(rules: Rules) -> u8 {
     match rules {
         Rules::FIRST => 2,
         Rules::SECOND => 3,
+        Rules::THIRD => 4,
         _ => FORMAT,
     }
 }

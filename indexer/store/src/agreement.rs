@@ -12,6 +12,13 @@ use std::time::Duration;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
+use tokio::time::Instant;
+
+/// The subject of the finding that a store keeps an older format.
+pub const STORE_FORMAT: &str = "format of the store";
+
+/// The processes of a new store agree within this time, so an older format is no finding before.
+const AGREED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a copy that was loaded again stays a finding, so that an operator can see it.
 const DIVERGENCE_SHOWN: Duration = Duration::from_secs(600);
@@ -23,10 +30,74 @@ pub struct Offer {
     pub blocks: u64,
 }
 
-impl Offer {
-    /// A finding if the store holds more than this process is set to.
+/// Reports where the configuration in force falls short of what this process could do.
+#[derive(Debug)]
+pub struct AgreementFindings {
+    own: Offer,
+    started: Instant,
+    diagnoses: Diagnoses,
+}
+
+impl AgreementFindings {
     #[must_use]
-    pub fn finding(self, blocks_in_force: Option<u64>) -> Option<Diagnosis> {
+    pub fn new(own: Offer) -> Self {
+        Self {
+            own,
+            started: Instant::now(),
+            diagnoses: Diagnoses::default(),
+        }
+    }
+
+    pub fn report(&self, in_force: Option<Configuration>) {
+        let mut found = Vec::new();
+        found.extend(self.own.limit_finding(in_force.map(|agreed| agreed.blocks)));
+        if self.own.keeps_format() || self.started.elapsed() >= AGREED_WITHIN {
+            found.extend(self.own.format_finding(Rules::of(in_force)));
+        }
+        self.diagnoses.set(found);
+    }
+}
+
+impl Offer {
+    fn keeps_format(self) -> bool {
+        self.rules < Rules::NEWEST
+    }
+
+    fn format_finding(self, in_force: Rules) -> Option<Diagnosis> {
+        let missing = match in_force {
+            Rules::FIRST | Rules::SECOND => "healing, leases and shared drains are off",
+            Rules::THIRD => "healing is off",
+            _ => return None,
+        };
+        let (cause, advice) = if self.keeps_format() {
+            (
+                "store.keep_format is set",
+                "once you will not roll back, remove store.keep_format from all processes",
+            )
+        } else {
+            (
+                "another of its processes is older, is unreachable or has store.keep_format",
+                "run all processes of the store with this release and without store.keep_format",
+            )
+        };
+
+        Some(Diagnosis {
+            level: Level::Warning,
+            subject: STORE_FORMAT.to_owned(),
+            seen: format!(
+                "{missing}: the store stays at rules version {}, because {cause}",
+                in_force.0
+            ),
+            expected: format!(
+                "version {}, with which the index recovers from missed events",
+                Rules::NEWEST.0
+            ),
+            advice: advice.to_owned(),
+        })
+    }
+
+    /// A finding if the store holds more than this process is set to.
+    fn limit_finding(self, blocks_in_force: Option<u64>) -> Option<Diagnosis> {
         let blocks = blocks_in_force.filter(|blocks| *blocks > self.blocks)?;
         Some(Diagnosis {
             level: Level::Warning,
@@ -100,6 +171,25 @@ pub fn report_divergence(store: &str, revision: Revision) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_older_format_is_a_finding_that_names_its_cause() {
+        let finding = |rules, in_force| Offer { rules, blocks: 1 }.format_finding(in_force);
+        for (offered, in_force, missing, cause) in [
+            (
+                Rules::FIRST,
+                Rules::THIRD,
+                "healing is",
+                "keep_format is set",
+            ),
+            (Rules::FIRST, Rules::FIRST, "leases", "keep_format is set"),
+            (Rules::NEWEST, Rules::THIRD, "healing is", "another"),
+        ] {
+            let seen = finding(offered, in_force).expect("a finding").seen;
+            assert!(seen.contains(missing) && seen.contains(cause), "{seen}");
+        }
+        assert_eq!(finding(Rules::FIRST, Rules::NEWEST), None);
+    }
 
     #[test]
     fn rules_wait_for_all_and_the_highest_limit_applies() {

@@ -1,7 +1,6 @@
 //! What every store does with a batch before accepting it: estimate its size and set timestamps.
 
 use std::borrow::Cow;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use proto_model::{
     Batch, Change, Command, Delta, DrainRecord, Endpoint, EventsCommand, KeySpace, LeasedPublisher,
@@ -37,6 +36,10 @@ fn command(command: &Command) -> usize {
         }
         Command::RenewLease(renewal) => {
             lease_weight(renewal.publishers.as_deref()) + 3 * renewal.ended.len() * FIELD
+        }
+        Command::Answer(ancestry) => {
+            let numbers = 4 + ancestry.keys.len() + ancestry.hashes.len();
+            publisher_weight(&ancestry.publisher) + numbers * FIELD
         }
     }
 }
@@ -86,11 +89,17 @@ fn endpoint_weight(endpoint: &Endpoint) -> usize {
 pub(crate) fn delta_weight(delta: &Delta) -> usize {
     match delta {
         Delta::Stored { keys, .. } | Delta::Removed { keys, .. } => 8 * keys.len(),
-        Delta::HolderBegan { publisher, .. } | Delta::PublisherRemoved { publisher } => {
-            publisher_weight(publisher)
-        }
+        Delta::HolderBegan { publisher, .. }
+        | Delta::PublisherRemoved { publisher }
+        | Delta::QuestionClosed { publisher, .. }
+        | Delta::Learning { publisher, .. } => publisher_weight(publisher),
         Delta::Status(status) => publisher_weight(&status.publisher) + status.model.len(),
-        Delta::Space(announced) => publisher_weight(&announced.publisher) + space(&announced.space),
+        Delta::QuestionAsked(question) => {
+            publisher_weight(&question.publisher) + space(&question.space)
+        }
+        Delta::Space(announced) | Delta::SpaceEnded(announced) => {
+            publisher_weight(&announced.publisher) + space(&announced.space)
+        }
         Delta::DrainBegan(record) => drain_weight(record),
         Delta::LeaseRenewed { publishers, .. } => lease_weight(publishers.as_deref()),
         Delta::HolderEnded { .. } | Delta::DrainEnded { .. } | Delta::LeaseEnded { .. } => 0,
@@ -162,19 +171,6 @@ fn stamp(command: Command, now: Timestamp) -> Command {
         }
         other => other,
     }
-}
-
-/// The time by this process's clock.
-#[must_use]
-pub fn clock() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let micros = since.unwrap_or_default().as_micros();
-    Timestamp(u64::try_from(micros).unwrap_or(u64::MAX))
-}
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    clock().0 / 1000
 }
 
 #[cfg(test)]
@@ -266,6 +262,12 @@ mod tests {
                     4 => Command::Expire {
                         until: Timestamp(number),
                     },
+                    5 => Command::Answer(Ancestry {
+                        publisher,
+                        scope: Scope(number),
+                        keys: vec![BlockKey(number); changes.len()],
+                        hashes: vec![EngineHash(number); changes.len()],
+                    }),
                     _ => {
                         let space = KeySpace {
                             profile: Profile::Engine,

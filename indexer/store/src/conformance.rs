@@ -15,6 +15,7 @@ mod concurrent;
 mod drains;
 mod edges;
 mod fleet;
+mod healing;
 mod ingestor;
 mod ingestors;
 mod leases;
@@ -45,6 +46,10 @@ pub use drains::{a_drain_appended_again_changes_nothing, drains_are_seen_by_watc
 pub use edges::{
     a_batch_near_the_limit_arrives_whole, a_gap_given_up_is_reported, a_reset_happens_once,
     parked_blocks_come_with_their_parent,
+};
+pub use healing::{
+    Outage, adapters_that_come_and_go_reach_no_limit, missed_events_are_healed,
+    the_longest_answer_is_taken,
 };
 pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
@@ -119,6 +124,9 @@ macro_rules! conformance_suite {
                 leases_are_seen_by_writers_and_watchers,
                 an_outdated_renewal_changes_nothing,
                 late_messages_stay_out_after_a_restart,
+                missed_events_are_healed,
+                the_longest_answer_is_taken,
+                adapters_that_come_and_go_reach_no_limit,
             ],
             ShortHistory: [
                 too_old_a_revision_gets_a_snapshot,

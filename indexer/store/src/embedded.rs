@@ -9,14 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use prometheus_client::registry::Registry;
 use proto_model::{Batch, Cursor, Lease, Publisher, Revision};
 use tokio::sync::Mutex;
 
-use crate::batch::{batch_weight, clock, stamped};
+use crate::batch::{batch_weight, stamped};
 use crate::disk::{Backup, JournalHandle, OpenError};
-use crate::history::{History, HistoryStats};
+use crate::history::{History, HistoryStats, register_history};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
-use crate::{EmbeddedSettings, JournalSettings};
+use crate::{AgreementFindings, EmbeddedSettings, JournalSettings, clock};
 
 /// A batch up to this weight, about 17,000 block events, is applied on the caller's thread in about a
 /// millisecond. Another thread would need a copy of the batch, and two wake-ups.
@@ -34,6 +35,7 @@ pub struct EmbeddedStore {
     journal: Option<JournalHandle>,
     /// Without a journal, appends wait here, where they block no thread.
     applying: Arc<Mutex<()>>,
+    _findings: AgreementFindings,
 }
 
 impl EmbeddedStore {
@@ -43,12 +45,8 @@ impl EmbeddedStore {
     /// cannot resume in this one by mistake.
     #[must_use]
     pub fn in_memory(settings: EmbeddedSettings) -> Self {
-        Self {
-            history: History::fresh(settings.history),
-            batch_bytes_max: settings.batch_bytes_max,
-            journal: None,
-            applying: Arc::default(),
-        }
+        let history = History::fresh(settings.history);
+        Self::new(history, settings.batch_bytes_max, None)
     }
 
     /// Opens the store in `directory`, which is created if it is missing. Blocks until all files
@@ -63,12 +61,26 @@ impl EmbeddedStore {
     ) -> Result<Self, OpenError> {
         let batch_bytes_max = settings.batch_bytes_max;
         let (history, journal) = JournalHandle::open(directory, settings, disk)?;
-        Ok(Self {
+        Ok(Self::new(history, batch_bytes_max, Some(journal)))
+    }
+
+    fn new(history: History, batch_bytes_max: usize, journal: Option<JournalHandle>) -> Self {
+        let findings = AgreementFindings::new(history.shared.settings.offer());
+        findings.report(history.configuration());
+
+        Self {
             history,
             batch_bytes_max,
-            journal: Some(journal),
+            journal,
             applying: Arc::default(),
-        })
+            _findings: findings,
+        }
+    }
+
+    /// Adds the store's metrics, named `kvatlas_store_*`.
+    pub fn register(&self, registry: &mut Registry) {
+        let history = self.history.clone();
+        register_history(registry, move || Some(history.clone()));
     }
 
     /// A publisher's cursor; `None` if the publisher is not known.

@@ -19,6 +19,7 @@
 //! computes none, and resumes with the last one. A revision that has left the ring is not compared.
 
 mod core;
+mod metrics;
 mod ring;
 mod snapshot;
 mod watcher;
@@ -34,8 +35,9 @@ use tokio::sync::watch;
 
 pub use self::core::STORE_FULL;
 use self::core::{Core, SharedHistory};
+pub use self::metrics::register_history;
 use self::ring::After;
-use crate::batch::now_ms;
+use crate::clocks::system_clock;
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
 use crate::{HistorySettings, configuring, negotiate};
 
@@ -54,7 +56,8 @@ impl History {
     /// earlier, lost history cannot resume in the new one by mistake.
     #[must_use]
     pub fn fresh_revision() -> Revision {
-        Revision(now_ms().saturating_mul(REVISIONS_PER_MS))
+        let now_ms = system_clock().0 / 1000;
+        Revision(now_ms.saturating_mul(REVISIONS_PER_MS))
     }
 
     /// An empty state, at a revision above that of any earlier history.

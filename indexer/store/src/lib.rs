@@ -7,6 +7,7 @@
 mod agreement;
 mod backup_http;
 mod batch;
+mod clocks;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 mod disk;
@@ -23,13 +24,16 @@ pub mod snapshot_file {
     pub use crate::disk::snapshot::{decode, encode, write_durably};
 }
 
-pub use agreement::{Offer, configuring, negotiate, report_divergence};
+pub use agreement::{
+    AgreementFindings, Offer, STORE_FORMAT, configuring, negotiate, report_divergence,
+};
 pub use backup_http::{backup_route, copy_index};
-pub use batch::{batch_weight, clock, needs_store_time, stamped};
+pub use batch::{batch_weight, needs_store_time, stamped};
+pub use clocks::{clock, steady_ms};
 pub use common_server::backoff::Backoff;
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
-pub use history::{History, HistoryStats, STORE_FULL};
+pub use history::{History, HistoryStats, STORE_FULL, register_history};
 pub use monitored_writer::MonitoredWriter;
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,

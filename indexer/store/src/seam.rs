@@ -154,7 +154,7 @@ pub enum WatchItem {
     Deltas {
         revision: Revision,
         /// When the store applied the deltas, or an earlier time at which it was known to be up to
-        /// date. Milliseconds since the Unix epoch by the reader's clock (a remote client
+        /// date. By the reader's [`steady_ms`](crate::steady_ms) (a remote client
         /// translates the time); 0 if unknown.
         applied_at_ms: u64,
         deltas: Arc<[Delta]>,
@@ -163,8 +163,8 @@ pub enum WatchItem {
     /// Nothing new: the store is alive and at `revision`.
     Heartbeat {
         revision: Revision,
-        /// When the store was at `revision`. Milliseconds since the Unix epoch by the reader's
-        /// clock; 0 if unknown.
+        /// When the store was at `revision`. By the reader's [`steady_ms`](crate::steady_ms);
+        /// 0 if unknown.
         at_ms: u64,
         fingerprint: Option<Fingerprint>,
     },

@@ -5,5 +5,6 @@ pub(crate) mod batch;
 mod delta;
 mod drain;
 pub(crate) mod failure;
+mod learning;
 mod lease;
 mod outcome;

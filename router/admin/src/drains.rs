@@ -13,6 +13,7 @@
 //! | `pickers` | the pickers' reports, from all scorers |
 //! | `follower` | a picker applies the drains of its pools, and reports |
 //! | `ending` | when a drain ends because its engine has left |
+//! | `memory` | a picker corrects the drains of a store that was restored or emptied |
 //! | `at_picker` | a picker's answers to `pool drain` and `pool add` |
 //! | `without_picker` | the answers of any other process |
 
@@ -21,6 +22,7 @@ mod cluster;
 mod ending;
 mod follower;
 mod known_set;
+mod memory;
 mod pickers;
 mod without_picker;
 
@@ -60,6 +62,16 @@ impl PoolDrain {
                 name: record.pool,
             },
         })
+    }
+
+    fn to_record(&self) -> DrainRecord {
+        DrainRecord {
+            id: self.id,
+            began_at: self.began_at,
+            cluster: self.pool.cluster.clone(),
+            pool: self.pool.name.clone(),
+            endpoint: self.target.to_record(),
+        }
     }
 
     /// Whether an operator means this drain by `id`, which has selected `endpoints`.

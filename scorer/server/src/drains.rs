@@ -105,9 +105,11 @@ impl fmt::Debug for Drains {
 }
 
 fn drain_set(replica: &Replica, cluster: &str) -> v1::DrainSet {
-    let (revision, records) = replica.content().drains();
+    let content = replica.content();
+    let (revision, records) = content.drains();
     let of_cluster = records.iter().filter(|record| record.cluster == cluster);
     v1::DrainSet {
+        history: Some(content.history().map_or(0, |history| history.0)),
         revision: revision.0,
         is_live: replica.state() == ReplicaState::Live,
         drains: of_cluster.map(Into::into).collect(),

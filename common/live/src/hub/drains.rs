@@ -148,7 +148,11 @@ impl Hub {
 fn is_same(news: &v1::DrainNews, other: &v1::DrainNews) -> bool {
     let has_same_set = |(cluster, set): (&String, &v1::DrainSet)| {
         let other = other.sets.get(cluster);
-        other.is_some_and(|other| other.is_live == set.is_live && other.drains == set.drains)
+        other.is_some_and(|other| {
+            other.is_live == set.is_live
+                && other.history == set.history
+                && other.drains == set.drains
+        })
     };
 
     news.pickers == other.pickers

@@ -24,9 +24,10 @@ use super::error::{OpenError, io_error};
 use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
-/// The newest format, which has drains, and its snapshot in a file. A directory gets it when the
-/// newest rules come into force.
-pub const FORMAT: u32 = 5;
+/// The newest format, which a directory gets when the newest rules come into force.
+pub const FORMAT: u32 = 6;
+/// The first format with its snapshot in a file.
+const FORMAT_WITHOUT_HEALING: u32 = 5;
 const FORMAT_WITHOUT_DRAINS: u32 = 4;
 const FORMAT_WITHOUT_CONFIGURATION: u32 = 3;
 /// Raised on opening, because later writes may contain routes.
@@ -245,6 +246,7 @@ fn format_of(rules: Rules) -> u32 {
     match rules {
         Rules::FIRST => FORMAT_WITHOUT_CONFIGURATION,
         Rules::SECOND => FORMAT_WITHOUT_DRAINS,
+        Rules::THIRD => FORMAT_WITHOUT_HEALING,
         _ => FORMAT,
     }
 }
@@ -293,7 +295,7 @@ mod tests {
     #[test]
     fn a_marker_keeps_its_format_until_it_is_raised() {
         let (directory, marker) = with_format(FORMAT_WITHOUT_CONFIGURATION);
-        for (rules, format) in [(1, 3), (2, 4), (3, 5), (2, 5)] {
+        for (rules, format) in [(1, 3), (2, 4), (3, 5), (2, 5), (4, 6), (3, 6)] {
             marker.raise_format(Rules(rules)).expect("written");
             let mut again = Marker::open(directory.path(), 7).expect("opened");
             assert_eq!(again.read().expect("read"), Some(5));

@@ -36,7 +36,10 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
         }
 
         let members = cluster.members();
-        cluster.client.addresses.retain(&members);
+        cluster
+            .client
+            .addresses
+            .retain(cluster.settings.node_id, &members);
         join_all(members.iter().map(|member| look_for(cluster, member))).await;
 
         if let Err(refusal) = node.membership.record_addresses().await {

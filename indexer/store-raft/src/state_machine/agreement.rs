@@ -13,9 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::Diagnoses;
 use futures::future::join_all;
-use indexer_store::{Offer, Position, configuring, negotiate, report_divergence};
+use indexer_store::{
+    AgreementFindings, Offer, Position, configuring, negotiate, report_divergence,
+};
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
 use tokio::time::{sleep, timeout};
@@ -40,7 +41,6 @@ pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 pub(crate) async fn agree(node: Arc<Node>) {
     let cluster = &node.cluster;
     let history = &node.machine.history;
-    let diagnoses = Diagnoses::default();
     let mut outvoted_rounds = 0;
     let mut changes = cluster.raft.server_metrics();
 
@@ -50,6 +50,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
         sleep(Duration::from_millis(5)).await;
     }
 
+    let findings = AgreementFindings::new(cluster.settings.history.offer());
     loop {
         changes.mark_unchanged();
         let current = history.configuration();
@@ -77,11 +78,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
 
         let contact_max = cluster.settings.tuning.contact_max;
         if cluster.health.unready(contact_max).is_none() {
-            let blocks = history
-                .configuration()
-                .map(|configuration| configuration.blocks);
-            let finding = cluster.settings.history.offer().finding(blocks);
-            diagnoses.set(finding.into_iter().collect());
+            findings.report(history.configuration());
         }
 
         if let Ok(Err(_)) = timeout(ROUND, changes.changed()).await {

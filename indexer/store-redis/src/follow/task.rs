@@ -1,7 +1,7 @@
 //! The follower's loop.
 
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use indexer_store::{Backoff, History, Position, report_divergence};
 use proto_model::{Fingerprint, Revision};
@@ -400,7 +400,9 @@ impl FollowerTask {
             }
         });
         if up_to_date && served {
-            let seconds = sent.at_ms as f64 / 1e3;
+            // Alerts compare this gauge with the system clock.
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+            let seconds = now.saturating_sub(sent.at.elapsed()).as_secs_f64();
             self.shared.metrics.confirmed_seconds.set(seconds);
         }
     }

@@ -2,9 +2,11 @@
 //! It suffices to decide which messages are new.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use indexer_state::{ImagePiece, PublisherImage, Restorer, State, StateLimits};
-use proto_model::{Endpoint, Holder, Publisher};
+use proto_model::{Endpoint, Holder, Publisher, Rules};
+use tokio::time::Instant;
 
 use crate::error::LinkError;
 use crate::link::HashFields;
@@ -18,6 +20,9 @@ const NO_VERSION: &str = "0";
 
 /// Most endpoints cached. Beyond that the cache is cleared.
 const CACHED_MAX: usize = 65_536;
+
+/// The cache is also cleared this often, because it does not learn of all endpoints that leave.
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// The headers of one endpoint's publishers, as stored under its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +67,8 @@ impl EndpointHeaders {
 #[derive(Debug, Default)]
 pub(crate) struct HeaderCache {
     endpoints: HashMap<Endpoint, EndpointHeaders>,
+    /// When the oldest entry was added.
+    filled_since: Option<Instant>,
 }
 
 impl HeaderCache {
@@ -74,17 +81,21 @@ impl HeaderCache {
     }
 
     pub(crate) fn put(&mut self, endpoint: Endpoint, headers: EndpointHeaders) {
+        self.filled_since.get_or_insert_with(Instant::now);
         self.endpoints.insert(endpoint, headers);
     }
 
     pub(crate) fn clear(&mut self) {
-        self.endpoints.clear();
+        *self = Self::default();
     }
 
-    /// Clears an oversized cache. Call it only between groups, because a group needs the headers
+    /// Clears a large or old cache. Call it only between groups, because a group needs the headers
     /// that it has read.
-    pub(crate) fn clear_if_oversized(&mut self) {
-        if self.endpoints.len() > CACHED_MAX {
+    pub(crate) fn clear_if_due(&mut self) {
+        let is_old = self
+            .filled_since
+            .is_some_and(|since| since.elapsed() >= CACHE_TTL);
+        if is_old || self.endpoints.len() > CACHED_MAX {
             self.clear();
         }
     }
@@ -172,13 +183,23 @@ pub(crate) fn state_of(header: &PublisherImage, limits: StateLimits) -> Result<S
 }
 
 /// The header in a single-publisher state; `None` if the state lacks the publisher.
-pub(crate) fn header_of(state: &State, publisher: &Publisher) -> Option<PublisherImage> {
+pub(crate) fn header_of(
+    state: &State,
+    publisher: &Publisher,
+    rules: Rules,
+) -> Option<PublisherImage> {
     state.cursor(publisher)?;
 
-    let image = state.image().find_map(|piece| match piece {
+    let mut image = state.image().find_map(|piece| match piece {
         ImagePiece::Publisher(image) => Some(*image),
         _ => None,
     })?;
+
+    // Only older rules refuse a command for its publisher's key spaces. A header cannot tell which
+    // spaces still have blocks.
+    if rules >= Rules::FOURTH {
+        image.spaces.clear();
+    }
 
     Some(PublisherImage {
         holder: Holder(0),

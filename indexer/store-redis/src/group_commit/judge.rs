@@ -3,8 +3,8 @@
 //!
 //! There is no second implementation of the rules: each publisher's header is restored into a real
 //! state, and the real commands are applied to it without their blocks. This misses effects that
-//! depend on blocks (dropped parked copies, full tables, conflicts), so the trust in an outcome may
-//! be higher than what readers see.
+//! depend on blocks (dropped parked copies, full tables, conflicts, the end of a round), so the trust
+//! in an outcome may be higher or lower than what readers see. Nothing that is stored depends on it.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +35,8 @@ pub(crate) struct Judged {
     pub(crate) to_store: Option<Batch>,
 }
 
-/// The endpoints whose headers a batch is judged on. Routes need no header and are stored
-/// unchanged.
+/// The endpoints whose headers a batch is judged on. Routes and answers need no header, and are
+/// stored unchanged.
 pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
     batch.commands.iter().filter_map(|command| match command {
         Command::Events(events) => Some(&events.publisher.endpoint),
@@ -48,7 +48,8 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
         | Command::Expire { .. }
         | Command::Configure { .. }
         | Command::ChangeDrains(_)
-        | Command::RenewLease(_) => None,
+        | Command::RenewLease(_)
+        | Command::Answer(_) => None,
     })
 }
 
@@ -92,7 +93,7 @@ impl<'a> Judge<'a> {
         for (publisher, state) in &self.states {
             let known = || self.before(&publisher.endpoint).ranks;
             let after = by_endpoint.entry(&publisher.endpoint).or_insert_with(known);
-            match header_of(state, publisher) {
+            match header_of(state, publisher, self.limits.rules) {
                 Some(header) => after.insert(publisher.rank.0, header),
                 None => after.remove(&publisher.rank.0),
             };
@@ -134,7 +135,8 @@ impl<'a> Judge<'a> {
             | Command::Expire { .. }
             | Command::Configure { .. }
             | Command::ChangeDrains(_)
-            | Command::RenewLease(_) => Ok((Outcome::default(), None)),
+            | Command::RenewLease(_)
+            | Command::Answer(_) => Ok((Outcome::default(), None)),
         }
     }
 

@@ -91,10 +91,13 @@ fn weight(payload: &[u8]) -> usize {
 }
 
 /// Routes are hints, and one that is recorded again later would count as a new use. A lease is
-/// renewed anyway.
+/// renewed anyway. A lost answer leaves its question open, so scorers answer again.
 fn is_worth_repeating(command: &Command) -> bool {
     !matches!(
         command,
-        Command::RouteRecorded(_) | Command::Expire { .. } | Command::RenewLease(_)
+        Command::RouteRecorded(_)
+            | Command::Expire { .. }
+            | Command::RenewLease(_)
+            | Command::Answer(_)
     )
 }

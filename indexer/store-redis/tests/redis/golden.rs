@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use indexer_store::conformance::{drains, lease};
+use indexer_store::conformance::{Outage, drains, lease};
 use indexer_store_redis::FORMAT;
 
 use crate::make::{append, batch, events, message, publisher};
@@ -56,10 +56,16 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
             let numbers = leases.iter().map(|lease| lease.term.number);
             assert!(numbers.eq([9, 1]), "format {format}");
         }
+
+        if format >= 5 {
+            assert_eq!(reader.index.held(&Outage::default().publisher), 7);
+            assert!(reader.index.asked.is_empty());
+        }
     }
 }
 
 /// Both the checkpoint and the stream get drains and leases. Drain 1 has ended, and stays so.
+/// The checkpoint has a round with an open question, which the stream answers and ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "writes testdata; for a format that has not been released"]
 async fn write_newest_format() {
@@ -69,6 +75,9 @@ async fn write_newest_format() {
     let store = connect(settings).await;
     let mut reader = Reader::new(&store);
 
+    let outage = Outage::default();
+    append(&store, &outage.gap).await;
+    append(&store, &outage.answers[0]).await;
     append(&store, &drains(&[1], &[2])).await;
     append(&store, &lease(1, 1, Some(2), &[])).await;
     append(&store, &lease(2, 1, Some(1), &[])).await;
@@ -78,8 +87,14 @@ async fn write_newest_format() {
         reader.follow(&store, revision).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
+
+    // A writer without a reader makes no checkpoint, so the rest stays in the stream.
+    store.close();
+    let store = server.store().await;
     append(&store, &drains(&[], &[1, 3])).await;
     append(&store, &lease(3, 1, Some(1), &[(2, 1)])).await;
+    append(&store, &outage.answers[1]).await;
+    append(&store, &outage.turnover).await;
 
     let mut text = String::new();
     for words in dump(&server).await {

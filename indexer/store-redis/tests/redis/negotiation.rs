@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indexer_store::conformance::drains;
+use indexer_store::conformance::{Outage, drains, lease};
 use indexer_store::{AppendError, IndexWriter, WatchItem};
 use indexer_store_redis::{RedisSettings, RedisStore};
 use proto_model::{Fingerprint, Revision};
@@ -79,10 +79,10 @@ async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
     let _low = connect(settings(&server, 4, false)).await;
     assert_eq!(
         meta(&server, "configuration").await.as_deref(),
-        Some("3 10")
+        Some("4 10")
     );
     drop(high);
-    until(&server, "configuration", |it| it == Some("3 4")).await;
+    until(&server, "configuration", |it| it == Some("4 4")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,13 +149,17 @@ async fn a_writer_learns_that_redis_may_have_lost_batches() {
     let second = append(&store, &batch(Vec::new())).await;
     assert_eq!(store.losses(), 1);
     assert_ne!(first.history, second.history);
-    until(&server, "configuration", |it| it == Some("3 10")).await;
+    until(&server, "configuration", |it| it == Some("4 10")).await;
 }
 
 /// Registers as a process of release 4c3813dc does.
 async fn register_with_second_rules(server: &Server) {
+    register(server, 2, 0).await;
+}
+
+async fn register(server: &Server, rules: u32, seconds_ago: u64) {
     let (seconds, _): (u64, u64) = server.ask(&["TIME"]).await;
-    let offer = format!("2 10 {} 60000", seconds * 1000);
+    let offer = format!("{rules} 10 {} 60000", (seconds - seconds_ago) * 1000);
     let _: u64 = server
         .ask(&["HSET", "{test}:readers", "older", &offer])
         .await;
@@ -189,6 +193,41 @@ async fn the_newest_rules_begin_when_the_last_older_offer_has_expired() {
     register_with_second_rules(&server).await;
     let store = connect(settings(&server, 10, false)).await;
 
-    until(&server, "configuration", |text| text == Some("3 10")).await;
+    until(&server, "configuration", |text| text == Some("4 10")).await;
     append(&store, &drains(&[], &[1])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_of_the_servers_clock_does_not_switch_the_format() {
+    let server = Server::start().await;
+    register(&server, 3, 3600).await;
+
+    let mut lasting = settings(&server, 10, false);
+    lasting.registration = PATIENCE;
+    let _store = connect(lasting).await;
+    assert_eq!(
+        meta(&server, "configuration").await.as_deref(),
+        Some("3 10")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kept_third_rules_have_drains_and_leases_even_after_redis_has_lost_everything() {
+    let mut server = Server::start().await;
+    register(&server, 3, 0).await;
+    drop(connect(settings(&server, 10, false)).await);
+    let store = connect(settings(&server, 10, true)).await;
+
+    for is_restarted in [false, true] {
+        if is_restarted {
+            server.start_again().await;
+        }
+        append(&store, &batch(Vec::new())).await;
+        until(&server, "configuration", |text| text == Some("3 10")).await;
+
+        append(&store, &drains(&[], &[1])).await;
+        append(&store, &lease(1, 1, Some(1), &[])).await;
+        let refused = store.append(&Outage::default().answers[0]).await;
+        assert!(matches!(refused, Err(AppendError::Refused { .. })));
+    }
 }

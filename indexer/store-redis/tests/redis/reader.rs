@@ -27,6 +27,8 @@ pub(crate) struct Index {
     pub(crate) leases: BTreeSet<u64>,
     /// The ids of the drains in force.
     pub(crate) drains: Vec<u64>,
+    /// The parents that the open questions name.
+    pub(crate) asked: BTreeSet<u64>,
 }
 
 impl Index {
@@ -75,7 +77,9 @@ impl Index {
             Delta::LeaseEnded { ingestor } => drop(self.leases.remove(&ingestor.0)),
             Delta::DrainBegan(record) => self.drains.push(record.id.0),
             Delta::DrainEnded { id } => self.drains.retain(|drain| *drain != id.0),
-            Delta::Space(_) => {}
+            Delta::QuestionAsked(question) => drop(self.asked.insert(question.parent.0)),
+            Delta::QuestionClosed { parent, .. } => drop(self.asked.remove(&parent.0)),
+            Delta::Space(_) | Delta::SpaceEnded(_) | Delta::Learning { .. } => {}
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use indexer_store::conformance::Outage;
 use indexer_store::{AppendError, IndexWriter, WatchError, WatchItem};
 use proto_model::{SequenceGap, Trust};
 
-use crate::make::{append, one, publisher};
+use crate::make::{append, batch, one, publisher};
 use crate::reader::Reader;
 use crate::support::{Server, connect};
 
@@ -120,6 +121,35 @@ async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
         2 * 101 + 2,
         "each batch once, the configuration and the epoch"
     );
+}
+
+/// The writer appends the gap and the events again. The answer is left to the scorers, which see its
+/// question open again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_round_that_redis_lost_begins_again_and_heals() {
+    let mut server = Server::start().await;
+    let store = server.store().await;
+    let mut reader = Reader::new(&store);
+    let outage = Outage::default();
+
+    server.ask::<()>(&["SAVE"]).await;
+    append(&store, &outage.gap).await;
+    let answered = append(&store, &outage.answers[0]).await;
+    reader.follow(&store, answered.revision).await;
+    assert_eq!(reader.index.asked, [22].into());
+
+    server.start_again().await;
+    let resumed = append(&store, &batch(Vec::new())).await;
+    reader.follow(&store, resumed.revision).await;
+    assert_eq!(reader.index.asked, [3, 22].into());
+
+    for batch in outage.answers.iter().chain([&outage.turnover]) {
+        let revision = append(&store, batch).await.revision;
+        reader.follow(&store, revision).await;
+    }
+    let cursor = reader.index.cursor(&outage.publisher).expect("it is known");
+    assert_eq!(cursor.trust, Trust::Partial);
+    assert_eq!(reader.index.held(&outage.publisher), 7);
 }
 
 /// What was on the disk is there after a crash, in a new epoch.

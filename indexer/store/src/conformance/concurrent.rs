@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use indexer_state::{State, StateLimits};
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 
+use super::make::empty_state;
 use super::reader::Reader;
 use super::replica::Replica;
 use super::workload::Workload;
@@ -46,7 +46,7 @@ pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + Ind
     for writer in writers {
         revision = revision.max(writer.await.expect("a writer finishes"));
     }
-    let mut oracle = State::new(StateLimits::default());
+    let mut oracle = empty_state();
     for command in batches.iter().flat_map(|batch| &batch.commands) {
         oracle.apply(command, &mut Vec::new());
     }
@@ -62,7 +62,7 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
     let store = Arc::new(store);
     let history = Arc::new(Mutex::new(BTreeMap::<Revision, Replica>::new()));
     let mut workload = Workload::new(13, 6).with_routes();
-    let mut oracle = State::new(StateLimits::default());
+    let mut oracle = empty_state();
     let mut replica = Replica::default();
     let end = Arc::new(OnceLock::new());
     let mut readers = Vec::new();

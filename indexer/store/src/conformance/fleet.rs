@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use indexer_state::{State, StateLimits};
 use proto_model::{Command, Incarnation, Message, Publisher};
 
-use super::make::{events, publisher};
+use super::make::{empty_state, events, publisher};
 use super::replica::{Held, Replica};
 use super::workload::{Random, Workload};
 
@@ -70,7 +69,7 @@ impl Fleet {
 
     /// The result of one writer that delivers everything once, and the content at every position.
     pub(super) fn reference(&self) -> (Replica, ExpectedBlocks) {
-        let mut state = State::new(StateLimits::default());
+        let mut state = empty_state();
         let mut reference = Replica::default();
         let mut expected = ExpectedBlocks(BTreeMap::new());
         for stream in &self.streams {

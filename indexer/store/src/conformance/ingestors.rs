@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use indexer_state::{State, StateLimits};
 use proto_model::{Batch, Command, Revision};
 
 use super::append;
 use super::fleet::{ExpectedBlocks, Fleet};
 use super::ingestor::Ingestor;
-use super::make::{batch, one, publisher};
+use super::make::{batch, empty_state, one, publisher};
 use super::reader::Reader;
 use super::replica::Replica;
 use super::workload::{Random, Workload};
@@ -141,7 +140,7 @@ pub async fn endpoints_removed_under_load_leave_the_others(store: impl IndexWrit
     let mut workload = Workload::new(59, 4);
     let stay: Vec<Batch> = (0..150).map(|_| workload.next_batch()).collect();
     let go: Vec<Batch> = (0..60).flat_map(coming_and_going).collect();
-    let mut oracle = State::new(StateLimits::default());
+    let mut oracle = empty_state();
     for command in stay.iter().chain(&go).flat_map(|batch| &batch.commands) {
         oracle.apply(command, &mut Vec::new());
     }

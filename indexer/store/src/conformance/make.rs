@@ -1,11 +1,20 @@
 //! Constructors of small batches.
 
+use indexer_state::{State, StateLimits};
 use proto_model::{
     Batch, BlockKey, Change, Command, ContentChain, DrainChange, DrainId, DrainRecord,
     DrainedEndpoint, Endpoint, EngineHash, EventsCommand, Extras, IngestorId, KeySpace,
     LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium, Message, Profile, Publisher, Rank,
-    RouteKind, RouteRecorded, StoredBlock, Timestamp,
+    RouteKind, RouteRecorded, Rules, StoredBlock, Timestamp,
 };
+
+/// The state of a new store.
+pub(super) fn empty_state() -> State {
+    State::new(StateLimits {
+        rules: Rules::NEWEST,
+        ..StateLimits::default()
+    })
+}
 
 pub(super) fn publisher(number: u32) -> Publisher {
     let address = format!("10.1.{}.{}:8000", number / 256, number % 256);

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use indexer_state::{State, StateLimits};
+use indexer_state::State;
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 
 use super::append;
-use super::make::{batch, events, message, publisher, stored};
+use super::make::{batch, empty_state, events, message, publisher, stored};
 use super::reader::Reader;
 use super::replica::Replica;
 use super::workload::Workload;
@@ -22,7 +22,7 @@ type Past = Arc<Mutex<BTreeMap<Revision, Replica>>>;
 pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + IndexWatch) {
     let (store, past) = (Arc::new(store), Past::default());
     let end = Arc::new(OnceLock::new());
-    let mut state = (State::new(StateLimits::default()), Replica::default());
+    let mut state = (empty_state(), Replica::default());
     for number in 50..53 {
         record(&*store, &past, &mut state, &many_blocks(number)).await;
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use indexer_state::State;
 use proto_model::{
-    BlockKey, Delta, DrainId, DrainRecord, Holder, IngestorId, KeySpace, Lease, Medium, Publisher,
-    PublisherStatus, Source,
+    BlockKey, Delta, DrainId, DrainRecord, EngineHash, Holder, IngestorId, KeySpace, Learning,
+    Lease, Medium, Publisher, PublisherStatus, Question, Source,
 };
 
 /// What a publisher holds.
@@ -24,6 +24,8 @@ pub(super) struct Replica {
     spaces: BTreeMap<Publisher, BTreeSet<KeySpace>>,
     drains: BTreeMap<DrainId, DrainRecord>,
     leases: BTreeMap<IngestorId, Lease>,
+    questions: BTreeMap<(Publisher, EngineHash), Question>,
+    learning: BTreeMap<Publisher, Learning>,
 }
 
 impl PartialEq for Replica {
@@ -33,6 +35,8 @@ impl PartialEq for Replica {
             && self.spaces == other.spaces
             && self.drains == other.drains
             && self.leases == other.leases
+            && self.questions == other.questions
+            && self.learning == other.learning
     }
 }
 
@@ -73,6 +77,15 @@ impl Replica {
 
     pub(super) fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.leases.values()
+    }
+
+    /// The parents that the open questions name.
+    pub(super) fn asked(&self) -> Vec<u64> {
+        self.questions.keys().map(|(_, parent)| parent.0).collect()
+    }
+
+    pub(super) fn learning(&self, publisher: &Publisher) -> Option<Learning> {
+        self.learning.get(publisher).copied()
     }
 
     /// Panics if the delta breaks a guarantee.
@@ -133,6 +146,8 @@ impl Replica {
                 );
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
+                self.learning.remove(publisher);
+                self.questions.retain(|(of, _), _| of != publisher);
             }
             Delta::LeaseRenewed { term, publishers } => {
                 let before = self.leases.remove(&term.ingestor);
@@ -154,6 +169,39 @@ impl Replica {
             Delta::DrainEnded { id } => {
                 assert!(self.drains.remove(id).is_some(), "{id:?} ended unknown");
             }
+            Delta::QuestionAsked(question) => self.ask(question),
+            Delta::QuestionClosed { publisher, parent } => self.close(publisher, *parent),
+            Delta::Learning {
+                publisher,
+                learning,
+            } => self.set_learning(publisher, *learning),
+            Delta::SpaceEnded(ended) => self.end_space(&ended.publisher, &ended.space),
+        }
+    }
+
+    fn ask(&mut self, question: &Question) {
+        let name = (question.publisher.clone(), question.parent);
+        let before = self.questions.insert(name, question.clone());
+        assert_eq!(before, None, "an open question was asked again");
+    }
+
+    fn close(&mut self, publisher: &Publisher, parent: EngineHash) {
+        let before = self.questions.remove(&(publisher.clone(), parent));
+        assert!(before.is_some(), "{parent:?} was closed unasked");
+    }
+
+    fn set_learning(&mut self, publisher: &Publisher, learning: Option<Learning>) {
+        match learning {
+            Some(learning) => self.learning.insert(publisher.clone(), learning),
+            None => self.learning.remove(publisher),
+        };
+    }
+
+    fn end_space(&mut self, publisher: &Publisher, space: &KeySpace) {
+        let spaces = self.spaces.entry(publisher.clone()).or_default();
+        assert!(spaces.remove(space), "{space:?} ended unknown");
+        if spaces.is_empty() {
+            self.spaces.remove(publisher);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
-use indexer_state::State;
+use indexer_state::{Counters, State};
 use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
 use tokio::sync::watch;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::HistorySettings;
-use crate::batch::now_ms;
+use crate::clocks::steady_ms;
 
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
@@ -57,10 +57,12 @@ pub(crate) struct Core {
     pub(crate) compactions: u64,
     /// Set while the state is at its block limit.
     full: Option<Diagnoses>,
-    /// The state's count of blocks left out, after the previous batch.
-    blocks_left_out: u64,
+    /// The state's counters after the last batch.
+    pub(crate) counters: Counters,
     /// Until when it is reported that blocks have given way.
     gave_way_until_ms: u64,
+    /// The finding that blocks have found no key space, and until when it stays.
+    spaces_full: Option<(Diagnoses, u64)>,
 }
 
 impl Core {
@@ -77,8 +79,9 @@ impl Core {
             snapshots: 0,
             compactions: 0,
             full: None,
-            blocks_left_out: 0,
+            counters: Counters::default(),
             gave_way_until_ms: 0,
+            spaces_full: None,
         }
     }
 
@@ -89,8 +92,7 @@ impl Core {
 
     /// Records the deltas of the batch that has led to `state`.
     pub(crate) fn applied(&mut self, state: &State, deltas: Vec<Delta>) -> Revision {
-        // Keeps timestamps monotonic when the clock is set back.
-        let applied_at_ms = now_ms().max(self.ring.last_applied_at_ms());
+        let applied_at_ms = steady_ms();
         let revision = self.ring.push(applied_at_ms, deltas, state.fingerprint());
         self.configuration = state.configuration();
         self.batches += 1;
@@ -105,17 +107,22 @@ impl Core {
         }
 
         self.report_full(state, applied_at_ms);
+        self.report_spaces_full(state, applied_at_ms);
+        self.counters = *state.counters();
         revision
     }
 
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
     fn report_full(&mut self, state: &State, now_ms: u64) {
         let (blocks, limit) = state.blocks_and_limit();
-        let left_out = state.counters().blocks_refused;
-        if left_out > self.blocks_left_out && blocks < limit {
+        let left_out = |counters: &Counters| {
+            counters
+                .blocks_refused
+                .saturating_sub(counters.blocks_without_space)
+        };
+        if left_out(state.counters()) > left_out(&self.counters) && blocks < limit {
             self.gave_way_until_ms = now_ms + GAVE_WAY_MS;
         }
-        self.blocks_left_out = left_out;
 
         let gave_way = now_ms < self.gave_way_until_ms;
         if (blocks >= limit || gave_way) && self.full.is_none() {
@@ -133,6 +140,27 @@ impl Core {
             && let Some(full) = self.full.take()
         {
             full.clear();
+        }
+    }
+
+    fn report_spaces_full(&mut self, state: &State, now_ms: u64) {
+        if state.counters().blocks_without_space > self.counters.blocks_without_space {
+            let (finding, until_ms) = self.spaces_full.get_or_insert_default();
+            *until_ms = now_ms + GAVE_WAY_MS;
+            finding.set(vec![Diagnosis {
+                level: Level::Warning,
+                subject: "key spaces of the store".to_owned(),
+                seen: "an engine caches blocks of about 1,000 adapters at once; those of further adapters are left out".to_owned(),
+                expected: "room for all adapters that an engine caches".to_owned(),
+                advice: "spread the adapters over more engines".to_owned(),
+            }]);
+        }
+
+        let ended = self
+            .spaces_full
+            .take_if(|(_, until_ms)| *until_ms <= now_ms);
+        if let Some((finding, _)) = ended {
+            finding.clear();
         }
     }
 

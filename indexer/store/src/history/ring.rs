@@ -82,10 +82,6 @@ impl Ring {
         self.bytes
     }
 
-    pub(crate) fn last_applied_at_ms(&self) -> u64 {
-        self.items.back().map_or(0, |item| item.applied_at_ms)
-    }
-
     /// Adds the next revision, and evicts the oldest ones to stay within the limits. A revision
     /// that alone exceeds them is evicted at once.
     pub(crate) fn push(

@@ -71,7 +71,9 @@ impl PieceBuilder {
     fn push(&mut self, delta: Delta) {
         self.keys += match &delta {
             Delta::Stored { keys, .. } => keys.len(),
-            Delta::LeaseRenewed { .. } => delta_weight(&delta) / size_of::<BlockKey>(),
+            Delta::LeaseRenewed { .. } | Delta::Space(_) | Delta::QuestionAsked(_) => {
+                delta_weight(&delta) / size_of::<BlockKey>()
+            }
             _ => 0,
         };
         self.open.push(delta);

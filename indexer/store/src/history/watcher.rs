@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::core::SharedHistory;
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
-use crate::batch::now_ms;
+use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Position>) -> WatchStream {
@@ -285,14 +285,11 @@ fn read_ring(shared: &SharedHistory, at: Position) -> RingRead {
         After::Diverged => RingRead::Diverged,
         After::AtHead => match &core.closed {
             Some(reason) => RingRead::Closed(reason.clone()),
-            None => {
-                let at_ms = now_ms().max(core.ring.last_applied_at_ms());
-                RingRead::UpToDate(WatchItem::Heartbeat {
-                    revision: at.revision,
-                    at_ms,
-                    fingerprint: core.ring.position().fingerprint,
-                })
-            }
+            None => RingRead::UpToDate(WatchItem::Heartbeat {
+                revision: at.revision,
+                at_ms: steady_ms(),
+                fingerprint: core.ring.position().fingerprint,
+            }),
         },
     }
 }

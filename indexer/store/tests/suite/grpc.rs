@@ -9,6 +9,7 @@ mod delays;
 mod drains;
 mod failover;
 mod flood;
+mod healing;
 mod hostile;
 mod leases;
 mod never_back;

@@ -1,11 +1,12 @@
 //! Deltas of the index, to the wire and back.
 
 use proto_model::{
-    BlockKey, Cursor, Delta, DrainId, Fingerprint, HistoryId, Holder, Incarnation, IngestorId,
-    Medium, Publisher, PublisherStatus, Source, SpaceAnnounced, Timestamp,
+    BlockKey, Cursor, Delta, DrainId, EngineHash, Fingerprint, HistoryId, Holder, Incarnation,
+    IngestorId, KeySpace, Medium, Publisher, PublisherStatus, Question, Source, SpaceAnnounced,
+    Timestamp,
 };
 
-use super::lease;
+use super::{learning, lease};
 use crate::v1::delta::Change;
 use crate::{InvalidResponse, names, v1};
 
@@ -35,10 +36,7 @@ impl From<&Delta> for v1::Delta {
                 keys,
             } => Change::Removed(blocks(*holder, *medium, keys)),
             Delta::Status(status) => Change::Status(status.into()),
-            Delta::Space(announced) => Change::Space(v1::SpaceAnnounced {
-                publisher: Some((&announced.publisher).into()),
-                space: Some((&announced.space).into()),
-            }),
+            Delta::Space(announced) => Change::Space(announced.into()),
             Delta::PublisherRemoved { publisher } => Change::PublisherRemoved(publisher.into()),
             Delta::DrainBegan(record) => Change::DrainBegan(Box::new(record.as_ref().into())),
             Delta::DrainEnded { id } => Change::DrainEnded(id.0),
@@ -46,6 +44,23 @@ impl From<&Delta> for v1::Delta {
                 Change::LeaseRenewed(lease::to_wire(term, publishers.as_ref()))
             }
             Delta::LeaseEnded { ingestor } => Change::LeaseEnded(ingestor.0),
+            Delta::QuestionAsked(question) => {
+                Change::QuestionAsked(Box::new(question.as_ref().into()))
+            }
+            Delta::QuestionClosed { publisher, parent } => {
+                Change::QuestionClosed(v1::QuestionClosed {
+                    publisher: Some(publisher.into()),
+                    parent: parent.0,
+                })
+            }
+            Delta::Learning {
+                publisher,
+                learning,
+            } => Change::Learning(v1::LearningChanged {
+                publisher: Some(publisher.into()),
+                learning: learning.map(learning::to_wire),
+            }),
+            Delta::SpaceEnded(ended) => Change::SpaceEnded(ended.into()),
         };
 
         Self {
@@ -59,6 +74,26 @@ fn blocks(holder: Holder, medium: Medium, keys: &[BlockKey]) -> v1::BlocksChange
         holder: holder.0,
         medium: v1::Medium::from(medium).into(),
         keys: keys.iter().map(|key| key.0).collect(),
+    }
+}
+
+impl From<&SpaceAnnounced> for v1::SpaceAnnounced {
+    fn from(announced: &SpaceAnnounced) -> Self {
+        Self {
+            publisher: Some((&announced.publisher).into()),
+            space: Some((&announced.space).into()),
+        }
+    }
+}
+
+impl From<&Question> for v1::Question {
+    fn from(question: &Question) -> Self {
+        Self {
+            publisher: Some((&question.publisher).into()),
+            parent: question.parent.0,
+            space: Some((&question.space).into()),
+            key: question.key.map(|key| key.0),
+        }
     }
 }
 
@@ -107,10 +142,7 @@ impl TryFrom<v1::Delta> for Delta {
                 keys: block_keys(blocks.keys),
             },
             Change::Status(wire) => Self::Status(status(wire)?),
-            Change::Space(announced) => Self::Space(SpaceAnnounced {
-                publisher: publisher(announced.publisher.as_ref())?,
-                space: names::space(announced.space.ok_or(InvalidResponse::Missing("space"))?)?,
-            }),
+            Change::Space(wire) => Self::Space(announced(wire)?),
             Change::PublisherRemoved(name) => Self::PublisherRemoved {
                 publisher: publisher(Some(&name))?,
             },
@@ -120,6 +152,16 @@ impl TryFrom<v1::Delta> for Delta {
             Change::LeaseEnded(ingestor) => Self::LeaseEnded {
                 ingestor: IngestorId(ingestor),
             },
+            Change::QuestionAsked(wire) => Self::QuestionAsked(Box::new(question(*wire)?)),
+            Change::QuestionClosed(closed) => Self::QuestionClosed {
+                publisher: publisher(closed.publisher.as_ref())?,
+                parent: EngineHash(closed.parent),
+            },
+            Change::Learning(changed) => Self::Learning {
+                publisher: publisher(changed.publisher.as_ref())?,
+                learning: changed.learning.map(learning::from_wire).transpose()?,
+            },
+            Change::SpaceEnded(wire) => Self::SpaceEnded(announced(wire)?),
         })
     }
 }
@@ -156,6 +198,26 @@ fn source(value: i32) -> Result<Source, names::UnknownValue> {
 fn publisher(name: Option<&v1::PublisherName>) -> Result<Publisher, InvalidResponse> {
     let name = name.ok_or(InvalidResponse::Missing("publisher"))?;
     Ok(names::publisher(&name.cluster, &name.address, name.rank)?)
+}
+
+fn space(wire: Option<v1::Space>) -> Result<KeySpace, InvalidResponse> {
+    names::space(wire.ok_or(InvalidResponse::Missing("space"))?)
+}
+
+fn announced(wire: v1::SpaceAnnounced) -> Result<SpaceAnnounced, InvalidResponse> {
+    Ok(SpaceAnnounced {
+        publisher: publisher(wire.publisher.as_ref())?,
+        space: space(wire.space)?,
+    })
+}
+
+fn question(wire: v1::Question) -> Result<Question, InvalidResponse> {
+    Ok(Question {
+        publisher: publisher(wire.publisher.as_ref())?,
+        parent: EngineHash(wire.parent),
+        space: space(wire.space)?,
+        key: wire.key.map(BlockKey),
+    })
 }
 
 /// Reuses the allocation, because a key has the layout of its number.

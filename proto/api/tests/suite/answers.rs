@@ -2,9 +2,9 @@
 
 use proto_api::{InvalidResponse, v1};
 use proto_model::{
-    BlockKey, CacheGroup, Cursor, Delta, Endpoint, Extras, GroupNeeds, Holder, Incarnation,
-    KeySpace, Medium, Profile, Publisher, PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp,
-    Trust,
+    BlockKey, CacheGroup, Cursor, Delta, Endpoint, EngineHash, Extras, GroupNeeds, Holder,
+    Incarnation, KeySpace, Learning, LearningPhase, Medium, Profile, Publisher, PublisherStatus,
+    Question, Rank, Source, SpaceAnnounced, Timestamp, Trust,
 };
 
 fn publisher() -> Publisher {
@@ -72,7 +72,35 @@ fn deltas() -> Vec<Delta> {
         Delta::PublisherRemoved {
             publisher: publisher(),
         },
+        Delta::QuestionAsked(Box::new(Question {
+            publisher: publisher(),
+            parent: EngineHash(1),
+            space: space.clone(),
+            key: Some(BlockKey(0)),
+        })),
+        Delta::QuestionClosed {
+            publisher: publisher(),
+            parent: EngineHash(1),
+        },
+        learning(None),
+        learning(Some(LearningPhase::Checking { percent: 99 })),
+        learning(Some(LearningPhase::Linking)),
+        learning(Some(LearningPhase::Done)),
+        Delta::SpaceEnded(SpaceAnnounced {
+            publisher: publisher(),
+            space,
+        }),
     ]
+}
+
+fn learning(phase: Option<LearningPhase>) -> Delta {
+    Delta::Learning {
+        publisher: publisher(),
+        learning: phase.map(|phase| Learning {
+            phase,
+            has_proven_hashes: true,
+        }),
+    }
 }
 
 #[test]

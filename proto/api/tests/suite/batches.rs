@@ -127,6 +127,17 @@ fn any_route() -> impl Strategy<Value = RouteRecorded> {
     )
 }
 
+fn any_answer() -> impl Strategy<Value = Ancestry> {
+    (any_publisher(), any::<u64>(), any_hashes(), any::<bool>()).prop_map(
+        |(publisher, scope, hashes, has_hashes)| Ancestry {
+            publisher,
+            scope: Scope(scope),
+            keys: hashes.iter().map(|hash| BlockKey(!hash.0)).collect(),
+            hashes: if has_hashes { hashes } else { Vec::new() },
+        },
+    )
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let spaces = proptest::collection::vec(any_space(), 0..3);
     let messages = proptest::collection::vec(any_message(), 0..4);
@@ -147,6 +158,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             let rank = (!all).then_some(publisher.rank);
             Command::EndpointRemoved { endpoint: publisher.endpoint, rank }
         }),
+        1 => any_answer().prop_map(Command::Answer),
         1 => any_route().prop_map(Command::RouteRecorded),
         1 => any::<u64>().prop_map(|until| Command::Expire { until: Timestamp(until) }),
     ]
@@ -373,4 +385,26 @@ fn a_route_says_of_what_kind_it_is() {
             problem: "unknown value 0".to_owned(),
         })
     );
+}
+
+#[test]
+fn an_answer_that_is_too_long_or_lacks_some_hashes_is_refused() {
+    for (keys, hashes, field) in [(Ancestry::BLOCKS_MAX + 1, 0, "keys"), (2, 1, "hashes")] {
+        let commands = vec![Command::Answer(Ancestry {
+            publisher: Publisher {
+                endpoint: Endpoint::new("c", "a").expect("valid"),
+                rank: Rank(0),
+            },
+            scope: Scope(1),
+            keys: vec![BlockKey(1); keys],
+            hashes: vec![EngineHash(1); hashes],
+        })];
+
+        let read = AppendRequest::of(&Batch { commands }).batch(ROOM);
+        let error = read.expect_err("invalid").to_string();
+        assert!(
+            error.starts_with(&format!("commands[0].answer.{field}")),
+            "{error}"
+        );
+    }
 }

@@ -39,13 +39,18 @@ impl ClusterDrains {
 
     /// The drains of a cluster's pools; `None` until any scorer has been heard.
     pub(super) fn in_cluster(&self, cluster: &str) -> Option<Vec<PoolDrain>> {
+        self.with_restores(cluster).map(|(drains, _)| drains)
+    }
+
+    /// The same, with the number of times that the cluster's store was seen to be restored.
+    pub(super) fn with_restores(&self, cluster: &str) -> Option<(Vec<PoolDrain>, u64)> {
         let news = self.news();
         let sets = news.values().filter_map(|news| news.sets.get(cluster));
 
         let mut known = self.known.lock();
         let known = known.entry(cluster.to_owned()).or_default();
         known.hear(sets, Instant::now());
-        Some(readable(known.drains()?))
+        Some((readable(known.drains()?), known.restores))
     }
 
     /// Drains endpoints in their pools, and waits briefly until the pickers obey. Earlier drains of the
@@ -177,7 +182,11 @@ impl ClusterDrains {
     }
 
     /// Returns the cluster's drains after the change.
-    async fn change(&self, cluster: &str, change: &DrainChange) -> Result<Vec<PoolDrain>, String> {
+    pub(super) async fn change(
+        &self,
+        cluster: &str,
+        change: &DrainChange,
+    ) -> Result<Vec<PoolDrain>, String> {
         let request = v1::ChangeDrainsRequest {
             cluster: cluster.to_owned(),
             change: Some(change.into()),

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterDrains;
 use super::ending::{DrainEnding, OtherPickers};
+use super::memory::DrainMemory;
 use super::pickers::Pickers;
 use super::{PoolDrain, PoolName};
 
@@ -28,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// A decision that began before a drain can still choose the engine. It counts as in flight by then.
 const DECISIONS_END_WITHIN: Duration = Duration::from_secs(1);
 
-/// The pause after the store has not ended a drain.
+/// The pause after the store has not taken a change.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// How long a new picker waits for the drains of its pools, and how often it looks.
@@ -43,6 +44,7 @@ pub struct DrainFollower {
     /// `epp.cluster`, or empty.
     pub(super) cluster_name: String,
     has_scorers: bool,
+    memory: Mutex<DrainMemory>,
     /// `None` until any scorer has been heard.
     followed: Mutex<Option<BTreeMap<DrainId, FollowedDrain>>>,
 }
@@ -78,6 +80,7 @@ impl DrainFollower {
             control,
             engines,
             decider,
+            memory: Mutex::default(),
             followed: Mutex::default(),
         })
     }
@@ -85,7 +88,7 @@ impl DrainFollower {
     /// Never returns.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            tokio::join!(self.follow(), self.end_due_drains());
+            tokio::join!(self.follow(), self.end_due_drains(), self.correct_store());
         })
     }
 
@@ -163,10 +166,14 @@ impl DrainFollower {
         Some((own_id, others.map(|picker| picker.id).collect()))
     }
 
-    /// The store's drains of this picker's pools; `None` until any scorer has been heard.
+    /// The store's drains of this picker's pools, corrected after a restore. `None` until any scorer has
+    /// been heard.
     pub(super) fn stored(&self) -> Option<Vec<PoolDrain>> {
         let pools = self.pools();
-        let mut drains = self.cluster.in_cluster(&self.cluster_name)?;
+        let mut memory = self.memory.lock();
+        let (stored, restores) = self.cluster.with_restores(&self.cluster_name)?;
+
+        let mut drains = memory.correct(stored, restores, Instant::now());
         drains.retain(|drain| pools.contains(&drain.pool.name));
         Some(drains)
     }
@@ -300,6 +307,29 @@ impl DrainFollower {
                 last_failure = Some(reason);
             }
             sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn correct_store(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            let Some(change) = self.memory.lock().unwritten() else {
+                continue;
+            };
+
+            if let Err(reason) = self.cluster.change(&self.cluster_name, &change).await {
+                tracing::warn!(reason, "the drains of the restored store are not corrected");
+                sleep(RETRY_PAUSE).await;
+                continue;
+            }
+
+            self.memory.lock().written(&change);
+            tracing::info!(
+                target: AUDIT,
+                begun = change.begun.len(),
+                ended = change.ended.len(),
+                "the restored store has the drains that this picker knew"
+            );
         }
     }
 

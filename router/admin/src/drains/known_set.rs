@@ -16,6 +16,8 @@ pub(super) struct KnownSet {
     set: Option<v1::DrainSet>,
     /// Since when the newest live scorer has had other drains, at an older revision.
     differs_since: Option<Instant>,
+    /// How often the store has gone back, or has begun another history.
+    pub(super) restores: u64,
 }
 
 impl KnownSet {
@@ -39,17 +41,17 @@ impl KnownSet {
         let has_gone_back = self
             .differs_since
             .is_some_and(|since| now - since >= WENT_BACK_AFTER);
-        if has_gone_back && !is_newer {
-            tracing::warn!(
-                drains = best.drains.len(),
-                "the store has gone back, as after a restore or a loss of its data, and its drains \
-                 replace the known ones: check `kvatlas pool`, and drain again what is missing"
-            );
+        if !is_newer && !has_gone_back {
+            return;
         }
-        if is_newer || has_gone_back {
-            self.set = Some(best.clone());
-            self.differs_since = None;
+
+        // A store without a history has no drains to lose.
+        let histories = known.and_then(|known| known.history).zip(best.history);
+        if !is_newer || histories.is_some_and(|(before, after)| before != 0 && before != after) {
+            self.restores += 1;
         }
+        self.set = Some(best.clone());
+        self.differs_since = None;
     }
 }
 
@@ -61,6 +63,7 @@ mod tests {
         v1::DrainSet {
             revision,
             is_live,
+            history: Some(1),
             drains: vec![v1::DrainRecord::default(); drains],
         }
     }
@@ -86,6 +89,28 @@ mod tests {
             (201, &[set(12, false, 2)]),
         ]);
         assert_eq!(counts, [1, 1, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn another_history_is_a_restore_and_an_older_scorer_is_none() {
+        let mut known = KnownSet::default();
+        let steps = [
+            (1, Some(0)),
+            (2, Some(7)),
+            (3, Some(8)),
+            (4, None),
+            (5, Some(8)),
+        ];
+
+        let restores = steps.map(|(revision, history)| {
+            let heard = v1::DrainSet {
+                history,
+                ..set(revision, true, 0)
+            };
+            known.hear([&heard].into_iter(), Instant::now());
+            known.restores
+        });
+        assert_eq!(restores, [0, 0, 1, 1, 1]);
     }
 
     #[test]

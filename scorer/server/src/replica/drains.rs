@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use proto_model::{DrainId, DrainRecord, Revision};
+use proto_model::{DrainId, DrainRecord, HistoryId, Revision};
 
 /// Readers see the drains exactly as they were at one revision. Pickers compare the revisions of
 /// several scorers, so a part of a later revision must not show.
@@ -11,6 +11,7 @@ use proto_model::{DrainId, DrainRecord, Revision};
 pub(super) struct ReplicatedDrains {
     applied: BTreeMap<DrainId, DrainRecord>,
     has_changed: bool,
+    pub(super) history: Option<HistoryId>,
     revision: u64,
     at_revision: Arc<[DrainRecord]>,
 }

@@ -39,9 +39,13 @@ impl OpenStore {
     }
 
     /// Opens the embedded store, in memory or on disk. `progress` counts the bytes loaded.
-    pub(crate) async fn embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
+    pub(crate) async fn embedded(
+        config: &Config,
+        progress: LoadProgress,
+        metrics: &Metrics,
+    ) -> Result<Self> {
         let copy = copy_from_predecessor(config).await;
-        let opened = Self::open_embedded(config, progress.clone()).await;
+        let opened = Self::open_embedded(config, progress.clone(), metrics).await;
 
         // The copy may be of a newer release.
         if let Err(error) = &opened
@@ -50,12 +54,16 @@ impl OpenStore {
             let error = format!("{error:#}");
             tracing::warn!(error, "the copied index cannot be used; starting with none");
             std::fs::remove_file(copy).context("store.data")?;
-            return Self::open_embedded(config, progress).await;
+            return Self::open_embedded(config, progress, metrics).await;
         }
         opened
     }
 
-    async fn open_embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
+    async fn open_embedded(
+        config: &Config,
+        progress: LoadProgress,
+        metrics: &Metrics,
+    ) -> Result<Self> {
         let settings = services_config::embedded_settings(config);
         let store = match config.store.data.clone() {
             None => {
@@ -78,6 +86,8 @@ impl OpenStore {
                 .context("store.data")?
             }
         };
+
+        metrics.register(|registry| store.register(registry));
 
         let store = Arc::new(store);
         Ok(Self {

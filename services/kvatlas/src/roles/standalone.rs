@@ -257,7 +257,7 @@ async fn open_store(
     match source.backend {
         Backend::Embedded => {
             let progress = LoadProgress::default();
-            let opening = OpenStore::embedded(config, progress.clone());
+            let opening = OpenStore::embedded(config, progress.clone(), &process.metrics);
             process
                 .answer_probes_while(http, gate, &progress, opening)
                 .await

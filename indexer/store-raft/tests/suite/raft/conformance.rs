@@ -4,8 +4,18 @@ use std::time::Duration;
 
 use indexer_store::conformance::Setup;
 use indexer_store_raft::RaftSettings;
+use proto_model::Rules;
 
-use crate::raft::support::{Change, Cluster};
+use crate::raft::support::{Change, Cluster, wait_for};
+
+/// The cases expect the newest rules from their first batch on.
+async fn configured(nodes: u64, setup: Setup) -> Cluster {
+    let cluster = Cluster::of(nodes, change(setup)).await;
+    for node in &cluster.nodes {
+        wait_for(|| async { (node.store.status().rules == Rules::NEWEST.0).then_some(()) }).await;
+    }
+    cluster
+}
 
 fn change(setup: Setup) -> Change {
     fn short_log(options: &mut RaftSettings) {
@@ -27,20 +37,20 @@ fn change(setup: Setup) -> Change {
 }
 
 mod one_node {
-    use super::{Cluster, Setup, change};
+    use super::{Cluster, Setup, configured};
 
     async fn make(setup: Setup) -> Cluster {
-        Cluster::of(1, change(setup)).await
+        configured(1, setup).await
     }
 
     indexer_store::conformance_suite!(make);
 }
 
 mod three_nodes {
-    use super::{Cluster, Setup, change};
+    use super::{Cluster, Setup, configured};
 
     async fn make(setup: Setup) -> Cluster {
-        Cluster::of(3, change(setup)).await
+        configured(3, setup).await
     }
 
     indexer_store::conformance_suite!(make);

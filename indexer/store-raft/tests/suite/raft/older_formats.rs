@@ -1,10 +1,11 @@
-//! Directories that a node of 4c3813dc has written, format 3 with `store.keep_format`. Each has a
+//! Directories that older nodes have written: format 5 by 110cea05, format 4 by 4c3813dc, and
+//! format 3 by that release with `store.keep_format`. Each has a
 //! snapshot with 10 blocks of one engine, and a log with 5 more.
 
 use std::path::Path;
 
 use indexer_store::IndexWriter;
-use indexer_store::conformance::lease;
+use indexer_store::conformance::{Outage, lease};
 use indexer_store_raft::RaftSettings;
 use proto_model::Batch;
 use tokio::net::TcpListener;
@@ -35,7 +36,7 @@ async fn append(node: &TestNode, batch: &Batch) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_of_each_older_format_opens_whole_and_moves_its_snapshot_to_a_file() {
-    for format in [3, 4] {
+    for format in [3, 4, 5] {
         let golden = format!("../../testdata/store/raft/format-{format}");
         let data = tempfile::tempdir().expect("a directory");
         copy(
@@ -46,8 +47,9 @@ async fn a_directory_of_each_older_format_opens_whole_and_moves_its_snapshot_to_
         let node = start(data.path()).await;
         assert_eq!(node.store.stats().state.memberships, STORED_BLOCKS);
 
-        // The store takes a lease once the newest format has begun.
+        // The store takes a lease and an answer once the newest format has begun.
         append(&node, &lease(1, 1, Some(1), &[])).await;
+        append(&node, &Outage::default().answers[0]).await;
         let upgraded_at = node.store.status().last_log;
         let mut messages = 0;
         while node.store.status().purged <= upgraded_at {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::WatchItem;
-use crate::batch::now_ms;
+use crate::clocks::steady_ms;
 
 /// The smallest offset is taken over the current window and the previous one. Older offsets are
-/// dropped, because clocks drift and get adjusted.
+/// dropped, because clocks drift, and because those of 110cea05 and before can step.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// Estimates one node's clock from the items of one watch.
@@ -58,7 +58,7 @@ impl NodeClock {
             return 0;
         }
         let delay = self.delay(Instant::now(), at_ms);
-        now_ms().saturating_sub(delay).max(1)
+        steady_ms().saturating_sub(delay).max(1)
     }
 
     /// The delay in milliseconds, relative to the fastest item, of an item that arrived at `now`

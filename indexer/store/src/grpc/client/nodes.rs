@@ -97,6 +97,9 @@ impl Nodes {
 
     pub(super) fn failed(&self, address: &str) {
         let mut health = self.health.lock();
+        health
+            .failed
+            .retain(|_, since| since.elapsed() < AVOIDED_FOR);
         health.failed.insert(address.to_owned(), Instant::now());
     }
 

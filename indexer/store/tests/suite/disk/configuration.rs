@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
 use proto_model::{HistoryId, Trust};
 
 use crate::disk::golden::golden;
@@ -41,12 +43,12 @@ async fn a_raised_limit_applies_to_later_batches_only() {
 async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(2), directory.path());
-    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 4]), (true, &[2, 2, 4])] {
+    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 5]), (true, &[2, 2, 5])] {
         let store = open_set(directory.path(), |it| it.keep_format = keep_format);
         let history = append(&store, 3, 0).await;
         store.close().await;
         assert_eq!(formats(directory.path()), expected);
-        assert_eq!(history.is_some(), expected.contains(&4));
+        assert_eq!(history.is_some(), expected.contains(&5));
     }
 }
 
@@ -65,6 +67,58 @@ async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
 
         assert_eq!(formats(directory.path()), [format as u8; 2]);
         assert_eq!(backup.expect("encoded")[8], format as u8);
+    }
+}
+
+#[tokio::test]
+async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
+    let directory = tempfile::tempdir().expect("a directory");
+    copy(&golden(4), directory.path());
+    let outage = Outage::default();
+
+    let store = open_set(directory.path(), |history| history.keep_format = true);
+    for batch in [drains(&[], &[9]), lease(9, 1, Some(1), &[]), outage.gap] {
+        store.append(&batch).await.expect("appended");
+    }
+    let refused = store.append(&outage.answers[0]).await;
+    assert!(matches!(refused, Err(AppendError::Refused { .. })));
+
+    let is_learning = |line: &String| line.starts_with("Learning");
+    assert!(!content(&store).await.iter().any(is_learning));
+    store.close().await;
+    assert_eq!(formats(directory.path()), [4, 4]);
+
+    let switched = open(directory.path()).expect("opens");
+    assert!(content(&switched).await.iter().any(is_learning));
+}
+
+#[tokio::test]
+async fn a_round_goes_on_after_a_restart_and_is_counted() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let outage = Outage::default();
+    let store = open_with(directory.path(), 1).expect("opens");
+    store.append(&outage.gap).await.expect("appended");
+    store.close().await;
+
+    let store = open(directory.path()).expect("opens again");
+    for batch in outage.answers.iter().chain([&outage.turnover]) {
+        store.append(batch).await.expect("appended");
+    }
+
+    let mut registry = Registry::default();
+    store.register(&mut registry);
+    let mut text = String::new();
+    encode(&mut text, &registry).expect("encoded");
+    for series in [
+        "answers_total 2",
+        "blocks_linked_total 3",
+        "blocks_swept_total 2",
+        "rules_version 4",
+    ] {
+        assert!(
+            text.contains(&format!("kvatlas_store_{series}\n")),
+            "{text}"
+        );
     }
 }
 

@@ -36,6 +36,11 @@ async fn format_4_with_drains_is_read() {
     is_read(4).await;
 }
 
+#[tokio::test]
+async fn format_5_with_a_round_is_read() {
+    is_read(5).await;
+}
+
 /// The hash is stored and compared between releases, so the same log must always give the same one.
 #[test]
 fn a_journal_gives_the_hash_that_it_gave() {
@@ -100,6 +105,15 @@ async fn write_newest_format() {
     for renewal in [lease(1, 1, Some(2), &[]), lease(2, 1, Some(1), &[])] {
         store.append(&renewal).await.expect("appended");
     }
+    let Outage {
+        gap,
+        answers: [first_answer, second_answer],
+        turnover,
+        ..
+    } = Outage::default();
+    for batch in [gap, first_answer] {
+        store.append(&batch).await.expect("appended");
+    }
     for sequence in 0..12 {
         let mut batch = batch(sequence as u32 % 2, sequence / 2);
         batch.commands.extend(routes(sequence));
@@ -112,6 +126,9 @@ async fn write_newest_format() {
     let store = open_set(directory.path(), |history| history.limits.blocks = 5000);
     let takeover = lease(3, 1, Some(1), &[(2, 1)]);
     for batch in [batch(0, 6), batch(1, 6), drains(&[2], &[1, 4]), takeover] {
+        store.append(&batch).await.expect("appended");
+    }
+    for batch in [second_answer, turnover] {
         store.append(&batch).await.expect("appended");
     }
     let lines = content(&store).await;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
-pub(crate) use indexer_store::conformance::{drains, lease};
+pub(crate) use indexer_store::conformance::{Outage, drains, lease};
 use indexer_store::{
     EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch, JournalSettings, OpenError,
     WatchItem,

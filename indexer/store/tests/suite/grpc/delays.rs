@@ -1,11 +1,11 @@
 //! An item's timestamp shows its delay in transit, whatever the node's clock skew.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreServiceSettings};
-use indexer_store::{IndexWatch, WatchItem, WatchStream};
+use indexer_store::{IndexWatch, WatchItem, WatchStream, steady_ms};
 use proto_model::Revision;
 use tokio::time::timeout;
 
@@ -20,14 +20,9 @@ struct Late {
 /// How far ahead the node's clock is.
 const AHEAD_MS: u64 = 3_600_000;
 
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.expect("after 1970").as_millis() as u64
-}
-
 impl IndexWatch for Late {
     fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
-        let begun = now_ms();
+        let begun = steady_ms();
         let begin = [
             WatchItem::SnapshotBegin,
             WatchItem::SnapshotEnd(Revision(1), None),
@@ -58,13 +53,13 @@ async fn a_delay_is_told_apart_from_the_nodes_clock() {
     )
     .await;
     let client = RemoteStore::connect(RemoteSettings::new(vec![node.address()])).expect("valid");
-    let begun = now_ms();
+    let begun = steady_ms();
     let mut items = client.watch(None);
     let mut dated = Vec::new();
     while dated.len() < 3 {
         let item = timeout(PATIENCE, items.next()).await.expect("in time");
         if let WatchItem::Heartbeat { at_ms, .. } = item.expect("open").expect("an item") {
-            dated.push((at_ms, now_ms()));
+            dated.push((at_ms, steady_ms()));
         }
     }
     let slack = Duration::from_secs(1).as_millis() as u64;

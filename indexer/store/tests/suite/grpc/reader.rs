@@ -136,6 +136,10 @@ fn apply(held: &mut Held, delta: &Delta) {
         | Delta::DrainBegan(_)
         | Delta::DrainEnded { .. }
         | Delta::LeaseRenewed { .. }
-        | Delta::LeaseEnded { .. } => {}
+        | Delta::LeaseEnded { .. }
+        | Delta::QuestionAsked(_)
+        | Delta::QuestionClosed { .. }
+        | Delta::Learning { .. }
+        | Delta::SpaceEnded(_) => {}
     }
 }

@@ -3,9 +3,9 @@
 use std::fmt::Display;
 
 use proto_model::{
-    BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, Incarnation, KeySpace,
-    LeaseRenewal, LeasedPublisher, LocalHash, Message, Publisher, Rank, RouteRecorded, StoredBlock,
-    StreamId, Timestamp,
+    Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, Incarnation,
+    KeySpace, LeaseRenewal, LeasedPublisher, LocalHash, Message, Publisher, Rank, RouteRecorded,
+    Scope, StoredBlock, StreamId, Timestamp,
 };
 
 use super::InvalidBatch;
@@ -71,7 +71,26 @@ pub(super) fn command(wire: v1::Command) -> Result<Command, InvalidBatch> {
             until: Timestamp(wire.until_us),
         }),
         WireCommand::RenewLease(wire) => within("renew_lease", renew_lease(&wire)),
+        WireCommand::Answer(wire) => within("answer", answer(wire)),
     }
+}
+
+fn answer(wire: v1::Ancestry) -> Result<Command, InvalidBatch> {
+    let keys = block_keys(wire.keys, Ancestry::BLOCKS_MAX)?;
+
+    let found = wire.hashes.len();
+    let expected = keys.len();
+    if found != 0 && found != expected {
+        let problem = format!("{found} elements; none or as many as keys are expected, {expected}");
+        return Err(InvalidBatch::of("hashes", problem));
+    }
+
+    Ok(Command::Answer(Ancestry {
+        publisher: publisher(wire.publisher)?,
+        scope: Scope(wire.scope),
+        keys,
+        hashes: wire.hashes.into_iter().map(EngineHash).collect(),
+    }))
 }
 
 fn renew_lease(wire: &v1::Lease) -> Result<Command, InvalidBatch> {
@@ -127,12 +146,7 @@ fn reset(wire: v1::Reset) -> Result<Command, InvalidBatch> {
 }
 
 fn route_recorded(wire: v1::RouteRecorded) -> Result<Command, InvalidBatch> {
-    let found = wire.keys.len();
-    let max = limits::ROUTE_KEYS;
-    if found > max {
-        let problem = format!("{found} elements; at most {max} are allowed");
-        return Err(InvalidBatch::of("keys", problem));
-    }
+    let keys = block_keys(wire.keys, limits::ROUTE_KEYS)?;
 
     Ok(Command::RouteRecorded(RouteRecorded {
         publisher: publisher(wire.publisher)?,
@@ -140,8 +154,17 @@ fn route_recorded(wire: v1::RouteRecorded) -> Result<Command, InvalidBatch> {
         recorded_at: Timestamp(wire.recorded_at_us),
         expires_at: (wire.expires_at_us != 0).then_some(Timestamp(wire.expires_at_us)),
         capacity: wire.capacity,
-        keys: wire.keys.into_iter().map(BlockKey).collect(),
+        keys,
     }))
+}
+
+fn block_keys(keys: Vec<u64>, max: usize) -> Result<Vec<BlockKey>, InvalidBatch> {
+    let found = keys.len();
+    if found > max {
+        let problem = format!("{found} elements; at most {max} are allowed");
+        return Err(InvalidBatch::of("keys", problem));
+    }
+    Ok(keys.into_iter().map(BlockKey).collect())
 }
 
 fn publisher(name: Option<v1::PublisherName>) -> Result<Publisher, InvalidBatch> {

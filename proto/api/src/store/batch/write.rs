@@ -41,6 +41,12 @@ impl From<&Command> for v1::Command {
             Command::RouteRecorded(route) => WireCommand::RouteRecorded(route_recorded(route)),
             Command::Expire { until } => WireCommand::Expire(v1::Expire { until_us: until.0 }),
             Command::RenewLease(renewal) => WireCommand::RenewLease(renewal.into()),
+            Command::Answer(ancestry) => WireCommand::Answer(v1::Ancestry {
+                publisher: Some((&ancestry.publisher).into()),
+                scope: ancestry.scope.0,
+                keys: ancestry.keys.iter().map(|key| key.0).collect(),
+                hashes: numbers(&ancestry.hashes),
+            }),
             // The right to write must not suffice for these. A node refuses the empty command.
             Command::Configure { .. } | Command::ChangeDrains(_) => return Self::default(),
         };

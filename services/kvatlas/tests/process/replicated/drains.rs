@@ -165,6 +165,26 @@ fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
 }
 
 #[test]
+fn a_running_picker_writes_its_drains_to_a_store_that_has_lost_them() {
+    let mut in_memory = standalone(&[]);
+    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let endpoints = ["--endpoint", &drained.address, &other.address];
+    let scorers = scorer_addresses(&[&in_memory]);
+    let running = gateway(&scorers, &endpoints);
+    pool(&running, &["drain", &drained.address]);
+
+    in_memory.kill();
+    in_memory.again();
+    ready(&in_memory.at("http"));
+
+    let started_later = gateway(&scorers, &endpoints);
+    wait_for("the drain in the new store", || {
+        (progress(&started_later, &drained)["endpoints"][0]["drained"] == true).then_some(())
+    });
+    assert!(!is_used(&drained, &running));
+}
+
+#[test]
 fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
     let scorer = standalone(&[]);
     let [drained, other] = [(); 2].map(|()| TestEngine::start());
