@@ -1,5 +1,6 @@
 //! Decisions of pickers, as they are reported to scorers.
 
+mod completeness;
 pub(crate) mod conversation;
 mod tokens;
 

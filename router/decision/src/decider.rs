@@ -193,6 +193,12 @@ impl Decider {
         };
         let others = live::start(&scorers, &settings, parts);
 
+        scorers.spawn({
+            let stats = Arc::clone(&stats);
+            let engines = Arc::clone(&engines);
+            async move { stats.by_model.follow(&engines).await }
+        });
+
         Self {
             admitter,
             cache_gate,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  by tokens ──no tokenizer, unknown model──▶ by text ──▶ by load
-//!      │  └──up to a picture──▶ by tokens and by text        ▲
+//!      │  ├──up to a picture───┬─▶ by tokens and by text     ▲
+//!      │  └──incomplete index──┘                             │
 //!      └──no answer──────────────────────────────────────────┘
 //! ```
 //! A scorer's failure refuses no request. The choice then rests on load and on the prompts that this
@@ -10,6 +11,7 @@
 
 mod compat;
 mod holdings;
+mod incomplete;
 mod names;
 mod query;
 mod scored;
@@ -25,6 +27,7 @@ use router_monitor::Engines;
 use router_openai::Refused;
 
 use self::compat::OlderScorers;
+use self::incomplete::IncompleteIndexes;
 use self::names::EngineNames;
 use self::query::Query;
 use crate::admit::Admitted;
@@ -50,6 +53,7 @@ pub(crate) struct PrefixMatcher {
     stats: Arc<DecisionStats>,
     names: EngineNames,
     older_scorers: OlderScorers,
+    incomplete: IncompleteIndexes,
 
     /// `epp.cluster`: the rows of other clusters are not this pool's.
     cluster: Option<String>,
@@ -85,6 +89,7 @@ impl PrefixMatcher {
             stats: Arc::clone(stats),
             names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
             older_scorers: OlderScorers::default(),
+            incomplete: IncompleteIndexes::default(),
             cluster: settings.cluster.clone(),
             timeout: settings.scorer_timeout,
             timeout_per_mib: settings.scorer_timeout_per_mib,

@@ -20,7 +20,7 @@ mod reporter;
 pub use api::{ScorerApi, ScorerRequest};
 pub(crate) use reporter::DecisionReport;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::{Member, ScorerAddresses};
@@ -63,31 +63,8 @@ struct ScorerClient {
     in_flight: Semaphore,
     in_flight_max: usize,
     max_age: Duration,
-    index_start: Mutex<IndexStart>,
     reports: Reports,
     stats: ScorerStats,
-}
-
-/// When the index started, as inferred from the revisions in answers.
-#[derive(Debug)]
-struct IndexStart {
-    /// The highest revision seen.
-    revision: u64,
-    started_at: Instant,
-}
-
-impl IndexStart {
-    /// A new store derives its first revision from the clock. This jump is about a minute of that
-    /// clock.
-    const REVISION_JUMP: u64 = 1 << 26;
-
-    /// Scorers lag one another slightly. A revision far ahead means that the index was recreated.
-    fn note(&mut self, revision: u64, now: Instant) {
-        if revision.saturating_sub(self.revision) > Self::REVISION_JUMP {
-            self.started_at = now;
-        }
-        self.revision = self.revision.max(revision);
-    }
 }
 
 impl Scorers {
@@ -136,10 +113,6 @@ impl Scorers {
             in_flight: Semaphore::new(settings.serve.streams_max),
             in_flight_max: settings.serve.streams_max,
             max_age: settings.scorer_age_max,
-            index_start: Mutex::new(IndexStart {
-                revision: 0,
-                started_at: Instant::now(),
-            }),
             reports: Reports::new(settings.name.clone()),
             stats: ScorerStats::default(),
         });
@@ -179,9 +152,7 @@ impl Scorers {
         };
 
         let call = Call::new(&self.shared, query, bytes, deadline);
-        let response = call.answer().await?;
-        self.index_start().note(response.revision, Instant::now());
-        Ok(response)
+        call.answer().await
     }
 
     /// This process in the live view.
@@ -199,16 +170,6 @@ impl Scorers {
 
     pub(crate) fn own(&self) -> Option<&dyn ScorerApi> {
         self.own.as_ref().map(|node| &*node.api)
-    }
-
-    /// How long the index has received events. At most the age of this picker.
-    pub(crate) fn index_age(&self) -> Duration {
-        self.index_start().started_at.elapsed()
-    }
-
-    fn index_start(&self) -> MutexGuard<'_, IndexStart> {
-        let start = self.shared.index_start.lock();
-        start.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a route for one scorer to record. Never waits.
@@ -370,28 +331,5 @@ pub(crate) fn reason_of(failure: &Failure) -> FallbackReason {
         FailureKind::Unavailable => FallbackReason::Unavailable,
         FailureKind::DeadlineExceeded => FallbackReason::Late,
         FailureKind::Cancelled | FailureKind::Internal => FallbackReason::Internal,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_index_that_begins_anew_is_young() {
-        let started_at = Instant::now();
-        let later = started_at + Duration::from_secs(1);
-        let first = 1_841_318_802_230_272;
-        let mut start = IndexStart {
-            revision: first,
-            started_at,
-        };
-        for revision in [0, 100, 90, 101] {
-            start.note(first + revision, later);
-            assert_eq!(start.started_at, started_at, "{revision}");
-        }
-        let ten_minutes_on = first + 600_000 * 1_024;
-        start.note(ten_minutes_on, later);
-        assert_eq!((start.revision, start.started_at), (ten_minutes_on, later));
     }
 }

@@ -222,6 +222,13 @@ impl Engine {
         Some(self.models.load().as_ref()?.find(model).is_some())
     }
 
+    /// Whether the engine lists a model, and not as an adapter.
+    pub fn lists_as_base(&self, model: &str) -> bool {
+        let models = self.models.load();
+        let listed = models.as_ref().and_then(|models| models.find(model));
+        listed.is_some_and(|listed| listed.parent.is_none())
+    }
+
     pub fn context(&self, model: &str) -> Option<u32> {
         let context = self.models.load().as_ref()?.context(model);
         context.filter(|tokens| *tokens > 0)

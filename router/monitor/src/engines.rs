@@ -31,6 +31,8 @@ use crate::{Engine, EngineId, MonitorSettings, ScrapeMistake};
 /// How long a model counts as away after its last engine has left.
 const AWAY_FOR: Duration = Duration::from_secs(10 * 60);
 const AWAY_MODELS_MAX: usize = 10_000;
+/// Room beyond that for base models, which flow control and autoscalers wait for.
+const AWAY_BASE_MODELS_RESERVE: usize = 1_000;
 /// The most models whose engines are cached.
 const LISTINGS_MAX: usize = 256;
 
@@ -292,10 +294,13 @@ fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
         return;
     };
     for model in models.iter() {
-        if away.len() < AWAY_MODELS_MAX {
+        let is_base = model.parent.is_none();
+        let reserve = if is_base { AWAY_BASE_MODELS_RESERVE } else { 0 };
+
+        if away.len() < AWAY_MODELS_MAX + reserve || away.contains_key(&model.id) {
             let entry = AwayModel {
                 left_at: Instant::now(),
-                is_base: model.parent.is_none(),
+                is_base,
             };
             away.insert(model.id.clone(), entry);
         }

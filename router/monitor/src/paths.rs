@@ -156,5 +156,6 @@ impl Engines {
             evidence.forget(|engine| roster.get(engine).is_none());
         });
         self.shared.connector_trials.judge();
+        self.shared.connector_trials.forget_departed(&roster);
     }
 }

@@ -200,6 +200,11 @@ impl Conversations {
         request: &SentRequest,
         now: Instant,
     ) -> ContextId {
+        // Only weighing drops the prefixes of ended contexts, and a standby picker never asks for it.
+        if self.prefixes.len() >= 2 * CONVERSATIONS_MAX {
+            self.weigh(now);
+        }
+
         if self.contexts.len() >= CONVERSATIONS_MAX {
             let oldest = self
                 .contexts

@@ -5,7 +5,8 @@
 //! that it includes the request that was chosen a moment ago.
 //!
 //! Tokens outweigh text. Where the index is complete, the memory's match by text counts only as far as
-//! the keys of the remembered prompts do not contradict it.
+//! the keys of the remembered prompts do not contradict it. Elsewhere the longest match counts, but that
+//! of a `suspect` index gives way to a sure one of nearly its length.
 
 use std::iter;
 use std::num::NonZeroU32;
@@ -41,6 +42,8 @@ struct Evidence {
     estimated: f64,
     /// The index has all that the endpoint holds, except for the newest prompts.
     is_complete: bool,
+    /// The blocks that events have announced may be gone.
+    is_suspect: bool,
     /// Set if the prompt's tokens and the endpoint's blocks are both known.
     block_size: Option<NonZeroU32>,
     recalled: Recalled,
@@ -118,7 +121,18 @@ impl<'a> CachedPrefixes<'a> {
         self.scorer_evidence(placement).indexed.tokens
     }
 
-    /// Those of them that the engine's events have announced.
+    /// The cached tokens at an engine that is being learnt, once the prompt's beginning is linked there.
+    /// Events have then announced the rest, so the index predicts the hit better than a match by text.
+    pub(super) fn linked_tokens(&self, placement: Placement) -> Option<u32> {
+        let row = self.prompt.holdings.of(placement)?;
+        let is_linked = self.prompt.is_exact()
+            && row.learning() == v1::LearningPhase::Linking
+            && row.trust() != v1::Trust::Suspect
+            && row.reusable_tokens > row.speculative_tokens;
+        is_linked.then(|| self.indexed_tokens(placement))
+    }
+
+    /// The cached tokens that the engine's events have announced.
     pub(super) fn announced_tokens(&self, placement: Placement) -> u32 {
         let evidence = self.scorer_evidence(placement);
         let speculative_tokens = evidence.speculative_tokens;
@@ -218,6 +232,7 @@ impl<'a> CachedPrefixes<'a> {
             };
             evidence.speculative_tokens = row.speculative_tokens;
             evidence.is_complete = self.is_complete(row, placement);
+            evidence.is_suspect = row.trust() == v1::Trust::Suspect;
             evidence.block_size = NonZeroU32::new(row.block_size).filter(|_| prompt.is_exact());
         }
         evidence
@@ -225,19 +240,12 @@ impl<'a> CachedPrefixes<'a> {
 
     /// Whether a row says all that there is to know.
     fn is_complete(&self, row: &v1::EndpointScore, placement: Placement) -> bool {
-        let has_all_events = match row.trust() {
-            v1::Trust::Exact => true,
-            // The missing blocks predate the index, and so every remembered prompt.
-            v1::Trust::Partial => self.prompt.index_age > CONFIRMED_TTL,
-            _ => false,
-        };
-
         // Tokens end at a picture. What follows is reusable only if all before it is cached.
         let lacking = self
             .prompt
             .counted_tokens_at(placement.engine)
             .saturating_sub(row.reusable_tokens);
-        has_all_events && (self.prompt.fallback.is_none() || lacking > row.block_size)
+        row.is_complete() && (self.prompt.fallback.is_none() || lacking > row.block_size)
     }
 }
 
@@ -248,21 +256,38 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
     let most_indexed = best(|known| known.indexed.share);
     let counts_text = best(|known| known.estimated_share().max(known.recalled.share)) > threshold;
 
-    let mut all_held = Vec::with_capacity(evidence.len());
-    for known in evidence {
-        let mut held = known.without_refused_speculation();
-        if let Some(sent) = known.sent_by_keys {
-            held.tokens = held.tokens.max(sent.tokens);
-            held.share = held.share.max(sent.share);
-        } else if counts_text {
-            let sent_share = known.sent_share(held.share, most_indexed, prompt_tokens);
-            let by_text = sent_share.max(known.estimated_share());
-            held.tokens = held
-                .tokens
-                .max(known.tokens_of_share(by_text, prompt_tokens));
-            held.share = held.share.max(by_text);
+    let with_sent = |known: &Evidence, indexed: Held| match known.sent_by_keys {
+        Some(sent) => indexed.max(sent),
+        None if counts_text => {
+            let sent_share = known.sent_share(indexed.share, most_indexed, prompt_tokens);
+            let share = sent_share.max(known.estimated_share());
+            let tokens = known.tokens_of_share(share, prompt_tokens);
+            indexed.max(Held { tokens, share })
         }
-        all_held.push(held);
+        None => indexed,
+    };
+    let sure = |known: &Evidence| {
+        if known.is_doubtful() {
+            with_sent(known, Held::default())
+        } else {
+            with_sent(known, known.without_refused_speculation())
+        }
+    };
+    let mut all_held: Vec<_> = evidence.iter().map(sure).collect();
+
+    // Doubtful blocks are as likely gone as not, so half of them count. If that beats every sure match, all
+    // count, or conversations would scatter whenever all engines are suspect.
+    let best_sure = all_held.iter().map(|held| held.share).fold(0.0, f64::max);
+    for (held, known) in all_held.iter_mut().zip(evidence) {
+        if known.is_doubtful() {
+            let listed = held.max(known.without_refused_speculation());
+            let expected = held.midpoint(listed);
+            *held = if expected.share > best_sure {
+                listed
+            } else {
+                expected
+            };
+        }
     }
 
     // Session affinity, where nothing matches anywhere. The endpoint gets no tokens, so the prompt counts
@@ -283,7 +308,34 @@ fn last_turn(evidence: &[Evidence]) -> Option<usize> {
     Some(position)
 }
 
+impl Held {
+    fn max(self, other: Self) -> Self {
+        Self {
+            tokens: self.tokens.max(other.tokens),
+            share: self.share.max(other.share),
+        }
+    }
+
+    fn midpoint(self, other: Self) -> Self {
+        Self {
+            tokens: self.tokens.midpoint(other.tokens),
+            share: self.share.midpoint(other.share),
+        }
+    }
+}
+
 impl Evidence {
+    /// Whether the indexed prefix may be gone, and no recent request has brought it there again.
+    fn is_doubtful(&self) -> bool {
+        let is_routed = self.speculative_tokens > 0 && !self.recalled.has_refused;
+        self.is_suspect && !is_routed && self.indexed.share > self.share_at_next_hash()
+    }
+
+    /// The prefix that this picker has sent there ends before this share of the prompt.
+    fn share_at_next_hash(&self) -> f64 {
+        self.recalled.share + self.recalled.share / STEP_PARTS as f64
+    }
+
     /// An engine reuses only whole blocks, and always computes the last token.
     fn tokens_of_share(&self, share: f64, prompt_tokens: u32) -> u32 {
         let tokens = (share * f64::from(prompt_tokens)) as u32;
@@ -330,7 +382,7 @@ impl Evidence {
         let is_copying =
             unannounced_tokens > 0.0 && unannounced_tokens <= self.pending_tokens as f64;
 
-        let until_next_hash = sent..sent + sent / STEP_PARTS as f64;
+        let until_next_hash = sent..self.share_at_next_hash();
         if is_copying && until_next_hash.contains(&most_indexed) {
             most_indexed
         } else {
@@ -360,6 +412,7 @@ mod tests {
                 "id_age" => at.recalled.id_age = Some(Duration::from_secs(tokens.into())),
                 "refused" => at.recalled.has_refused = true,
                 "complete" => at.is_complete = true,
+                "suspect" => at.is_suspect = true,
                 "pending" => at.pending_tokens = tokens.into(),
                 _ => panic!("{name}"),
             }
@@ -399,6 +452,16 @@ mod tests {
             (0.0, ["indexed=750", "sent=700 pending=800"], [(750, 750), (750, 750)]),
             (0.0, ["indexed=750", "sent=625 pending=800"], [(750, 750), (625, 625)]),
             (0.0, ["indexed=750", "sent=700"], [(750, 750), (700, 700)]),
+            // A doubtful match gives way to a sure one of nearly its length, but not to a short one.
+            (0.0, ["indexed=1000 suspect=1", "indexed=750 complete=1"], [(500, 500), (750, 750)]),
+            (0.0, ["indexed=1000 suspect=1", "estimated=750 suspect=1"], [(500, 500), (750, 750)]),
+            (0.0, ["indexed=1000 suspect=1", "indexed=250 complete=1"], [(1000, 1000), (250, 250)]),
+            // Nor to a system prompt that its own engine has too.
+            (0.0, ["indexed=1000 sent=750 suspect=1", "indexed=750"], [(1000, 1000), (750, 750)]),
+            // A prompt that any picker has sent there is not in doubt.
+            (0.0, ["indexed=950 sent=875 suspect=1", "indexed=925"], [(950, 950), (925, 925)]),
+            (0.0, ["indexed=875 estimated=875 suspect=1", "indexed=750"], [(875, 875), (750, 750)]),
+            (0.0, ["indexed=875 speculative=125 suspect=1", "indexed=750"], [(875, 875), (750, 750)]),
             // An id leads to its last endpoint, unless the prompt matches anywhere.
             (0.0, ["id_age=9", "id_age=2"], [(0, 0), (0, 1000)]),
             (0.0, ["sent=250", "id_age=2"], [(250, 250), (0, 0)]),

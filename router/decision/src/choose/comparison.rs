@@ -96,7 +96,7 @@ impl<'a> Comparison<'a> {
         // request, and a half-open engine gets only one probe.
         let mut records = history.in_flight.lock();
         let candidates = self.candidates(&targets, &mut records);
-        let table = Table {
+        let mut table = Table {
             targets,
             candidates,
         };
@@ -109,7 +109,6 @@ impl<'a> Comparison<'a> {
         let target = &table.targets[best];
         let candidate = &table.candidates[best];
         let prompt_tokens = self.prompt.tokens_at(target.engine.id);
-        let missing_tokens = prompt_tokens.saturating_sub(table.assured_tokens(best));
         let rank = self.rank_to_name(&table, best);
         if target.ignores_rank && self.request.parsed.is_scored() {
             target.engine.sent_without_rank(route);
@@ -121,7 +120,6 @@ impl<'a> Comparison<'a> {
             predicted[0].1 = Some(candidate.cached_tokens());
         }
 
-        let attempt = begin_attempt(target.engine, missing_tokens);
         let hashes = self.request.hashes.to_remember();
         let keys = self.cached.keys_to_remember(target.placement());
         let pending_prefix =
@@ -138,6 +136,13 @@ impl<'a> Comparison<'a> {
         };
         let sent = sent.to(best, &table.candidates, hash_of);
         let in_flight = records.send(target.engine, target.placement().rank, sent);
+
+        let engine = target.engine;
+        if source.is_none() {
+            self.prefer_linked_tokens(&mut table, &selection);
+        }
+        let missing_tokens = prompt_tokens.saturating_sub(table.assured_tokens(best));
+        let attempt = begin_attempt(engine, missing_tokens);
 
         Ok(Assignment {
             predicted,
@@ -176,6 +181,18 @@ impl<'a> Comparison<'a> {
         self.sources
             .apply(&self.chooser.policy, targets, &mut candidates, records);
         candidates
+    }
+
+    /// Estimates count in the choice, but must not blur the figures that are reported of it.
+    fn prefer_linked_tokens(&self, table: &mut Table<'_>, selection: &Selection) {
+        for (position, _) in &selection.costs {
+            if let Some(tokens) = self
+                .cached
+                .linked_tokens(table.targets[*position].placement())
+            {
+                table.candidates[*position].reusable_tokens = tokens;
+            }
+        }
     }
 
     /// Call it after the candidates have been made, which resumes the conversation.

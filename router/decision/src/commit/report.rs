@@ -81,6 +81,7 @@ pub(super) fn decision(
         .first()
         .map(|chosen| chosen.candidate.in_flight.speed);
     let exact_row = exact_row(decision);
+    let computing_row = prompt.holdings.of(choice.computing().placement());
 
     v1::Decision {
         request_id: truncated(&request.route.request_id).to_owned(),
@@ -110,13 +111,14 @@ pub(super) fn decision(
         has_exact_events: exact_row.is_some(),
         exact: exact_row.is_some_and(|row| row.speculative_tokens == 0)
             && choice.source().is_none(),
+        learning: computing_row.is_some_and(v1::EndpointScore::is_being_learnt),
         several_samples: has_several_samples(request),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
     }
 }
 
-/// What the endpoint that computes the prompt holds of it, if exact events tell for all its tokens.
+/// What the endpoint that computes the prompt holds of it, if a complete index tells for all its tokens.
 fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
     let Decision { prompt, choice, .. } = decision;
     let computing = choice
@@ -129,7 +131,7 @@ fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
 
     let is_exact = prompt.is_exact()
         && obstacle != v1::prefix_trace::Obstacle::SeveralPrompts
-        && row.trust() == v1::Trust::Exact
+        && row.is_complete()
         && !prompt.holdings.is_rank_unknown(computing);
     is_exact.then_some(row)
 }
@@ -218,7 +220,7 @@ fn prediction(
         confirmed_tokens,
         block_size: row.block_size,
         next_key,
-        exact: row.trust() == v1::Trust::Exact,
+        exact: row.is_complete(),
         several_ranks,
     })
 }

@@ -1,7 +1,7 @@
 //! The routes by which other pickers learn where a prompt went.
 //!
 //! A speculative route has the prompt's keys by tokens, and is recorded at once. An estimated route has
-//! its keys by text, and is recorded with the first token.
+//! its keys by text, and is recorded with the first token. An engine needs none if its events will tell.
 
 use std::sync::Arc;
 
@@ -63,10 +63,19 @@ impl RouteRecorder {
         }
 
         if let Some(text_match) = &prompt.text_match {
+            let indexed = prompt.holdings.of(placement);
+            let will_be_indexed = indexed.is_some_and(v1::EndpointScore::is_complete)
+                || assignment.engine().peer().is_some();
+            let needless_at = (prompt.is_exact() && will_be_indexed).then_some(placement.engine);
+
             let kind = v1::RouteKind::Estimated;
             if let Some(mut route) = self.route(kind, placement, &text_match.holdings) {
+                // The only rank of an engine need not be 0, and the route must end with that rank's cache.
+                route.rank = indexed.map_or(route.rank, |row| row.rank);
                 route.capacity = text_match.rules.capacity;
-                assignment.pending_prefix.record_when_confirmed(route);
+                assignment
+                    .pending_prefix
+                    .record_when_confirmed(route, needless_at);
             }
         }
     }

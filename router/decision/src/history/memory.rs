@@ -121,6 +121,7 @@ impl PrefixMemory {
             recent_number: self.add_recent(placement, &hashes, keys),
             hashes,
             route: None,
+            route_needless_at: None,
         }
     }
 
@@ -245,11 +246,18 @@ pub(crate) struct PendingPrefix {
     recent_number: Option<u64>,
     /// The estimated route, which is recorded with the confirmation.
     route: Option<v1::RecordRouteRequest>,
+    /// The route is not recorded if this engine answers.
+    route_needless_at: Option<EngineId>,
 }
 
 impl PendingPrefix {
-    pub(crate) fn record_when_confirmed(&mut self, route: v1::RecordRouteRequest) {
+    pub(crate) fn record_when_confirmed(
+        &mut self,
+        route: v1::RecordRouteRequest,
+        needless_at: Option<EngineId>,
+    ) {
         self.route = Some(route);
+        self.route_needless_at = needless_at;
     }
 
     pub(crate) fn note_response(&self) {
@@ -298,7 +306,9 @@ impl PendingPrefix {
 
     /// The engine has computed the prompt.
     pub(crate) fn confirm(mut self, scorers: &Scorers) {
-        if let Some(route) = self.route.take() {
+        if let Some(route) = self.route.take()
+            && self.route_needless_at != Some(self.placement.engine)
+        {
             scorers.record(route);
         }
         if let Some(number) = self.recent_number.take() {

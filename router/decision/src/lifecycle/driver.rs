@@ -57,6 +57,7 @@ impl Driver {
 
         let summary = Summary {
             request_id: committed.request_id,
+            is_base_model: committed.engine.lists_as_base(&committed.model),
             model: committed.model,
             mode: committed.mode,
             arrived: committed.arrived,

@@ -13,12 +13,14 @@ use super::observer::End;
 use super::prediction::Prediction;
 use crate::LOG_TARGET;
 use crate::scorer_client::DecisionReport;
+use crate::stats::ModelStats;
 use crate::{DecisionStats, Mode, Scorers};
 
 pub(super) struct Summary {
     pub(super) request_id: String,
     /// The target model.
     pub(super) model: String,
+    pub(super) is_base_model: bool,
     pub(super) mode: Mode,
     pub(super) arrived: Instant,
     pub(super) first_token: Option<Duration>,
@@ -33,8 +35,7 @@ impl Summary {
         let took = self.arrived.elapsed();
         self.first_token = Some(took);
 
-        let of_model = self.stats.by_model.of(&self.model);
-        of_model.first_token.observe(took.as_secs_f64());
+        self.model_stats().first_token.observe(took.as_secs_f64());
     }
 
     /// Compares the predictions with the engine's figures, and writes the log line.
@@ -103,7 +104,15 @@ impl Summary {
         scorers.report_end(&self.report, result);
 
         if let Some(tokens) = self.report.tokens() {
-            self.stats.by_model.of(&self.model).count(tokens);
+            self.model_stats().count(tokens);
+        }
+    }
+
+    fn model_stats(&self) -> Arc<ModelStats> {
+        if self.is_base_model {
+            self.stats.by_model.of_base_model(&self.model)
+        } else {
+            self.stats.by_model.of(&self.model)
         }
     }
 }

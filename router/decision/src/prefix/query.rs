@@ -5,14 +5,16 @@ use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRouting, Strategy};
 use router_openai::{ApiPath, truncated_to, with_hashed_media};
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::scored::{ScoredPrompt, TextMatch};
-use super::{PrefixMatcher, compat};
+use super::{PrefixMatcher, compat, incomplete};
 use crate::admit::Admitted;
 use crate::filter::Shortlist;
+use crate::history::Placement;
 use crate::scorer_client::reason_of;
-use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry};
+use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry, TokenPrompt};
 
 const MIB: f64 = (1 << 20) as f64;
 
@@ -27,7 +29,7 @@ pub(super) struct Query<'a, 's> {
 #[derive(Clone, Copy)]
 enum Basis<'a> {
     Tokens,
-    /// Text too where the scorer cannot tokenise all of the prompt.
+    /// Text too where the scorer cannot tokenise all of the prompt, or an index is incomplete.
     TokensOrText(&'a EstimatedRouting),
     Text(&'a EstimatedRouting),
 }
@@ -67,10 +69,10 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     async fn by_strategy(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
-        // A scheduler's token ids have no text to compare.
+        // Scorers take no fallback with a scheduler's token ids.
         if self.request.route.tokens.is_some() {
-            let response = self.score(input, Basis::Tokens).await?;
-            return Ok(self.tracked(response));
+            let response = self.score(input.clone(), Basis::Tokens).await?;
+            return Ok(self.with_estimates(response, input).await);
         }
 
         if let Strategy::Estimated(rules) = self.request.strategy() {
@@ -86,11 +88,7 @@ impl<'a, 's> Query<'a, 's> {
 
     /// Falls back to text if scorers work but cannot tokenise all of the prompt.
     async fn by_tokens(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
-        // Any match by text is better than none.
-        let rules = EstimatedRouting {
-            threshold: 0.0,
-            ..Default::default()
-        };
+        let rules = fallback_rules();
 
         let mut response = match self.score(input.clone(), Basis::TokensOrText(&rules)).await {
             Ok(response) => response,
@@ -109,7 +107,7 @@ impl<'a, 's> Query<'a, 's> {
         }
 
         if response.prompt_extent() != v1::PromptExtent::UntilMedia {
-            return Ok(self.tracked(response));
+            return Ok(self.with_estimates(response, input).await);
         }
 
         // The tokens end at the first picture, and the text covers what follows.
@@ -121,6 +119,66 @@ impl<'a, 's> Query<'a, 's> {
             fallback: Some(FallbackReason::Media),
             text_match,
             ..self.tracked(response)
+        })
+    }
+
+    /// Adds the match by text to an answer by tokens, unless the index of every engine is complete.
+    async fn with_estimates(
+        &mut self,
+        mut response: v1::ScoreResponse,
+        input: Input,
+    ) -> ScoredPrompt {
+        let has_missed_events = self.matcher.incomplete.exist(&response, self.shortlist);
+        let may_lack_events = incomplete::has_candidate_without_events(&response);
+        let by_text = response.by_text.take();
+        let prompt = self.tracked(response);
+
+        let needs_estimates = has_missed_events
+            || (may_lack_events
+                && incomplete::has_engine_without_events(&prompt.holdings, self.shortlist));
+        if !needs_estimates {
+            return prompt;
+        }
+
+        // The box keeps this rare future from enlarging that of every request.
+        let may_lack_rows = has_missed_events && self.shortlist.is_partial();
+        Box::pin(self.add_text_match(prompt, by_text, input, may_lack_rows)).await
+    }
+
+    /// Asks by text, unless the scorer has answered `by_text` already. A failure costs only the estimates.
+    async fn add_text_match(
+        &mut self,
+        mut prompt: ScoredPrompt,
+        by_text: Option<Box<v1::ScoreResponse>>,
+        input: Input,
+        may_lack_rows: bool,
+    ) -> ScoredPrompt {
+        let rules = fallback_rules();
+        let text_match = match (by_text, &self.request.route.tokens) {
+            (Some(by_text), _) => Ok(self.text_match(*by_text, &rules)),
+            (None, Some(tokens)) => self.by_text(as_completion(tokens, &rules), &rules).await,
+            (None, None) => self.by_text(input.clone(), &rules).await,
+        };
+        let Ok(text_match) = text_match else {
+            return prompt;
+        };
+
+        // The text may have brought engines onto the shortlist, whose events overrule it or predict the hit.
+        if may_lack_rows
+            && self.has_match_without_row(&prompt, &text_match)
+            && let Ok(response) = self.score(input, Basis::Tokens).await
+        {
+            prompt = self.tracked(response);
+        }
+
+        prompt.text_match = Some(text_match.of_whole_prompt(self.request.parsed.bytes));
+        prompt
+    }
+
+    fn has_match_without_row(&self, prompt: &ScoredPrompt, text_match: &TextMatch) -> bool {
+        self.shortlist.scored_engines().into_iter().any(|engine| {
+            let placement = Placement::whole(engine.id);
+            text_match.share(placement) > 0.0 && prompt.holdings.of(placement).is_none()
         })
     }
 
@@ -229,7 +287,12 @@ impl<'a, 's> Query<'a, 's> {
             Basis::Text(rules) => request.estimation = Some(estimation(rules)),
         }
 
-        let body = self.request.parsed.text();
+        // The body that comes with a scheduler's token ids has no prompt.
+        let body = self
+            .request
+            .parsed
+            .text()
+            .filter(|_| route.tokens.is_none());
         ScorerRequest {
             request,
             candidates: Vec::new(),
@@ -279,8 +342,7 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     fn tracked(&self, response: v1::ScoreResponse) -> ScoredPrompt {
-        let index_age = self.matcher.scorers.index_age();
-        ScoredPrompt::tracked(response, index_age, self.request.parsed.bytes)
+        ScoredPrompt::tracked(response, self.request.parsed.bytes)
     }
 
     fn untokenised(&self, text_match: TextMatch, reason: FallbackReason) -> ScoredPrompt {
@@ -293,4 +355,23 @@ impl<'a, 's> Query<'a, 's> {
     fn text_match(&self, response: v1::ScoreResponse, rules: &EstimatedRouting) -> TextMatch {
         TextMatch::new(response, rules, &self.shortlist.compared_engines())
     }
+}
+
+/// Any match by text is better than none.
+fn fallback_rules() -> EstimatedRouting {
+    EstimatedRouting {
+        threshold: 0.0,
+        ..Default::default()
+    }
+}
+
+/// Scorers compare token ids with estimated routes only inside a body.
+fn as_completion(tokens: &TokenPrompt, rules: &EstimatedRouting) -> Input {
+    let compared_bytes = rules.block_bytes as usize * rules.max_blocks as usize;
+    let (ids, _) = tokens.ids_le.as_chunks::<4>();
+    let compared = ids.iter().take(compared_bytes / size_of::<u32>());
+    let ids: Vec<_> = compared.copied().map(u32::from_le_bytes).collect();
+
+    let body = json!({"prompt": ids});
+    Input::Completion(body.to_string().into())
 }

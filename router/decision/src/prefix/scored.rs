@@ -32,10 +32,9 @@ pub(crate) struct ScoredPrompt {
     pub(crate) holdings: Holdings,
     /// `holdings` cover this many leading tokens of the prompt.
     pub(crate) counted_tokens: u32,
-    /// How long the index behind `holdings` has received events.
-    pub(crate) index_age: Duration,
     /// The matches at peers, from their samples of keys. A row's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
+    /// Set where tokens are unknown, or the index of some engine is incomplete.
     pub(crate) text_match: Option<TextMatch>,
     /// Empty unless a scorer has traced the prompt's tokens.
     pub(crate) trace: v1::PrefixTrace,
@@ -52,7 +51,6 @@ impl ScoredPrompt {
             prompt_tokens: u32::try_from(bytes / BYTES_PER_TOKEN).unwrap_or(u32::MAX),
             holdings: Holdings::default(),
             counted_tokens: 0,
-            index_age: Duration::ZERO,
             peers: Vec::new(),
             text_match: None,
             trace: v1::PrefixTrace::default(),
@@ -67,7 +65,7 @@ impl ScoredPrompt {
         }
     }
 
-    pub(super) fn tracked(response: v1::ScoreResponse, index_age: Duration, bytes: usize) -> Self {
+    pub(super) fn tracked(response: v1::ScoreResponse, bytes: usize) -> Self {
         let guessed = Self::unscored(Mode::Tracking, bytes);
         let lengths = response
             .renderings
@@ -88,7 +86,6 @@ impl ScoredPrompt {
         Self {
             prompt_tokens,
             counted_tokens,
-            index_age,
             holdings: Holdings::new(response.endpoints, response.route_keys)
                 .with_renderings(response.renderings),
             peers: response.peers,
@@ -128,10 +125,10 @@ impl ScoredPrompt {
         text_match.map_or(0.0, |text_match| text_match.rules.threshold)
     }
 
-    /// The best match by text, if it exceeds the threshold.
+    /// The best match by text, if it exceeds the threshold and stands in for tokens.
     pub(crate) fn matching_ratio(&self) -> Option<f64> {
         let best = self.text_match.as_ref()?.best_share;
-        (best > self.text_threshold()).then_some(best)
+        (!self.is_exact() && best > self.text_threshold()).then_some(best)
     }
 }
 
@@ -163,6 +160,16 @@ impl TextMatch {
             text_match.best_share = text_match.best_share.max(share);
         }
         text_match
+    }
+
+    /// Makes shares comparable with those by tokens, where only the beginning of a prompt of `bytes`
+    /// was looked up.
+    pub(super) fn of_whole_prompt(mut self, bytes: usize) -> Self {
+        if self.blocks >= self.rules.max_blocks {
+            let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+            self.blocks = self.blocks.max(bytes / self.rules.block_bytes.max(1));
+        }
+        self
     }
 
     /// The share of the text that an endpoint has seen.

@@ -2,16 +2,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use common_server::metrics::{
     Counter, Declare, Family, Histogram, Registry, label_value, seconds_histogram,
 };
 use parking_lot::Mutex;
 use proto_api::v1::RequestTokens;
+use router_monitor::Engines;
+use router_openai::truncated;
+use tokio::time::{Instant, sleep};
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;
 const OTHER: &str = "other";
+
+/// Further label values that only base models get, so that adapters cannot crowd them out.
+const BASE_MODELS_RESERVE: usize = 256;
+
+/// The series of a model that no engine lists end after this time without a request.
+const UNLISTED_TTL: Duration = Duration::from_secs(10 * 60);
+
+/// The same while all label values are taken. A scrape still sees the last counts.
+const UNLISTED_TTL_WHEN_FULL: Duration = Duration::from_secs(60);
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Counts only responses with status 200.
 #[derive(Debug)]
@@ -43,7 +58,14 @@ pub struct StatsByModel {
     unreported_tokens: ByModel<Counter>,
     completion_tokens: ByModel<Counter>,
     first_token: ByModel<Histogram>,
-    known: Mutex<BTreeMap<String, Arc<ModelStats>>>,
+    /// By label value.
+    known: Mutex<BTreeMap<String, LabeledModel>>,
+}
+
+#[derive(Debug)]
+struct LabeledModel {
+    stats: Arc<ModelStats>,
+    used_at: Instant,
 }
 
 impl StatsByModel {
@@ -79,23 +101,73 @@ impl StatsByModel {
     }
 
     pub fn of(&self, model: &str) -> Arc<ModelStats> {
-        let mut known = self.known.lock();
-        let has_own_label = known.len() < MODELS_MAX || known.contains_key(model);
-        let name = if has_own_label { model } else { OTHER };
-        if let Some(stats) = known.get(name) {
-            return Arc::clone(stats);
-        }
+        self.within(MODELS_MAX, model)
+    }
 
+    /// For a name that an engine lists, and not as an adapter.
+    pub(crate) fn of_base_model(&self, model: &str) -> Arc<ModelStats> {
+        self.within(MODELS_MAX + BASE_MODELS_RESERVE, model)
+    }
+
+    /// Ends the series of models that are neither listed nor used, until the future is dropped.
+    pub(crate) async fn follow(&self, engines: &Engines) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+
+            let roster = engines.current();
+            self.sweep(|model| roster.all().any(|engine| engine.lists(model) == Some(true)));
+        }
+    }
+
+    fn within(&self, labels_max: usize, model: &str) -> Arc<ModelStats> {
+        let mut name = label_value(truncated(model));
+        let used_at = Instant::now();
+
+        let mut known = self.known.lock();
+        if known.len() >= labels_max && !known.contains_key(&name) {
+            OTHER.clone_into(&mut name);
+        }
         if known.is_empty() {
             self.remove_series_of("");
         }
-        let stats = Arc::new(self.series_of(name));
-        known.insert(name.to_owned(), Arc::clone(&stats));
-        stats
+
+        let labeled = known.entry(name).or_insert_with_key(|name| LabeledModel {
+            stats: Arc::new(self.series_of(name)),
+            used_at,
+        });
+        labeled.used_at = used_at;
+        Arc::clone(&labeled.stats)
+    }
+
+    fn sweep(&self, is_listed: impl Fn(&str) -> bool) {
+        let known = self.known.lock();
+        let ttl = if known.len() < MODELS_MAX {
+            UNLISTED_TTL
+        } else {
+            UNLISTED_TTL_WHEN_FULL
+        };
+        let is_idle = |labeled: &LabeledModel| labeled.used_at.elapsed() >= ttl;
+        let idle = known.iter().filter(|(_, labeled)| is_idle(labeled));
+        let mut ended: Vec<_> = idle.map(|(name, _)| name.clone()).collect();
+        drop(known);
+
+        // Requests do not wait for this search of the pool.
+        ended.retain(|name| !is_listed(name));
+
+        let mut known = self.known.lock();
+        for name in ended {
+            if known.get(&name).is_some_and(is_idle) {
+                known.remove(&name);
+                self.remove_series_of(&name);
+            }
+        }
+        if known.is_empty() {
+            self.series_of("");
+        }
     }
 
     fn series_of(&self, model: &str) -> ModelStats {
-        let label = [("model", label_value(model))];
+        let label = [("model", model.to_owned())];
         ModelStats {
             first_token: self.first_token.get_or_create_owned(&label),
             prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
@@ -106,7 +178,7 @@ impl StatsByModel {
     }
 
     fn remove_series_of(&self, model: &str) {
-        let label = [("model", label_value(model))];
+        let label = [("model", model.to_owned())];
         self.first_token.remove(&label);
         self.prompt_tokens.remove(&label);
         self.cached_tokens.remove(&label);
@@ -148,5 +220,36 @@ mod tests {
 
         let text = metrics.encode().unwrap();
         assert!(text.contains("kvatlas_epp_prompt_tokens_total{model=\"a___\"} 0\n"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn names_that_are_neither_listed_nor_used_give_way() {
+        let metrics = common_server::metrics::Metrics::default();
+        let stats = metrics.register(StatsByModel::new);
+        let has_series = |name: &str| {
+            metrics
+                .encode()
+                .unwrap()
+                .contains(&format!("model=\"{name}\""))
+        };
+
+        for number in 0..300 {
+            stats.of(&format!("step-{number}"));
+        }
+        stats.of_base_model("base");
+        assert!(has_series("base") && !has_series("step-299"));
+
+        sleep(UNLISTED_TTL_WHEN_FULL).await;
+        stats.of("step-0");
+        stats.sweep(|name| name == "base");
+        stats.of("step-299");
+        assert_eq!(
+            ["base", "step-0", "step-1", "step-299"].map(has_series),
+            [true, true, false, true]
+        );
+
+        sleep(UNLISTED_TTL).await;
+        stats.sweep(|_| false);
+        assert!(has_series("") && !has_series("base"));
     }
 }

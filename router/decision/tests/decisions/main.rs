@@ -5,6 +5,7 @@ mod by_cache;
 mod estimated;
 mod flow_control;
 mod in_process;
+mod incomplete;
 mod large_pools;
 mod live_view;
 mod outcomes;

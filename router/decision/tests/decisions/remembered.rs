@@ -79,7 +79,8 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
             ..row(address, 0, blocks)
         };
         let held = rows(vec![with_trust(other, 10), with_trust(&first, 0)]);
-        scorer.does(Does::Answer(Box::new(held)));
+        let by_tokens = Box::new(Does::Answer(Box::new(held)));
+        scorer.does(Does::OrByText(by_tokens, Box::default()));
         tokio::time::sleep(Duration::from_millis(5)).await;
         assert_eq!(turn(&picker, 0, 1).await == first, stays, "{trust:?}");
     }

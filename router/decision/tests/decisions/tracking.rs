@@ -163,7 +163,7 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
 }
 
 /// An answer by text, with B's matches out of 100 blocks.
-fn seen_by_b(blocks: u32) -> Box<v1::ScoreResponse> {
+pub(crate) fn seen_by_b(blocks: u32) -> Box<v1::ScoreResponse> {
     let known = v1::EndpointScore {
         address: B.to_owned(),
         matched_blocks: blocks,

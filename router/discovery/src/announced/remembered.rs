@@ -17,6 +17,7 @@ use super::may_announce;
 const TTL: Duration = Duration::from_secs(3600);
 /// How often an unchanged list is written, since files that look unused are deleted.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
+/// Beyond this, the engines that have been without a connection for longest are forgotten.
 const ENGINES_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -61,10 +62,6 @@ impl Remembered {
         trusted: &[IpNet],
         now: Instant,
     ) {
-        if self.engines.len() >= ENGINES_MAX && !self.engines.contains_key(&engine) {
-            return;
-        }
-
         let mut hosts = named_by.iter().flatten().copied();
         if let Some(host) = hosts.find(|host| may_announce(*host, engine.ip(), trusted)) {
             self.engines
@@ -88,7 +85,20 @@ impl Remembered {
 
         self.engines
             .retain(|_, connection| now.duration_since(connection.seen_at) < TTL);
+        self.forget_surplus();
         reconnected
+    }
+
+    fn forget_surplus(&mut self) {
+        let Some(surplus @ 1..) = self.engines.len().checked_sub(ENGINES_MAX) else {
+            return;
+        };
+
+        let mut oldest_first = Vec::from_iter(self.engines.keys().copied());
+        oldest_first.sort_by_cached_key(|engine| self.engines[engine].seen_at);
+        for engine in &oldest_first[..surplus] {
+            self.engines.remove(engine);
+        }
     }
 
     pub(super) fn has_host(&self, host: IpAddr) -> bool {
@@ -150,5 +160,23 @@ mod tests {
         assert!(!after.has_host(host));
         let mut stricter = Remembered::load(file, &[]).await;
         assert_eq!(stricter.engines_behind(&[host], now), [own]);
+    }
+
+    #[test]
+    fn engines_that_have_left_make_room_for_a_new_one() {
+        let mut remembered = Remembered::default();
+        let began = Instant::now();
+        let old_host = IpAddr::from([10, 0, 0, 2]);
+        for port in 0..ENGINES_MAX as u16 {
+            remembered.remember((old_host, port).into(), &[Some(old_host)], &[], began);
+        }
+
+        let later = began + Duration::from_secs(1);
+        let new = SocketAddr::from(([10, 0, 0, 1], 80));
+        remembered.remember(new, &[Some(new.ip())], &[], later);
+        remembered.engines_behind(&[], later);
+
+        assert_eq!(remembered.engines_behind(&[new.ip()], later), [new]);
+        assert_eq!(remembered.engines.len(), ENGINES_MAX);
     }
 }

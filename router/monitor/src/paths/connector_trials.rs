@@ -10,14 +10,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use common_engine::{EngineKind, KvConnector};
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Engine, EngineId, Engines};
+use crate::{Engine, EngineId, Engines, Roster};
 
 /// An engine that lives for this long without an answer makes way for another trial.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
+
+/// Up to this many set-ups are remembered without an engine, because ended engines are replaced.
+const SETUPS_KEPT: usize = 1_024;
 
 #[derive(Default)]
 pub(crate) struct ConnectorTrials {
@@ -151,6 +154,20 @@ impl Engine {
 }
 
 impl ConnectorTrials {
+    pub(super) fn forget_departed(&self, roster: &Roster) {
+        if self.by_setup.lock().len() <= SETUPS_KEPT {
+            return;
+        }
+
+        let present: HashSet<_> = roster
+            .all()
+            .filter_map(|engine| engine.unknown_setup())
+            .collect();
+        self.by_setup
+            .lock()
+            .retain(|setup, _| present.contains(setup));
+    }
+
     /// Ends the trials whose engine has ended, or has outlived them.
     pub(super) fn judge(&self) {
         self.by_setup.lock().retain(|_, trial| match trial {

@@ -303,6 +303,19 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
     );
 }
 
+#[tokio::test]
+async fn adapters_that_have_left_do_not_hide_a_base_model_that_leaves() {
+    let (pool, engines) = unasked(&["10.0.0.1:80".parse().unwrap()]);
+    let adapter = |number| format!(r#"{{"id": "step-{number}", "parent": "q"}}"#);
+    let adapters = Vec::from_iter((0..10_000).map(adapter)).join(",");
+    let list = format!(r#"{{"data": [{adapters}, {{"id": "q"}}]}}"#);
+    engines.current().engines[0].listed(ModelList::read(list.as_bytes()).unwrap());
+
+    pool.send_replace(Arc::new(view(&[])));
+    engines.current();
+    assert_eq!(engines.away("q"), Some(true));
+}
+
 /// Nobody asks these engines.
 pub(super) fn unasked(addresses: &[SocketAddr]) -> (watch::Sender<Arc<PoolView>>, Engines) {
     let (view, pool) = watch::channel(Arc::new(view(addresses)));

@@ -1,0 +1,183 @@
+//! An engine whose index may lack a prompt is routed by the estimates that all pickers share.
+
+use proto_api::v1::{self, LearningPhase, Trust};
+use router_decision::{RequestEvent, TokenPrompt};
+
+use crate::eventually;
+use crate::pool::{chat, row, rows};
+use crate::scorer_double::{Does, ScorerDouble};
+use crate::tracking::{answering, precise, seen_by_b};
+
+const A: &str = "10.0.0.1:8000";
+const B: &str = "10.0.0.2:8000";
+
+fn exact(address: &str, blocks: u32) -> v1::EndpointScore {
+    v1::EndpointScore {
+        trust: Trust::Exact.into(),
+        ..row(address, 0, blocks)
+    }
+}
+
+fn of_b(trust: Trust, phase: LearningPhase, blocks: u32) -> v1::EndpointScore {
+    v1::EndpointScore {
+        trust: trust.into(),
+        learning: phase.into(),
+        ..row(B, 0, blocks)
+    }
+}
+
+fn linking(blocks: u32) -> v1::EndpointScore {
+    of_b(Trust::Partial, LearningPhase::Linking, blocks)
+}
+
+/// Another picker has sent nine tenths of the text to B, which only a query by text finds.
+fn sent_to_b(mut by_tokens: v1::ScoreResponse) -> Does {
+    let mut by_text = seen_by_b(90);
+    by_text.unlisted_blocks = Some(0);
+    by_tokens.unlisted_blocks = Some(0);
+    Does::OrByText(Box::new(Does::Answer(Box::new(by_tokens))), by_text)
+}
+
+async fn estimated_route(scorer: &ScorerDouble) -> v1::RecordRouteRequest {
+    let find = || {
+        let mut routes = scorer.recorded().into_iter();
+        routes.find(|route| route.kind() == v1::RouteKind::Estimated)
+    };
+    eventually("an estimated route", || find().is_some()).await;
+    find().unwrap()
+}
+
+#[tokio::test]
+async fn estimates_are_asked_for_and_count_unless_the_index_is_complete() {
+    for (trust, phase, is_complete) in [
+        (Trust::Exact, LearningPhase::Unspecified, true),
+        (Trust::Partial, LearningPhase::Done, true),
+        (Trust::Exact, LearningPhase::Linking, false),
+        (Trust::Partial, LearningPhase::Unspecified, false),
+        (Trust::Partial, LearningPhase::Linking, false),
+        (Trust::Suspect, LearningPhase::Checking, false),
+        (Trust::Suspect, LearningPhase::Done, false),
+        (Trust::Estimated, LearningPhase::Unspecified, false),
+    ] {
+        let answer = rows(vec![exact(A, 10), of_b(trust, phase, 0)]);
+        let scorer = ScorerDouble::start(sent_to_b(answer)).await;
+        let chosen = precise(&scorer, &[A, B]).first(chat()).await;
+
+        let expected = if is_complete { (A, 1) } else { (B, 2) };
+        assert_eq!(
+            (&*chosen, scorer.asked().len()),
+            expected,
+            "{trust:?}, {phase:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
+    let mut answer = rows(vec![exact(A, 10)]);
+    answer.unknown_candidates.push(B.to_owned());
+    let scorer = ScorerDouble::start(sent_to_b(answer)).await;
+    let picker = precise(&scorer, &[A, B]);
+
+    assert_eq!(picker.first(chat()).await, B);
+    assert_eq!(estimated_route(&scorer).await.address, B);
+}
+
+#[tokio::test]
+async fn estimates_do_not_blur_the_prediction_behind_a_linked_prefix() {
+    let mut answer = rows(vec![exact(A, 30), linking(20)]);
+    answer.by_text = Some(seen_by_b(90));
+    let scorer = answering(answer).await;
+    let picker = precise(&scorer, &[A, B]);
+
+    let routed = picker.route(chat()).await.ok().unwrap();
+    assert_eq!(routed.endpoints, [picker.engine(B)]);
+    assert_eq!(routed.observer.explanation().reusable_tokens, [320]);
+    assert_eq!(scorer.asked().len(), 1);
+
+    eventually("a report", || scorer.last_decision().is_some()).await;
+    let decision = scorer.last_decision().unwrap();
+    assert_eq!(decision.endpoints[0].cached_tokens, 320);
+    assert!(decision.learning && decision.is_by_tokens());
+    assert!(!decision.prediction.unwrap().exact);
+}
+
+#[tokio::test]
+async fn a_complete_engine_gets_no_estimated_route_but_its_fallback_does() {
+    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
+    let picker = precise(&scorer, &[A, B]);
+
+    for tried in [&[A][..], &[A, B][..]] {
+        let mut observer = picker.route(chat()).await.ok().unwrap().observer;
+        for address in tried {
+            observer.on(RequestEvent::Sending {
+                engine: &picker.engine(address),
+                names_rank: false,
+            });
+        }
+        observer.on(RequestEvent::Responded(200));
+        observer.on(RequestEvent::Progressed);
+    }
+    assert_eq!(estimated_route(&scorer).await.address, B);
+}
+
+#[tokio::test]
+async fn the_rank_that_was_sent_the_text_is_named() {
+    let second_rank = v1::EndpointScore {
+        rank: 1,
+        ..linking(0)
+    };
+    let mut by_text = seen_by_b(90);
+    by_text.endpoints[0].rank = 1;
+    let mut answer = rows(vec![linking(0), second_rank]);
+    answer.by_text = Some(by_text);
+    let scorer = answering(answer).await;
+    let picker = precise(&scorer, &[A, B]);
+
+    assert_eq!(picker.first(chat()).await, B);
+    assert_eq!(estimated_route(&scorer).await.rank, 1);
+}
+
+#[tokio::test]
+async fn token_ids_are_compared_as_a_completion_with_their_salt() {
+    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 10), linking(0)]))).await;
+    let mut request = chat();
+    request.tokens = Some(TokenPrompt {
+        ids_le: vec![7, 0, 0, 0, 0, 1, 0, 0].into(),
+        cache_salt: Some("s".to_owned()),
+    });
+    assert_eq!(precise(&scorer, &[A, B]).first(request).await, B);
+
+    assert_eq!(scorer.asked()[1].cache_salt(), "s");
+    let Some(v1::score_request::Input::Completion(body)) = scorer.asked().remove(1).input else {
+        panic!("no completion");
+    };
+    let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
+    assert_eq!(body, serde_json::json!({"prompt": [7, 256]}));
+}
+
+#[tokio::test]
+async fn a_large_pool_finds_an_incomplete_engine_that_is_not_drawn() {
+    let addresses = Vec::from_iter((1..=200).map(|host| format!("10.0.0.{host}:8000")));
+    let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
+    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
+    let picker = precise(&scorer, &addresses);
+    picker.first(chat()).await;
+
+    scorer.does(sent_to_b(rows(vec![exact(A, 10)])));
+    assert_eq!(picker.first(chat()).await, B);
+
+    let last = scorer.asked().pop().unwrap();
+    assert!(last.estimation.is_none() && last.candidates.contains(&B.to_owned()));
+}
+
+#[tokio::test]
+async fn a_sure_match_of_three_quarters_beats_a_doubtful_whole() {
+    let ghost = of_b(Trust::Suspect, LearningPhase::Checking, 62);
+    for (sent_blocks, expected) in [(0, A), (99, B)] {
+        let mut answer = rows(vec![ghost.clone(), exact(A, 46)]);
+        answer.by_text = Some(seen_by_b(sent_blocks));
+        let scorer = answering(answer).await;
+        assert_eq!(precise(&scorer, &[A, B]).first(chat()).await, expected);
+    }
+}
