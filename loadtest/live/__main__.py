@@ -19,6 +19,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
     parser.add_argument("--python", help="a Python 3.12 for the engines, if python3.12 is not on the path")
     parser.add_argument("--keep", action="store_true", help="leave the engines running for the next run")
+    parser.add_argument("--idle-seconds", type=float, default=900, help="the wait in `warm`; default: %(default)s")
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--install", action="store_true", help="only install")
     only.add_argument("--stop", action="store_true", help="only stop the engines that --keep has left")
@@ -45,7 +46,9 @@ def main() -> None:
     from suite import play_all
 
     try:
-        sys.exit(0 if play_all(installation, args.kvatlas.resolve(), args.scenarios, args.keep) else 1)
+        sys.exit(
+            0 if play_all(installation, args.kvatlas.resolve(), args.scenarios, args.keep, args.idle_seconds) else 1
+        )
     except Failure as failure:
         sys.exit(str(failure))
 

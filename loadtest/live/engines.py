@@ -24,6 +24,9 @@ BOOTSTRAP_PORT = 8999
 CLOSED_PORT = 8997
 # The KV cache of 32 tokens of the model, in float32.
 BLOCK_BYTES = 1_474_560
+WARM_ENGINES = ("vllm-wrapped", "vllm-no-replay", "sglang-wrapped", "sglang-no-replay")
+# The messages in a replay that has wrapped around.
+WRAPPED_STEPS = 4
 
 
 def all_engines(installation: Installation) -> dict[str, Server]:
@@ -37,11 +40,25 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
         sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
+        *warm(installation),
         *apart(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),
     ]
     return {engine.name: engine for engine in engines}
+
+
+def warm(installation: Installation) -> list[Server]:
+    wrapped = {"buffer_steps": WRAPPED_STEPS}
+    engines = [
+        vllm(installation, "vllm-wrapped", 8000, {**FREE_PORTS, **wrapped}, ""),
+        vllm(installation, "vllm-no-replay", 8001, {"endpoint": "tcp://*:5567"}, ""),
+        sglang(installation, "sglang-wrapped", 8003, {**fixed_ports(5577), **wrapped}),
+        sglang(installation, "sglang-no-replay", 8004, {"endpoint": "tcp://*:5587"}),
+    ]
+    for server in engines:
+        server.command += ["--served-model-name", server.name]
+    return engines
 
 
 def apart(installation: Installation) -> list[Server]:
@@ -106,7 +123,7 @@ def vllm(
     installation: Installation,
     name: str,
     port: int,
-    events: dict[str, str],
+    events: Mapping[str, object],
     flags: str,
     *,
     host: str = "127.0.0.1",
@@ -140,7 +157,7 @@ def vllm(
     return server
 
 
-def sglang(installation: Installation, name: str, port: int, events: dict[str, str]) -> Server:
+def sglang(installation: Installation, name: str, port: int, events: Mapping[str, object]) -> Server:
     command = f"""-m sglang.launch_server --model-path {MODEL} --device cpu --attention-backend torch_native
         --disable-overlap-schedule --skip-server-warmup --sleep-on-idle --max-total-tokens {CACHE_TOKENS}
         --context-length {CONTEXT_TOKENS} --enable-metrics --enable-cache-report --tool-call-parser qwen

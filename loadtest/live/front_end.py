@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from deployment import Deployment
 from install import REPOSITORY, Installation
 from model import MODEL, hub_home, template_with_tools
-from processes import Failure, Server, ask, wait_for
+from processes import Failure, Server, ask, start_all, wait_for
 
 CLIENTS = "127.0.0.1:8080"
 OPERATORS = "127.0.0.1:8090"
@@ -39,6 +40,21 @@ class FrontEnd:
         for server in self._servers:
             server.start()
             server.wait_until_ready()
+
+    def start_replicated(self) -> None:
+        """Starts the nine processes, and beside them Envoy with a picker. A model has the name of its engine."""
+        home = hub_home(self._installation, "kvatlas", template_with_tools())
+        settings = {
+            "epp.endpoints": [engine.address for engine in self._engines],
+            # Scrapes are most of what an idle engine costs.
+            "epp.scrape.interval": "2s",
+            "models": [{"name": engine.name, "source": MODEL} for engine in self._engines],
+        }
+        deployment = Deployment(self._kvatlas, self._folder, settings, {"HF_HOME": str(home), "HF_HUB_OFFLINE": "1"})
+
+        picker = deployment.server("epp", 1, "127.0.0.1:9090", ["--health-checking"])
+        self._servers = [*deployment.replicated(), picker, self._envoy()]
+        start_all(self._servers)
 
     def stop(self) -> None:
         for server in self._servers:

@@ -25,10 +25,17 @@ class Failure(Exception):
     """A scenario cannot go on."""
 
 
-def call(address: str, path: str, body: object = None, timeout: float = 120, key: str | None = None) -> tuple[int, str]:
+def call(
+    address: str,
+    path: str,
+    body: object = None,
+    timeout: float = 120,
+    key: str | None = None,
+    headers: Mapping[str, str] = {},
+) -> tuple[int, str]:
     """GET, or POST if there is a body. The status is 0 if there was no answer, or it broke off."""
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://{address}{path}", data, {"content-type": "application/json"})
+    request = urllib.request.Request(f"http://{address}{path}", data, {"content-type": "application/json", **headers})
     if key:
         request.add_header("authorization", f"Bearer {key}")
     try:
@@ -42,9 +49,9 @@ def call(address: str, path: str, body: object = None, timeout: float = 120, key
         return 0, str(error)
 
 
-def ask(address: str, path: str, body: object = None, key: str | None = None) -> Any:
+def ask(address: str, path: str, body: object = None, key: str | None = None, headers: Mapping[str, str] = {}) -> Any:
     """The JSON of an answer that must have status 200. None if the answer is not JSON."""
-    status, text = call(address, path, body, key=key)
+    status, text = call(address, path, body, key=key, headers=headers)
     if status != 200:
         raise Failure(f"{address}{path} answered {status}: {text[:300]}")
     try:
@@ -79,7 +86,7 @@ class Server:
 
     def start(self) -> None:
         """Does nothing if the server runs."""
-        if self._pid():
+        if self.pid():
             return
         if call(self.address, self.ready_path, timeout=5)[0]:
             raise Failure(f"{self.name} needs {self.address}, where another server answers. Stop that server.")
@@ -94,33 +101,41 @@ class Server:
 
     def wait_until_ready(self) -> None:
         def is_ready() -> bool:
-            if not self._pid():
+            if not self.pid():
                 raise Failure(f"{self.name} has ended. Its log is {self.log}")
             return call(self.address, self.ready_path, timeout=30)[0] == 200
 
         wait_for(f"the start of {self.name}", is_ready, START_SECONDS, pause=0.5)
 
     def signal(self, number: int, *, first_process_only: bool = False) -> None:
-        if pid := self._pid():
+        if pid := self.pid():
             (os.kill if first_process_only else os.killpg)(pid, number)
 
     def stop(self) -> None:
         """Kills the server with all its processes."""
-        if pid := self._pid():
+        if pid := self.pid():
             with suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)
-            wait_for(f"the end of {self.name}", lambda: not self._pid())
+            wait_for(f"the end of {self.name}", lambda: not self.pid())
         self._pid_file.unlink(missing_ok=True)
 
     @property
     def _pid_file(self) -> Path:
         return self.folder / f"{self.name}.pid"
 
-    def _pid(self) -> int | None:
+    def pid(self) -> int | None:
         if not self._pid_file.exists():
             return None
         pid, started = self._pid_file.read_text().split()
         return int(pid) if started_at(int(pid)) == started else None
+
+
+def start_all(servers: list[Server]) -> None:
+    """Starts the servers side by side, and waits until all are ready."""
+    for server in servers:
+        server.start()
+    for server in servers:
+        server.wait_until_ready()
 
 
 def started_at(pid: int) -> str | None:

@@ -22,6 +22,7 @@ class Run:
     engines: list[Server]
     front_end: FrontEnd
     traffic: Traffic
+    idle_seconds: float
     violations: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

@@ -14,11 +14,12 @@ import scenarios
 import sglang_apart
 import transfers
 import two_kinds
+import warm
 from conversations import SDK_ERRORS
 from engines import all_engines
 from front_end import FrontEnd
 from install import Installation
-from processes import Failure, Server
+from processes import Failure, Server, start_all
 from scenarios import Run
 from traffic import Traffic
 
@@ -30,6 +31,7 @@ SCENARIOS = {
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,
     **two_kinds.SCENARIOS,
+    **warm.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,
     **sglang_apart.SCENARIOS,
@@ -38,7 +40,7 @@ SCENARIOS = {
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
 
-def play_all(installation: Installation, kvatlas: Path, patterns: list[str], keep: bool) -> bool:
+def play_all(installation: Installation, kvatlas: Path, patterns: list[str], keep: bool, idle_seconds: float) -> bool:
     """Returns whether everything held. With `keep` the last scenario's engines go on running."""
     for pattern in patterns:
         if not any(fnmatch(name, pattern) for name in SCENARIOS):
@@ -52,7 +54,7 @@ def play_all(installation: Installation, kvatlas: Path, patterns: list[str], kee
             print(name, flush=True)
             needed = run_only(engines, SCENARIOS[name].engines)
             front_end = FrontEnd(installation, kvatlas, needed, installation.root / "run/scenarios" / name)
-            run, began = Run(needed, front_end, Traffic(front_end)), time.monotonic()
+            run, began = Run(needed, front_end, Traffic(front_end), idle_seconds), time.monotonic()
             play(name, run)
             rows.append((name, *figures(run), round(time.monotonic() - began)))
             print(f"  {len(run.violations)} violations in {rows[-1][-1]} s", flush=True)
@@ -70,11 +72,9 @@ def run_only(engines: dict[str, Server], names: tuple[str, ...]) -> list[Server]
     for name, engine in engines.items():
         if name not in names:
             engine.stop()
-    for name in names:
-        engines[name].start()
-    for name in names:
-        engines[name].wait_until_ready()
-    return [engines[name] for name in names]
+    needed = [engines[name] for name in names]
+    start_all(needed)
+    return needed
 
 
 def play(name: str, run: Run) -> None:

@@ -7,6 +7,7 @@ mod cache;
 mod config;
 mod cpu_tier;
 mod hash;
+mod pickle;
 pub mod pool;
 mod scheduler;
 mod sequence;

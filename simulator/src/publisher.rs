@@ -114,6 +114,10 @@ impl Publisher {
         // Buffer first: a subscriber that sees a gap may request a replay at once.
         if self.config.replay.is_some() {
             let mut buffer = self.buffer.lock().await;
+            // A replay has no holes, so it begins after the last lost message.
+            if buffer.back().is_some_and(|(last, _)| last + 1 != sequence) {
+                buffer.clear();
+            }
             if buffer.len() >= self.config.replay_steps {
                 buffer.pop_front();
             }
@@ -132,6 +136,11 @@ impl Publisher {
             }
         }
         Ok(())
+    }
+
+    /// Numbers a message that reaches neither a subscriber nor a replay.
+    pub fn lose(&mut self) {
+        self.sequence += 1;
     }
 
     /// Closes the sockets and drops all state, as the death of the process would.

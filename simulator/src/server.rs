@@ -19,6 +19,7 @@ mod shared;
 mod template;
 mod tiers;
 mod tokens;
+mod warm;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,6 +75,9 @@ pub struct SimConfig {
     pub has_topic: bool,
     /// Messages kept for replays.
     pub replay_steps: usize,
+    /// If there are any, the engine starts with a full cache of chats behind these system prompts, and
+    /// with a replay that has lost their beginning. A restart empties it.
+    pub warm_system_prompts: Vec<String>,
     /// The reply's length where the request does not limit it, in tokens.
     pub reply_tokens: usize,
     /// Replies end with a stop token at this length, unless the request has `ignore_eos`.
@@ -105,6 +109,7 @@ impl Default for SimConfig {
             replay: None,
             has_topic: true,
             replay_steps: 10_000,
+            warm_system_prompts: Vec::new(),
             reply_tokens: 128,
             natural_tokens: None,
             body_bytes: 64 << 20,
@@ -140,11 +145,13 @@ impl EngineSim {
             let mut ranks = Vec::new();
             let mut cores = Vec::new();
             for number in 0..config.ranks {
-                let engine = Engine::new(&config.engine)?;
-                let publisher = match publisher_config(&config, number)? {
+                let mut engine = Engine::new(&config.engine)?;
+                let mut publisher = match publisher_config(&config, number)? {
                     Some(config) => Some(Publisher::open(config).await?),
                     None => None,
                 };
+                warm::fill(&config, number.into(), &mut engine, publisher.as_mut()).await?;
+
                 let (commands, queue) = mpsc::channel(COMMANDS);
                 let (p2p, peers) = tiers::open(&config, number).await?.unzip();
                 ranks.push(Rank::new(commands, publisher.as_ref(), p2p));

@@ -8,6 +8,7 @@ mod compare;
 mod credentials;
 pub mod fleet;
 pub mod gateway;
+mod healing;
 mod page;
 mod publishers;
 mod quantiles;
@@ -60,6 +61,8 @@ enum Benchmark {
     Page(page::Args),
     /// The causes of misses, and the hit rates with more cache, beside the truth.
     Savings(savings::Args),
+    /// Warm engines that lose events: predictions, listed blocks, and hits beside a fleet without events.
+    Healing(healing::Args),
     /// Routing strategies on a simulated fleet, in virtual time.
     Fleet(Box<fleet::Args>),
     /// A server of the Score API that does no work; started by `score`.
@@ -99,6 +102,7 @@ async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Re
         Benchmark::Soak(args) => Box::pin(soak::run(args, &binary(kvatlas)?)).await,
         Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
         Benchmark::Savings(args) => Box::pin(savings::run(args, &binary(kvatlas)?)).await,
+        Benchmark::Healing(args) => Box::pin(healing::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::ScoreEcho(args) => score::serve_echo(args).await.map(|()| Vec::new()),

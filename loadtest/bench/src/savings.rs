@@ -6,7 +6,7 @@
 //! | round robin | a standalone that only listens | the same |
 //! | more cache | a gateway, with `--trace` | a run with that much cache |
 
-mod traffic;
+pub(crate) mod traffic;
 mod truth;
 
 use std::net::SocketAddr;

@@ -5,16 +5,15 @@ use std::time::Duration;
 use anyhow::Result;
 use loadtest_engines::{BLOCK_SIZE, Prompt};
 use proto_api::v1::block_keys::Form;
-use proto_api::v1::drains_client::DrainsClient;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{
-    BlockKeys, ChangeDrainsRequest, EndpointInfo, ListEndpointsRequest, ScoreRequest,
-    ScoreResponse, StatsRequest, StatsResponse, TokenIds,
+    BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, ScoreResponse, StatsRequest,
+    StatsResponse, TokenIds,
 };
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use crate::fleet::{MODEL, anchor};
 
@@ -24,7 +23,6 @@ const CALL_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Client {
     scorer: ScorerClient<Channel>,
-    drains: DrainsClient<Channel>,
     index: IndexClient<Channel>,
 }
 
@@ -36,7 +34,6 @@ impl Client {
             .connect_lazy();
         Ok(Self {
             scorer: ScorerClient::new(channel.clone()),
-            drains: DrainsClient::new(channel.clone()),
             index: IndexClient::new(channel),
         })
     }
@@ -99,17 +96,6 @@ impl Client {
     pub(crate) async fn stats(&mut self) -> Result<StatsResponse, Status> {
         let answer = self.index.stats(with_timeout(StatsRequest {})).await?;
         Ok(answer.into_inner())
-    }
-
-    /// Whether the store takes a change of drains, which only the newest format has.
-    pub(crate) async fn takes_drains(&mut self) -> Result<bool, Status> {
-        let Err(status) = self.drains.change(ChangeDrainsRequest::default()).await else {
-            return Ok(true);
-        };
-        match status.code() {
-            Code::FailedPrecondition | Code::Unimplemented => Ok(false),
-            _ => Err(status),
-        }
     }
 
     /// The longest match of the anchor's prompt, in blocks.

@@ -7,7 +7,7 @@ mod replicated_redis;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use loadtest_engines::{Engine, Program, Proxy, free_port, free_ports, loopback};
+use loadtest_engines::{Engine, Ports, Program, Proxy, free_port, free_ports, loopback};
 use serde_json::{Value, json};
 
 use self::nodes::DISK_MIB;
@@ -18,6 +18,7 @@ use crate::fleet::{Fleet, MODEL};
 use crate::links::{Links, Who};
 use crate::member::{Member, Probe};
 use crate::scenario::Scenario;
+use crate::warm::{self, WarmEngine};
 use crate::{Backend, Settings};
 
 const SCORERS: usize = 2;
@@ -54,7 +55,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Writes the configurations; nothing is started yet.
-    pub(crate) async fn prepare(settings: &Settings, dir: &Path, fleet: &Fleet) -> Result<Self> {
+    pub(crate) async fn prepare(
+        settings: &Settings,
+        dir: &Path,
+        fleet: &Fleet,
+        warm: Ports,
+    ) -> Result<Self> {
         let mut cluster = Self {
             settings: settings.clone(),
             dir: dir.to_owned(),
@@ -70,7 +76,7 @@ impl Cluster {
         if settings.scenario == Scenario::NewCertificates {
             cluster.certificates = Some(Certificates::make(dir.join("certificates"))?);
         }
-        let ingest = cluster.ingest_settings(fleet).await?;
+        let ingest = cluster.ingest_settings(fleet, warm).await?;
         match settings.backend {
             Backend::Standalone => cluster.prepare_standalone(&ingest).await?,
             Backend::Raft => cluster.prepare_raft().await?,
@@ -126,8 +132,13 @@ impl Cluster {
     }
 
     /// The section `ingest`, which connects to every engine.
-    async fn ingest_settings(&mut self, fleet: &Fleet) -> Result<Value> {
-        let mut connect = Vec::new();
+    async fn ingest_settings(&mut self, fleet: &Fleet, warm: Ports) -> Result<Value> {
+        let mut connect = vec![json!({
+            "address": format!("tcp://{}", loopback(warm.events)),
+            "replay": format!("tcp://{}", loopback(warm.replay)),
+            "endpoint": WarmEngine::address(),
+            "model": warm::MODEL,
+        })];
         for (number, ports) in fleet.ports.iter().enumerate() {
             let (mut events, mut replay) = (ports.events, ports.replay);
             if self.settings.scenario == Scenario::SilentEngines {

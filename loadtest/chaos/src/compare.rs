@@ -15,6 +15,7 @@ use crate::chains;
 use crate::client::{Client, matched};
 use crate::fleet::{self, ENGINES, POPULATION, UNIQUE_PROMPTS, anchor, unique};
 use crate::member::wait_for;
+use crate::warm::WarmEngine;
 use crate::world::World;
 
 const ORACLE: &str = "I2/I7 oracle";
@@ -84,7 +85,13 @@ async fn compare_totals(truths: &[Truth], exact: bool, client: &mut Client) -> R
             None => bail!("{} is not listed", truth.address),
         }
     }
-    let held: u64 = truths.iter().map(|truth| truth.blocks).sum();
+
+    // The warm engine is compared once it has healed.
+    let warm = listed
+        .iter()
+        .find(|row| row.address == WarmEngine::address());
+    let warm_blocks = warm.and_then(|row| row.blocks).unwrap_or_default().gpu;
+    let held = truths.iter().map(|truth| truth.blocks).sum::<u64>() + warm_blocks;
     let seen = stats.memberships;
     ensure!(
         seen == held,

@@ -10,8 +10,9 @@
 //! | I2, I7 | at the end, scorers have exactly the blocks of the caches and of the acknowledged appends |
 //! | I4 | in every answer, an acknowledged append is visible from its revision on, and revisions never go back |
 //! | I8, I9 | in every answer, by prompts that only one incarnation of an engine runs |
+//! | I21 | at the end, scorers converge on the cache of a warm engine whose replay is too short for an outage |
 //! | availability | in `rolling-restart`, `lost-disks` and `upgrade`, no call fails if callers try the next scorer |
-//! | recovery | every process becomes ready, and every endpoint `exact` except after `store-lost` |
+//! | recovery | every process becomes ready, and every other endpoint `exact` except after `store-lost` |
 //!
 //! With Raft, four writers also append through the Store API. Every connection to a node goes through
 //! a proxy that can hold, cut or delay it.
@@ -31,6 +32,7 @@ mod load;
 mod member;
 mod scenario;
 mod series;
+mod warm;
 mod world;
 mod writer;
 

@@ -155,7 +155,9 @@ impl Scenario {
         }
         world.recover().await?;
         dice.wait(100..300).await;
-        world.compare().await
+        world.compare().await?;
+        world.heal().await;
+        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +19,7 @@ use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::Incarnations;
 use crate::member::{READY_LIMIT, wait_for};
+use crate::warm::WarmEngine;
 use crate::writer::{LastAck, Writer};
 use crate::{Backend, Settings};
 
@@ -31,6 +32,7 @@ pub(crate) struct World {
     pub(crate) findings: Findings,
     pub(crate) last_ack: LastAck,
     pub(crate) chains: Vec<AppendedChains>,
+    warm: Arc<Mutex<WarmEngine>>,
     writing: watch::Sender<bool>,
     in_flight: Arc<RwLock<()>>,
     tasks: JoinSet<()>,
@@ -45,14 +47,20 @@ impl World {
         findings: &Findings,
     ) -> Result<Self> {
         let fleet = Fleet::start(seed, settings.events_per_second, findings).await?;
-        let mut cluster = Cluster::prepare(settings, dir, &fleet).await?;
+        let mut warm = WarmEngine::start(seed).await?;
+        let mut cluster = Cluster::prepare(settings, dir, &fleet, warm.ports).await?;
         cluster.start().await?;
+        for scorer in &cluster.scorers {
+            warm.scorers.push(Client::new(scorer.grpc)?);
+        }
+
         let mut world = Self {
             cluster,
             fleet,
             findings: findings.clone(),
             last_ack: LastAck::default(),
             chains: Vec::new(),
+            warm: Arc::new(Mutex::new(warm)),
             writing: watch::channel(false).0,
             in_flight: Arc::default(),
             tasks: JoinSet::new(),
@@ -62,6 +70,10 @@ impl World {
         }
         world.wait_for_anchor().await?;
         world.start_checkers(seed)?;
+
+        let warm = Arc::clone(&world.warm);
+        let driver = WarmEngine::drive(warm, world.writing.subscribe(), findings.clone());
+        world.tasks.spawn(driver);
         Ok(world)
     }
 
@@ -157,6 +169,13 @@ impl World {
             compare(self, &format!("scorer {index}"), Client::new(scorer.grpc)?).await;
         }
         Ok(())
+    }
+
+    /// Gives only the warm engine prompts, until the index has its cache.
+    pub(crate) async fn heal(&self) {
+        self.step("heal the warm engine's index");
+        let limit = self.cluster.settings.settle_limit;
+        self.warm.lock().await.heal(limit, &self.findings).await;
     }
 
     /// A process that has exited by itself is a violation.

@@ -7,59 +7,73 @@ use simulator::engine::{CacheEvent, Link};
 use crate::prompts::Prompt;
 
 #[derive(Debug)]
-pub struct Cache(Pool);
+pub struct Cache {
+    pool: Pool,
+    hashes: fn(&Prompt) -> Vec<u64>,
+}
 
 impl Cache {
     /// `capacity` is in blocks, and must exceed the length of every prompt.
     pub fn new(capacity: usize) -> Self {
-        // One block of a pool is never used.
-        Self(Pool::new(capacity + 1, false))
+        Self {
+            // One block of a pool is never used.
+            pool: Pool::new(capacity + 1, false),
+            hashes: Prompt::hashes,
+        }
+    }
+
+    /// A slower cache, whose hashes a scorer can reproduce.
+    pub fn with_vllm_hashes(capacity: usize) -> Self {
+        Self {
+            hashes: Prompt::vllm_hashes,
+            ..Self::new(capacity)
+        }
     }
 
     pub fn len(&self) -> usize {
-        self.0.cached()
+        self.pool.cached()
     }
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Length in blocks of the cached prefix of the prompt with these hashes.
-    pub fn matched(&self, hashes: &[u64]) -> usize {
-        self.find(hashes).count()
+    /// Length in blocks of the cached prefix of the prompt.
+    pub fn matched(&self, prompt: &Prompt) -> usize {
+        self.find(&(self.hashes)(prompt)).count()
     }
 
     fn find(&self, hashes: &[u64]) -> impl Iterator<Item = BlockId> {
         let links = hashes.iter().map(|hash| Link::from(*hash));
-        links.map_while(move |link| self.0.find(&link))
+        links.map_while(move |link| self.pool.find(&link))
     }
 
     /// Stores the prompt's missing blocks and evicts the oldest ones. Returns the KV events.
     pub fn run(&mut self, prompt: &Prompt) -> Vec<CacheEvent> {
-        let hashes = &prompt.hashes();
+        let hashes = &(self.hashes)(prompt);
         let mut events = Vec::new();
         let mut blocks: Vec<BlockId> = self.find(hashes).collect();
         let hit = blocks.len();
         // Pin the reused blocks, so that the rest of the prompt cannot evict them.
         for block in &blocks {
-            self.0.share(*block);
+            self.pool.share(*block);
         }
         for hash in &hashes[hit..] {
-            let (block, evicted) = self.0.take().expect("more blocks than any prompt has");
+            let (block, evicted) = self.pool.take().expect("more blocks than any prompt has");
             events.extend(evicted.map(CacheEvent::Removed));
-            self.0.register(block, Link::from(*hash));
+            self.pool.register(block, Link::from(*hash));
             blocks.push(block);
         }
         if hit < hashes.len() {
             events.push(prompt.stored(hashes, hit..hashes.len()));
         }
         // Last block first: a prefix is then never evicted before the blocks that follow it.
-        self.0.release(blocks.into_iter().rev());
+        self.pool.release(blocks.into_iter().rev());
         events
     }
 
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.pool.clear();
     }
 }
 
@@ -77,7 +91,7 @@ mod tests {
         let events = cache.run(&second);
         let evicted = CacheEvent::Removed(old[2].into());
         assert_eq!(events, [evicted, second.stored(&new, 0..2)]);
-        assert_eq!((cache.matched(&old), cache.len()), (2, 4));
+        assert_eq!((cache.matched(&first), cache.len()), (2, 4));
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub struct Engine {
     pub incarnation: u32,
     /// Offset from the machine's clock, in seconds.
     pub clock_offset: f64,
+    /// While it is set, the messages of an engine that binds are lost for good.
+    pub loses_messages: bool,
     outlet: Outlet,
 }
 
@@ -79,6 +81,7 @@ impl Engine {
             cache: Cache::new(capacity),
             incarnation: 1,
             clock_offset: 0.0,
+            loses_messages: false,
             outlet,
         }
     }
@@ -107,7 +110,7 @@ impl Engine {
 
     /// Length in blocks of the cached prefix of the prompt.
     pub fn holds(&self, prompt: &Prompt) -> usize {
-        self.cache.matched(&prompt.hashes())
+        self.cache.matched(prompt)
     }
 
     /// Clears the cache and publishes that, as an engine does when its weights change.
@@ -136,6 +139,10 @@ impl Engine {
         let payload = payload(unix_time().as_secs_f64() + self.clock_offset, events)?.into();
         match &mut self.outlet {
             Outlet::Connected(feed) => feed.publish(payload).await,
+            Outlet::Bound(publisher) if self.loses_messages => {
+                publisher.lose();
+                Ok(())
+            }
             Outlet::Bound(publisher) => publisher.publish(payload, true).await,
         }
     }

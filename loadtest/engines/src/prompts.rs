@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::engine::{CacheEvent, Link, Stored};
+use simulator::engine::{CacheEvent, Extras, Generation, Hasher, Link, Stored};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Tokens per block of the simulated engines.
@@ -99,6 +99,17 @@ impl Prompt {
             let tokens = self.block(block).map(u32::to_be_bytes);
             parent = xxh3_64_with_seed(tokens.as_flattened(), parent);
             parent
+        };
+        (0..self.blocks()).map(hash).collect()
+    }
+
+    /// The engine hashes of vLLM with its defaults, which cost much more than [`Self::hashes`].
+    pub fn vllm_hashes(&self) -> Vec<u64> {
+        let hasher = Hasher::of(Generation::V0_32);
+        let mut parent: Option<Link> = None;
+        let hash = |block| {
+            let link = hasher.link(parent.as_ref(), &self.block(block), &Extras::default());
+            parent.insert(link).published()
         };
         (0..self.blocks()).map(hash).collect()
     }

@@ -23,7 +23,7 @@ impl Cache {
         Self {
             pool: Pool::new(config.blocks(), config.generation == Generation::V0_32),
             cpu: CpuTier::new(config.cpu_tokens / config.block_size),
-            hasher: Hasher::new(config.generation, &config.hash_seed),
+            hasher: Hasher::new(config),
             block_size: config.block_size,
             events: Vec::new(),
         }

@@ -11,7 +11,7 @@ pub enum Generation {
     /// the end of the queue.
     #[value(name = "v0.10")]
     V0_10,
-    /// vLLM 0.32 with `sha256_cbor`: a block's hash is the whole SHA-256, its extra keys are
+    /// vLLM 0.32: a block's hash is the whole SHA-256, its extra keys are
     /// tagged; events are maps with extra keys; freed blocks that hold no prefix are taken
     /// first.
     #[value(name = "v0.32")]
@@ -48,8 +48,10 @@ pub struct EngineConfig {
     /// Requests that may wait. vLLM has no such limit; a simulation needs one.
     pub max_waiting: usize,
     pub generation: Generation,
-    /// `PYTHONHASHSEED`.
-    pub hash_seed: String,
+    /// `PYTHONHASHSEED`. Without it vLLM 0.32 has its fixed default, and 0.10 has 42.
+    pub hash_seed: Option<String>,
+    /// Whether vLLM 0.32 hashes with `sha256_cbor` instead of its default, `sha256`.
+    pub hashes_cbor: bool,
     pub calibration: Calibration,
 }
 
@@ -65,7 +67,8 @@ impl Default for EngineConfig {
             max_num_batched_tokens: 8_192,
             max_waiting: 65_536,
             generation: Generation::V0_10,
-            hash_seed: "42".to_owned(),
+            hash_seed: None,
+            hashes_cbor: false,
             calibration: Calibration::PUBLISHED,
         }
     }

@@ -6,7 +6,8 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::config::Generation;
+use super::config::{EngineConfig, Generation};
+use super::pickle;
 
 /// What is hashed beside the tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -50,21 +51,51 @@ impl From<u64> for Link {
 #[derive(Debug, Clone)]
 pub struct Hasher {
     generation: Generation,
+    is_pickled: bool,
     root: Link,
 }
 
 impl Hasher {
-    /// `seed` is the text of `PYTHONHASHSEED`.
-    pub fn new(generation: Generation, seed: &str) -> Self {
-        let mut cbor = Vec::new();
-        text(&mut cbor, seed);
-        let root = digest(generation, &cbor);
-        Self { generation, root }
+    pub fn new(config: &EngineConfig) -> Self {
+        let generation = config.generation;
+        let is_pickled = generation == Generation::V0_32 && !config.hashes_cbor;
+        let seed = config.hash_seed.as_deref().unwrap_or(match generation {
+            Generation::V0_10 => "42",
+            Generation::V0_32 => "vllm-none-hash",
+        });
+
+        let mut encoded = Vec::new();
+        if is_pickled {
+            encoded = pickle::seed(seed);
+        } else {
+            text(&mut encoded, seed);
+        }
+        let root = digest(generation, &encoded);
+        Self {
+            generation,
+            is_pickled,
+            root,
+        }
+    }
+
+    /// The hasher of this vLLM with the defaults of [`EngineConfig`].
+    pub fn of(generation: Generation) -> Self {
+        Self::new(&EngineConfig {
+            generation,
+            ..EngineConfig::default()
+        })
     }
 
     /// The link of a full block. `parent` is the link of the block before it, none
     /// for a prompt's first block, which is also the one that a salt belongs to.
     pub fn link(&self, parent: Option<&Link>, tokens: &[u32], extras: &Extras) -> Link {
+        if self.is_pickled {
+            let salt = extras.salt.as_deref().filter(|_| parent.is_none());
+            let parent = parent.unwrap_or(&self.root);
+            let pickled = pickle::block(&parent.0, tokens, extras.lora.as_ref(), salt);
+            return digest(self.generation, &pickled);
+        }
+
         let mut cbor = Vec::with_capacity(64 + tokens.len() * 5);
         head(&mut cbor, ARRAY, 3);
         self.parent(&mut cbor, parent.unwrap_or(&self.root));
@@ -121,8 +152,8 @@ const TEXT: u8 = 3;
 const ARRAY: u8 = 4;
 const NULL: u8 = 0xf6;
 
-fn digest(generation: Generation, cbor: &[u8]) -> Link {
-    let mut digest: [u8; 32] = Sha256::digest(cbor).into();
+fn digest(generation: Generation, encoded: &[u8]) -> Link {
+    let mut digest: [u8; 32] = Sha256::digest(encoded).into();
     if generation == Generation::V0_10 {
         digest[..24].fill(0);
     }
@@ -160,17 +191,37 @@ fn head(out: &mut Vec<u8>, major: u8, number: u64) {
 mod tests {
     use super::*;
 
+    /// Computed by CPython's `pickle` and `hashlib`, from vLLM's tuple.
+    #[test]
+    fn a_block_with_the_default_algorithm_and_seed() {
+        let extras = Extras {
+            lora: Some(Lora {
+                id: 1,
+                name: "sql".to_owned(),
+                path: "/adapters/sql".to_owned(),
+            }),
+            salt: Some("s".to_owned()),
+        };
+        let link = Hasher::of(Generation::V0_32).link(None, &[1, 2, 151_644, 300], &extras);
+        assert_eq!(link.published(), 16_254_322_399_539_703_872);
+    }
+
     /// Computed by vLLM's own functions, seed 42.
     #[test]
     fn a_block_as_vllm_hashes_it() {
         let tokens = [1, 2, 151_644, 300];
         let none = Extras::default();
-        let wide = Hasher::new(Generation::V0_32, "42");
+        let wide = Hasher::new(&EngineConfig {
+            generation: Generation::V0_32,
+            hash_seed: Some("42".to_owned()),
+            hashes_cbor: true,
+            ..EngineConfig::default()
+        });
         assert_eq!(
             wide.link(None, &tokens, &none).published(),
             0xd26c_f27b_247d_7dad
         );
-        let narrow = Hasher::new(Generation::V0_10, "42");
+        let narrow = Hasher::of(Generation::V0_10);
         assert_eq!(narrow.root.published(), 12_056_132_650_316_601_216);
         assert_eq!(
             narrow.link(None, &tokens, &none).published(),

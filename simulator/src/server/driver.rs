@@ -8,6 +8,7 @@ use anyhow::Result;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::clock::Clock;
 use super::ongoing::{End, Outbox};
@@ -188,6 +189,13 @@ impl Driver {
         let Some(publisher) = &mut self.publisher else {
             return;
         };
+
+        let lost_percent = self.shared.faults.borrow().lost_percent;
+        if xxh3_64(&publisher.sequence.to_le_bytes()) % 100 < u64::from(lost_percent) {
+            publisher.lose();
+            return;
+        }
+
         let config = &self.shared.config.engine;
         let time = unix_time().as_secs_f64();
         let payload = event_batch(

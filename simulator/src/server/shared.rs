@@ -35,6 +35,8 @@ pub struct Faults {
     pub refuse_status: Option<u16>,
     /// Events are numbered and kept for replays, but not sent.
     pub silent: bool,
+    /// The share of event messages that are neither sent nor kept for replays.
+    pub lost_percent: u8,
     /// Requests whose body contains this text get 500, while `/health` stays 200. The empty text
     /// fails all requests.
     pub fail_containing: Option<String>,

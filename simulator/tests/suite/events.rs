@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::json;
 use zeromq::{DealerSocket, Endpoint, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
-use crate::client::{LIMIT, chat, config, post, put_faults, send};
+use crate::client::{LIMIT, cached, chat, config, newest, post, put_faults, send};
 use simulator::engine::Generation;
 use simulator::{EngineSim, EventsEndpoint, SimConfig};
 
@@ -156,4 +156,53 @@ async fn a_cleared_cache_is_told_with_the_next_step() {
     let text = String::from_utf8_lossy(&payload);
     let cleared = text.find("AllBlocksCleared").expect("told");
     assert!(cleared < text.find("BlockStored").expect("stored again"));
+}
+
+#[tokio::test]
+async fn a_lost_message_is_in_no_replay() {
+    let (mut subscriber, address) = subscriber("tcp://127.0.0.1:0").await;
+    let engine = engine(EventsEndpoint::Connect(address)).await;
+    engine.subscribed().await;
+
+    for (number, percent) in [0, 100, 0].into_iter().enumerate() {
+        put_faults(engine.address(), json!({"lost_percent": percent})).await;
+        post(
+            engine.address(),
+            PATH,
+            &chat(&format!("{number} {LONG}"), 1),
+        )
+        .await;
+    }
+
+    assert_eq!(next(&mut subscriber).await.1, 0);
+    let (_, sequence, payload) = next(&mut subscriber).await;
+    assert_eq!(sequence, 2);
+    assert_eq!(
+        replay(engine.replay_address().unwrap(), 0).await,
+        [(2, payload)]
+    );
+}
+
+#[tokio::test]
+async fn a_warm_engine_is_full_and_holds_a_system_prompt_that_its_replay_lacks() {
+    let any = SocketAddr::from(([127, 0, 0, 1], 0));
+    let mut config = SimConfig {
+        events: Some(EventsEndpoint::Bind(any)),
+        replay: Some(any),
+        warm_system_prompts: vec![LONG.to_owned()],
+        ..newest()
+    };
+    config.engine.kv_tokens = 512;
+    config.engine.max_model_len = 256;
+    let engine = EngineSim::start(config).await.unwrap();
+
+    let kept = replay(engine.replay_address().unwrap(), 0).await;
+    assert_eq!(kept[0].0, 1);
+    assert!(String::from_utf8_lossy(&kept.last().unwrap().1).contains("BlockRemoved"));
+
+    let body = json!({"max_tokens": 1, "messages": [
+        {"role": "system", "content": LONG},
+        {"role": "user", "content": "Hi"},
+    ]});
+    assert!(cached(&post(engine.address(), PATH, &body).await.1) >= 16);
 }

@@ -26,6 +26,7 @@ struct Recording {
 
 #[derive(Deserialize)]
 struct Meta {
+    algo: String,
     seed: String,
     block_size: usize,
     blocks: usize,
@@ -91,7 +92,8 @@ impl Replica {
             kv_tokens,
             max_model_len: kv_tokens - block_size,
             generation,
-            hash_seed: meta.seed.clone(),
+            hash_seed: Some(meta.seed.clone()),
+            hashes_cbor: meta.algo != "sha256",
             ..EngineConfig::default()
         };
         Self {
@@ -181,7 +183,10 @@ fn published_reply(recording: &Recording, runs: &[Run], request: &Request) -> Ve
     let block_size = recording.meta.block_size;
     let prompt = &request.prompt_token_ids;
     let end = prompt.len() + usize::try_from(request.body["max_tokens"].as_u64().unwrap()).unwrap();
-    let hasher = Hasher::new(Generation::V0_10, &recording.meta.seed);
+    let hasher = Hasher::new(&EngineConfig {
+        hash_seed: Some(recording.meta.seed.clone()),
+        ..EngineConfig::default()
+    });
     let mut tokens = prompt[..prompt.len() / block_size * block_size].to_vec();
     loop {
         let mut link = None;
@@ -247,19 +252,25 @@ fn without_session(payload: Vec<u8>) -> Vec<u8> {
     else {
         return payload;
     };
-    let (before, after) = (&payload[..at], &payload[at + SESSION.len()..]);
-    // Its map has one entry more.
-    [before, after]
-        .concat()
-        .iter()
-        .map(|byte| if *byte == 0x8c { 0x8b } else { *byte })
-        .collect()
+    let mut payload = [&payload[..at], &payload[at + SESSION.len()..]].concat();
+
+    // The head of its map counts one entry more.
+    let mut windows = payload[..at].windows(6);
+    let head = windows.rposition(|window| window == b"\x8c\xa4type");
+    payload[head.unwrap()] = 0x8b;
+    payload
 }
 
 #[test]
 fn hits_and_messages_are_those_of_vllm_0_32() {
     let (requests, messages) = compare("v0.32.0-sha256_cbor", Generation::V0_32);
     assert_eq!((requests, messages), (39, 66));
+}
+
+#[test]
+fn the_default_hashes_are_those_of_vllm_0_32() {
+    let (requests, messages) = compare("v0.32.0-sha256", Generation::V0_32);
+    assert_eq!((requests, messages), (36, 58));
 }
 
 #[test]

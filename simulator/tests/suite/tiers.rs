@@ -52,6 +52,8 @@ async fn start(folder: Option<&Path>, peer_timeout: Duration) -> EngineSim {
     let engine = &mut config.engine;
     (engine.block_size, engine.max_model_len) = (32, 224);
     (engine.kv_tokens, engine.cpu_tokens) = (9 * 32, 12 * 32);
+    engine.hash_seed = Some("42".to_owned());
+    engine.hashes_cbor = true;
     EngineSim::start(config).await.unwrap()
 }
 

@@ -136,6 +136,8 @@ pub(crate) struct GatewayProcess {
     pub(crate) address: SocketAddr,
     /// Where operators connect.
     pub(crate) http: SocketAddr,
+    /// Where its scorer listens, if it has its own index.
+    pub(crate) grpc: SocketAddr,
     pub(crate) process: Process,
     _folder: TempDir,
 }
@@ -173,6 +175,7 @@ impl GatewayProcess {
         Ok(Self {
             address,
             http: loopback(http),
+            grpc: loopback(grpc),
             process,
             _folder: folder,
         })

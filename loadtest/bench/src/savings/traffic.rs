@@ -66,11 +66,11 @@ impl Traffic {
     }
 }
 
-fn message(role: &str, text: &str) -> Value {
+pub(crate) fn message(role: &str, text: &str) -> Value {
     json!({"role": role, "content": text})
 }
 
-fn text(random: &mut SmallRng, words: usize) -> String {
+pub(crate) fn text(random: &mut SmallRng, words: usize) -> String {
     let all: Vec<_> = WORDS.split(' ').collect();
     let word = |_| {
         let end = [".\n", ". "]

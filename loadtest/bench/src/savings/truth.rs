@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
 use serde_json::Value;
-use simulator::engine::{CacheEvent, EngineConfig, Extras, Generation, Hasher, Link};
+use simulator::engine::{CacheEvent, Extras, Generation, Hasher, Link};
 
 use super::BLOCK_TOKENS;
 
@@ -56,7 +56,7 @@ impl Truth {
         tokens.extend(ids(&answer["choices"][0]["token_ids"])?);
         let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64()? as usize;
         let engine = answer["system_fingerprint"].as_str()?;
-        let hasher = Hasher::new(Generation::V0_32, &EngineConfig::default().hash_seed);
+        let hasher = Hasher::of(Generation::V0_32);
         let extras = Extras {
             lora: None,
             salt: salt.map(str::to_owned),

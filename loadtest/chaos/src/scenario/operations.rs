@@ -10,8 +10,8 @@ use super::Dice;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
 use crate::client::Client;
 use crate::links::Who;
-use crate::load;
 use crate::world::World;
+use crate::{load, warm};
 
 /// Longer than a Raft leader takes to notice that all nodes are upgraded.
 const NEGOTIATION: Duration = Duration::from_secs(5);
@@ -133,9 +133,11 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     Ok(())
 }
 
+/// Only the newest format learns what the warm engine holds.
 async fn has_new_format(world: &World) -> Result<bool> {
     for scorer in &world.cluster.scorers {
-        if Client::new(scorer.grpc)?.takes_drains().await? {
+        let listed = warm::listing(&mut Client::new(scorer.grpc)?).await?;
+        if listed.learning.is_some() {
             return Ok(true);
         }
     }

@@ -8,17 +8,26 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use simulator::engine::{EngineConfig, Generation, Lora};
-use simulator::{Apart, EngineSim, EventsEndpoint, SimConfig, Tiers, Tokenizer, port_above};
+use simulator::{
+    Apart, EngineSim, EventsEndpoint, Faults, SimConfig, Tiers, Tokenizer, port_above,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "callers read the addresses")]
 async fn main() -> Result<()> {
-    let configs = Args::parse().engines()?;
+    let args = Args::parse();
+    let faults = Faults {
+        lost_percent: args.lost_percent,
+        ..Faults::default()
+    };
+    let configs = args.engines()?;
+
     let mut engines = Vec::with_capacity(configs.len());
     for config in configs {
         let name = config.name.clone();
         let engine = EngineSim::start(config).await?;
+        engine.set_faults(faults.clone());
         let line = serde_json::json!({
             "engine": name,
             "http": engine.address(),
@@ -114,9 +123,19 @@ struct Args {
     /// Tokens that one step computes.
     #[arg(long, default_value_t = 8_192)]
     max_num_batched_tokens: usize,
-    /// PYTHONHASHSEED of the engines.
-    #[arg(long, default_value = "42")]
-    seed: String,
+    /// PYTHONHASHSEED of the engines; default: none with v0.32, and 42 with v0.10.
+    #[arg(long)]
+    seed: Option<String>,
+    /// With v0.32, hash with `sha256_cbor` instead of vLLM's default.
+    #[arg(long)]
+    hash_cbor: bool,
+    /// Start with a full cache of chats behind this system prompt, and with a replay that has lost its
+    /// beginning. May be repeated.
+    #[arg(long, value_name = "SYSTEM_PROMPT")]
+    warm: Vec<String>,
+    /// The share of event messages that are lost for good.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=100))]
+    lost_percent: u8,
     /// How much faster than the calibration time passes; 0: nothing is waited for.
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
@@ -174,6 +193,7 @@ impl Args {
                     .map(|first| port_above(first, step))
                     .transpose()?,
                 replay_steps: self.replay_steps,
+                warm_system_prompts: self.warm.clone(),
                 reply_tokens: self.reply_tokens,
                 natural_tokens: self.natural_tokens,
                 ..SimConfig::default()
@@ -194,6 +214,7 @@ impl Args {
             max_num_batched_tokens: self.max_num_batched_tokens,
             generation: self.like,
             hash_seed: self.seed.clone(),
+            hashes_cbor: self.hash_cbor,
             ..EngineConfig::default()
         }
     }

@@ -143,7 +143,7 @@ struct Pair {
 impl Pair {
     fn new(blocks: usize, generation: Generation) -> Self {
         Self {
-            hasher: hasher(generation),
+            hasher: Hasher::of(generation),
             cache: cache(blocks, generation),
             naive: Naive::new(blocks, generation == Generation::V0_32),
             running: Vec::new(),
@@ -246,16 +246,11 @@ fn nothing_is_reset_while_blocks_are_in_use() {
     assert_eq!(cache.pool.cached(), 0);
 }
 
-fn hasher(generation: Generation) -> Hasher {
-    Hasher::new(generation, "0")
-}
-
 fn cache(blocks: usize, generation: Generation) -> Cache {
     Cache::new(&EngineConfig {
         block_size: BLOCK,
         kv_tokens: blocks * BLOCK,
         generation,
-        hash_seed: "0".to_owned(),
         ..EngineConfig::default()
     })
 }
