@@ -25,7 +25,7 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 21] = [
+const ANSWERS: [&str; 22] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
@@ -40,6 +40,7 @@ const ANSWERS: [&str; 21] = [
     "StoreStanding",
     "ListEndpointsResponse",
     "EndpointInfo",
+    "LearningInfo",
     "MediumBlocks",
     "Space",
     "StatsResponse",
@@ -50,7 +51,7 @@ const ANSWERS: [&str; 21] = [
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
-const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
+const ANSWER_FIELDS: [(&str, &[&str]); 11] = [
     (
         "skip",
         &[
@@ -95,6 +96,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
             "EndpointScore.servable_tokens",
             "EndpointScore.unheard_ms",
             "EndpointInfo.unheard_ms",
+            "EndpointScore.learning",
+            "EndpointInfo.learning",
         ],
     ),
     ("flatten", &["StoreStats.standing"]),
@@ -113,6 +116,10 @@ const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
     (
         r#"serialize_with = "crate::json::trust""#,
         &["EndpointScore.trust", "EndpointInfo.trust"],
+    ),
+    (
+        r#"serialize_with = "crate::json::phase""#,
+        &["EndpointScore.learning", "LearningInfo.phase"],
     ),
     (
         r#"serialize_with = "crate::json::extent""#,
@@ -147,7 +154,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
     // A drain is rare, and must not make every delta larger.
-    let mut builder = tonic_prost_build::configure().boxed(".kvatlas.v1.Delta.change.drain_began");
+    let mut builder = tonic_prost_build::configure()
+        .boxed(".kvatlas.v1.Delta.change.drain_began")
+        .boxed(".kvatlas.v1.Delta.change.question_asked");
     builder = with_json_answers(builder);
     builder = with_json_decisions(builder);
     builder = with_json_requests(builder);
@@ -186,6 +195,7 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .type_attribute(".kvatlas.v1.Causes", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.RequestTokens.estimated", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.exact", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.Decision.learning", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.has_exact_events", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.several_samples", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.trace", "#[serde(skip)]")

@@ -26,6 +26,8 @@ macro_rules! names {
 
 names!(trust, Trust, Unspecified => "unknown", Estimated => "estimated", Suspect => "suspect",
     Partial => "partial", Exact => "exact");
+names!(phase, LearningPhase, Unspecified => "unknown", Checking => "checking", Linking => "linking",
+    Done => "done");
 names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine => "engine",
     Text => "text");
 names!(state, ReplicaState, Unspecified => "unknown", Starting => "starting", Live => "live",

@@ -1,8 +1,8 @@
 //! Enums and names, to the wire and back.
 
 use proto_model::{
-    CacheGroup, Endpoint, EndpointError, Extras, GroupNeeds, KeySpace, Medium, Profile, Publisher,
-    Rank, RouteKind, Trust,
+    CacheGroup, Endpoint, EndpointError, Extras, GroupNeeds, KeySpace, LearningPhase, Medium,
+    Profile, Publisher, Rank, RouteKind, Trust,
 };
 
 use crate::{InvalidResponse, v1};
@@ -14,6 +14,16 @@ impl From<Trust> for v1::Trust {
             Trust::Suspect => Self::Suspect,
             Trust::Partial => Self::Partial,
             Trust::Exact => Self::Exact,
+        }
+    }
+}
+
+impl From<LearningPhase> for v1::LearningPhase {
+    fn from(phase: LearningPhase) -> Self {
+        match phase {
+            LearningPhase::Checking { .. } => Self::Checking,
+            LearningPhase::Linking => Self::Linking,
+            LearningPhase::Done => Self::Done,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Profile `engine`: the engines' own block hashes, reproduced.
+//! The engines' own block hashes, reproduced for profile `engine` and for [linking](crate::linking).
+//! SGLang's are in `sglang`, and all other modules are about vLLM's.
 //!
 //! vLLM hashes a block as `H((parent, tokens, extra))`: a Python tuple of the parent's hash, the
 //! block's token ids, and `None` or a tuple of extra keys. Algorithms differ only in the tuple's
@@ -22,7 +23,6 @@
 //! events carry bytes.
 //!
 //! - Lookahead follows vLLM's source: `(extra over the block and the next tokens, next tokens...)`.
-//!   The recorded streams check it in profile `content` only.
 //! - Up to 0.18 vLLM also counts an item in the block that begins at the item's end, but only if
 //!   generated tokens complete that block. Keys follow the prompt's rule, as the engine's lookups do.
 //! - Items must be sorted by offset, because vLLM hashes them in the order in which it meets them.
@@ -34,6 +34,7 @@ mod hasher;
 mod pickle;
 mod python;
 mod rules;
+pub(crate) mod sglang;
 mod sink;
 mod tuple;
 mod version;

@@ -87,6 +87,7 @@ class EndpointScore:
     speculative_tokens: int
     servable_tokens: int = 0  # With `include_servable`: what other engines can fetch from it.
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
+    learning: str | None = None  # After missed events: `checking`, `linking` or `done`.
 
 
 @dataclass(frozen=True)
@@ -125,6 +126,7 @@ class Endpoint:
     blocks: dict[str, int]  # By medium.
     spaces: list[dict[str, Any]]
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
+    learning: dict[str, Any] | None = None  # How far the index has recovered from missed events.
 
 
 def known(kind: type[T], values: Mapping[str, Any]) -> T:

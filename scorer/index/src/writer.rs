@@ -136,7 +136,11 @@ impl Writer {
             | Delta::DrainBegan(_)
             | Delta::DrainEnded { .. }
             | Delta::LeaseRenewed { .. }
-            | Delta::LeaseEnded { .. } => {}
+            | Delta::LeaseEnded { .. }
+            | Delta::QuestionAsked(_)
+            | Delta::QuestionClosed { .. }
+            | Delta::Learning { .. }
+            | Delta::SpaceEnded(_) => {}
         }
     }
 

@@ -2,6 +2,7 @@
 //! of requests that it cannot tokenise itself, and whether its own tokens are right (`agreement`,
 //! `comparisons`).
 
+mod adapters;
 mod agreement;
 mod call;
 mod clients;
@@ -33,6 +34,8 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use adapters::KnownAdapters;
+pub use adapters::{AdapterPaths, adapter_paths};
 use agreement::Agreement;
 pub use call::TokenizeError;
 use clients::{EngineClients, IdentifiedEngine};
@@ -69,6 +72,7 @@ pub(crate) struct Engines {
     key: EngineKey,
     described: Mutex<DescribedEngines>,
     served: RwLock<Arc<ServedModels>>,
+    adapters: RwLock<KnownAdapters>,
     pub(crate) agreement: Agreement,
     clients: EngineClients,
     in_flight: Semaphore,
@@ -98,6 +102,7 @@ impl Engines {
             key,
             described: Mutex::default(),
             served: RwLock::default(),
+            adapters: RwLock::default(),
             agreement: Agreement::default(),
             in_flight: Semaphore::new(IN_FLIGHT),
             comparisons: Comparisons::new(settings.compared),

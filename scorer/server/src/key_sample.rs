@@ -135,8 +135,8 @@ impl KeySampler {
         }
     }
 
-    /// No delta says that a key space has gone. So a full list is replaced by the spaces in use, or
-    /// peers would never learn of a new model.
+    /// No delta says that a key space has lost its last publisher. So a full list is replaced by the
+    /// spaces in use, or peers would never learn of a new model.
     fn drop_unused_spaces(&self) {
         let mut sample = self.sample.lock();
         if sample.spaces.len() < SPACES_MAX {
@@ -282,7 +282,11 @@ impl Sample {
                 | Delta::DrainBegan(_)
                 | Delta::DrainEnded { .. }
                 | Delta::LeaseRenewed { .. }
-                | Delta::LeaseEnded { .. } => {}
+                | Delta::LeaseEnded { .. }
+                | Delta::QuestionAsked(_)
+                | Delta::QuestionClosed { .. }
+                | Delta::Learning { .. }
+                | Delta::SpaceEnded(_) => {}
             }
         }
     }

@@ -15,6 +15,7 @@
 //! `replica` keeps the index current from a store. `routes` records where requests went. An answer
 //! waits for the network only if `engines` is set to ask an engine for token ids. `key_sample` is
 //! kept for peers. The live view is in `common-live`, and pickers' decisions go to `scorer-analytics`.
+//! `linking` finds the blocks whose events the index has missed in the prompts of queries.
 
 mod compat;
 mod drains;
@@ -22,6 +23,7 @@ mod engines;
 mod grpc;
 mod http;
 mod key_sample;
+mod linking;
 mod listing;
 mod metrics;
 mod models;
@@ -35,10 +37,11 @@ mod scoring;
 mod settings;
 mod tokenize;
 
-pub use engines::{Probe, TokenizeError};
+pub use engines::{AdapterPaths, Probe, TokenizeError, adapter_paths};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;
+pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};

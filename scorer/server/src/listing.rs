@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proto_api::v1::{
-    self, EndpointInfo, ListEndpointsResponse, MediumBlocks, ModelInfo, ModelRendering,
-    StatsResponse, StoreStats,
+    self, EndpointInfo, LearningInfo, ListEndpointsResponse, MediumBlocks, ModelInfo,
+    ModelRendering, StatsResponse, StoreStats,
 };
 use proto_api::{Candidate, Failure, FailureKind, limits};
-use proto_model::{Publisher, Trust};
+use proto_model::{LearningPhase, Publisher, Trust};
 use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
 use serde::Deserialize;
 
@@ -197,8 +197,23 @@ fn endpoint_info(content: &Content, directory: &Directory, known: &KnownPublishe
         parked: status.map_or(0, |status| status.parked),
         lost: status.map_or(0, |status| status.lost),
         unheard_ms,
+        learning: learning_info(content, known),
         spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
     }
+}
+
+fn learning_info(content: &Content, known: &KnownPublisher) -> Option<LearningInfo> {
+    let learning = known.learning?;
+    let checked_percent = match learning.phase {
+        LearningPhase::Checking { percent } => percent.into(),
+        LearningPhase::Linking | LearningPhase::Done => 0,
+    };
+    Some(LearningInfo {
+        phase: v1::LearningPhase::from(learning.phase).into(),
+        checked_percent,
+        open_questions: content.questions().count_of(known.slot) as u32,
+        hashes_proven: learning.has_proven_hashes,
+    })
 }
 
 pub fn stats(scoring: &Scoring) -> StatsResponse {

@@ -4,6 +4,7 @@
 mod collectors;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -77,6 +78,7 @@ pub struct ScorerMetrics {
     in_flight: Gauge,
     panics: Counter,
     pub(crate) routes: RouteMetrics,
+    pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
     pub(crate) causes: Arc<Tally>,
 }
@@ -91,6 +93,7 @@ impl Default for ScorerMetrics {
             in_flight: Gauge::default(),
             panics: Counter::default(),
             routes: RouteMetrics::default(),
+            links: LinkMetrics::default(),
             causes: Arc::default(),
         }
     }
@@ -130,6 +133,7 @@ impl ScorerMetrics {
             self.panics.clone(),
         );
         self.routes.register(registry);
+        self.links.register(registry);
 
         let replicas = replicas.into();
         let savings = SavingsCollector::new(Arc::clone(&self.causes), replicas.stored_blocks());
@@ -217,6 +221,37 @@ impl RouteMetrics {
 
     pub(crate) fn expired(&self, result: &'static str) {
         self.expiries.get_or_create(&[("result", result)]).inc();
+    }
+}
+
+/// Counts the work on the stores' questions. Clones share the metrics.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LinkMetrics {
+    answers: Counters<2>,
+    seconds: Counter<f64, AtomicU64>,
+}
+
+impl LinkMetrics {
+    fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "kvatlas_scorer_answers",
+            "Prefixes that were found in prompts and sent to the store, by kind and result",
+            self.answers.clone(),
+        );
+        registry.register(
+            "kvatlas_scorer_linking_seconds",
+            "Time spent searching prompts for blocks whose events were missed",
+            self.seconds.clone(),
+        );
+    }
+
+    pub(crate) fn answered(&self, kind: &'static str, result: &'static str) {
+        let labels = [("kind", kind), ("result", result)];
+        self.answers.get_or_create(&labels).inc();
+    }
+
+    pub(crate) fn searched(&self, time: Duration) {
+        self.seconds.inc_by(time.as_secs_f64());
     }
 }
 

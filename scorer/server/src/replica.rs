@@ -18,6 +18,8 @@ mod hosts;
 mod leases;
 mod memory;
 mod observed;
+mod overflow;
+mod questions;
 mod replicas;
 mod unheard_log;
 
@@ -25,6 +27,7 @@ pub(crate) use content::DeltaObserver;
 pub use content::{Content, RevisionWentBack};
 pub use directory::{Directory, KnownPublisher};
 pub use follow::FollowSettings;
+pub(crate) use questions::{AskedSpace, QuestionsVersion, Unlinked};
 pub use replicas::{Replicas, ReplicasError};
 
 use std::sync::Arc;
@@ -38,6 +41,7 @@ use proto_api::ReplicaState;
 use proto_model::Revision;
 use scorer_analytics::StoredBlocks;
 use scorer_index::IndexLimits;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::GaugeGuard;
@@ -58,6 +62,8 @@ pub struct Replica {
     settings: FollowSettings,
     memory: MemoryShare,
     pub(crate) stored_blocks: StoredBlocks,
+    /// Notified when the content may have new questions.
+    pub(crate) asked: Notify,
 }
 
 impl Replica {
@@ -85,6 +91,7 @@ impl Replica {
             settings,
             memory,
             stored_blocks: StoredBlocks::default(),
+            asked: Notify::new(),
         })
     }
 
@@ -199,6 +206,7 @@ impl Replica {
         old.replaced().cancel();
         self.freshness.installed();
         self.freshness.reached(to);
+        self.asked.notify_one();
         Ok(old)
     }
 }

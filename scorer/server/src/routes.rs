@@ -23,7 +23,7 @@ use proto_api::{
     limits,
 };
 use proto_model::{
-    Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Timestamp,
+    Ancestry, Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Timestamp,
 };
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -137,6 +137,23 @@ impl Routes {
             Err(error) => Err(error.into()),
         };
         self.count_result(REMOVAL, removed)
+    }
+
+    /// Appends an answer to the questions of the store with this index. The error is for a finding.
+    pub(crate) async fn answer(
+        &self,
+        store: usize,
+        ancestry: Ancestry,
+    ) -> Result<Revision, String> {
+        let queue = self
+            .queues
+            .get(store)
+            .ok_or("scorer.accept_routes is false")?;
+        let appended = queue.append(Command::Answer(ancestry), self.deadline_for(None));
+        appended.await.map_err(|error| match error {
+            RouteError::StoreFailed(reason) => reason,
+            other => other.to_string(),
+        })
     }
 
     fn count_result(

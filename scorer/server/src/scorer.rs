@@ -26,7 +26,7 @@ use crate::compat::ReadingRelay;
 use crate::engines::{self, Engines, Rendering};
 use crate::key_sample::KeySampler;
 use crate::metrics::{LiveViewCollector, Rpc, ScorerMetrics};
-use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, merge_renderings};
+use crate::scoring::{Outcome, Row, ScoreError, Scoring, Target, View, merge_renderings};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
 
@@ -326,7 +326,7 @@ impl Scorer {
         };
 
         match fallback {
-            Some((estimation, input)) if lacks_tokens(&by_tokens) => {
+            Some((estimation, input)) if needs_estimate(&by_tokens) => {
                 let mut query = Arc::unwrap_or_clone(query);
                 query.estimation = Some(estimation);
                 let by_text = self.compute(&Arc::new(query), None, input).await;
@@ -473,10 +473,13 @@ impl Scorer {
 }
 
 /// Whether the prompt's tokens are unknown, wholly or from its first media item on, and another try
-/// would not help.
-fn lacks_tokens(result: &Result<Outcome, ScoreError>) -> bool {
+/// would not help. An incomplete index needs the estimate too.
+fn needs_estimate(result: &Result<Outcome, ScoreError>) -> bool {
     match result {
-        Ok(outcome) => outcome.answer.prompt_extent() == PromptExtent::UntilMedia,
+        Ok(outcome) => {
+            outcome.answer.prompt_extent() == PromptExtent::UntilMedia
+                || outcome.rows.iter().any(Row::has_incomplete_events)
+        }
         Err(error) => !Failure::from(error).retryable(),
     }
 }

@@ -22,6 +22,7 @@ pub use keys::{KeyCache, KeyCacheStats};
 pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
 pub(crate) use answer::{SharedAddresses, serves};
+pub(crate) use keys::fill_from_keys;
 pub(crate) use mixed_pool::{block_sizes, merge_renderings};
 pub(crate) use resolve::{CandidateSet, Target};
 pub(crate) use view::{Directories, View, Warnings};
@@ -36,6 +37,7 @@ use scorer_prompt::{Engine, ModelLibrary};
 
 use crate::EngineSettings;
 use crate::engines::{Engines, Rendering};
+use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
 use crate::metrics::CacheCollector;
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
@@ -60,6 +62,7 @@ pub struct Scoring {
     weights: Weights,
     shared_tiers: Vec<SharedTier>,
     engines: Engines,
+    inbox: Inbox,
     pub peers: PeerSamples,
 }
 
@@ -78,6 +81,7 @@ impl Scoring {
             weights,
             shared_tiers: Vec::new(),
             engines: Engines::new(EngineSettings::default()),
+            inbox: Inbox::default(),
             peers: PeerSamples::default(),
         }
     }
@@ -100,6 +104,10 @@ impl Scoring {
 
     pub(crate) fn engines(&self) -> &Engines {
         &self.engines
+    }
+
+    pub(crate) fn inbox(&self) -> &Inbox {
+        &self.inbox
     }
 
     pub(crate) fn prompts(&self) -> &Prompts {
@@ -165,8 +173,16 @@ impl Scoring {
         }
 
         let api = input.kind();
-        let (target, rules, prepared) = self.prepare(input, query, rendering)?;
-        let mut outcome = self.look_up(query, rendering, &target, prepared)?;
+        let mut unread = None;
+        let result = self.prepare(input, query, rendering, &mut unread);
+        if let Some(input) = unread
+            && result.as_ref().is_err_and(ScoreError::is_temporary)
+        {
+            self.inbox.push(SeenPrompt::unread(query, rendering, input));
+        }
+
+        let (target, rules, mut prepared) = result?;
+        let mut outcome = self.look_up(query, rendering, &target, &mut prepared)?;
 
         if self.engines.agreement.is_doubted(&target.model, rules, api) {
             for row in &mut outcome.rows {
@@ -175,23 +191,48 @@ impl Scoring {
             let text = "engines disagree about such prompts of this model; see kvatlas doctor";
             outcome.answer.warnings.push(text.to_owned());
         }
+
+        self.inbox
+            .push(SeenPrompt::Read(ReadPrompt::new(target, prepared)));
         Ok(outcome)
     }
 
-    /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising.
+    pub(crate) fn read_again(&self, prompt: &UnreadPrompt) -> Result<ReadPrompt, ScoreError> {
+        let UnreadPrompt { query, rendering } = prompt;
+        let (target, _, prepared) =
+            self.prepare(query.input.clone(), query, rendering.as_ref(), &mut None)?;
+        Ok(ReadPrompt::new(target, prepared))
+    }
+
+    /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an
+    /// error, `unread` has the input if it is worth another try.
     fn prepare(
         &self,
         input: Input,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
+        unread: &mut Option<Input>,
     ) -> Result<(Target<'_>, Engine, Prepared), ScoreError> {
+        *unread = input.is_body().then(|| input.clone());
         if query.fallback.is_some() && input.is_body() {
             self.fail_early_without_tokenizer(&input, &query.model, rendering)?;
         }
 
         let selects_adapter = !matches!(input, Input::Responses(_));
         let parsed = self.prompts.parse(input, &query.document)?;
-        let target = self.resolve(query, rendering, &parsed, selects_adapter)?;
+        let target = match self.resolve(query, rendering, &parsed, selects_adapter) {
+            Ok(target) => target,
+            Err(error) => {
+                *unread = unread.take().or_else(|| parsed.into_plain_input());
+                return Err(error);
+            }
+        };
+        if let Parsed::Text(text) = &parsed
+            && !self.is_loaded(&target.model)
+        {
+            *unread = Some(Input::Text(text.clone()));
+        }
+
         let rules = match parsed {
             // No rules apply to these, so they need not wait for the library's lock.
             Parsed::Tokens(_) | Parsed::Keys(_) => Engine::default(),
@@ -270,7 +311,7 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         target: &Target<'_>,
-        mut prepared: Prepared,
+        prepared: &mut Prepared,
     ) -> Result<Outcome, ScoreError> {
         let view = View::of(&self.replicas);
         let mut warnings = Warnings::default();
@@ -287,14 +328,14 @@ impl Scoring {
         let candidates = CandidateSet::new(named);
         let queries = IndexQuery::of_all(&view, &candidates, holders);
 
-        let mut plans = key_plans(&view, target, &prepared, &mut warnings)?;
+        let mut plans = key_plans(&view, target, prepared, &mut warnings)?;
         // The best holders are not known yet, and may have any block size.
         if best.is_none()
             && let Some(rendering) = rendering
         {
             mixed_pool::keep_own_block_sizes(&mut plans, rendering, &view, &candidates, target);
         }
-        let peer_plans = self.peers.plans(target, &prepared);
+        let peer_plans = self.peers.plans(target, prepared);
         let mut tracer =
             (query.include_trace && view.is_live()).then(|| Tracer::new(&self.replicas));
         self.tokenize_held_prefix(
@@ -303,12 +344,12 @@ impl Scoring {
             &plans,
             &peer_plans,
             tracer.as_ref(),
-            &mut prepared,
+            prepared,
         )?;
         if rendering.is_some() {
-            mixed_pool::tokenize_short_rest(&mut prepared)?;
+            mixed_pool::tokenize_short_rest(prepared)?;
         }
-        let source = self.key_source(target, &prepared);
+        let source = self.key_source(target, prepared);
 
         // From here on, the best holders count as candidates.
         let best = best.map(|best| best.look_up(&view, &plans, &source).into_candidates());
@@ -353,7 +394,7 @@ impl Scoring {
         answer.peers = self.peers.scores(&peer_plans, &source, &outcome.rows);
         answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         answer.route_keys = route_keys.into_lists();
-        answer.trace = tracer.map(|tracer| tracer.into_trace(&prepared));
+        answer.trace = tracer.map(|tracer| tracer.into_trace(prepared));
         describe_prompt(answer, target, prepared, query.include_token_ids);
         Ok(outcome)
     }
@@ -498,7 +539,7 @@ impl StoreRows<'_> {
 fn describe_prompt(
     answer: &mut ScoreResponse,
     target: &Target<'_>,
-    prepared: Prepared,
+    prepared: &Prepared,
     include_token_ids: bool,
 ) {
     answer.model.clone_from(&target.model);
@@ -508,6 +549,6 @@ fn describe_prompt(
     answer.prompt_tokens_estimated = !prepared.is_complete();
     answer.set_prompt_extent(prepared.extent());
     if include_token_ids && let Prepared::Tokens(prompt) = prepared {
-        answer.token_ids = prompt.text.into_ids();
+        answer.token_ids = prompt.text.ids().to_vec();
     }
 }

@@ -49,7 +49,7 @@ pub struct ScorerSettings {
     pub trust_request_chat_template: bool,
     /// Allow pickers to [record routes](api/score.md#routes) and remove endpoints through this
     /// scorer. If `false`, the scorer only reads its stores, and rejects such calls with
-    /// `FAILED_PRECONDITION`.
+    /// `FAILED_PRECONDITION`. It then cannot add blocks whose KV events were missed.
     pub accept_routes: bool,
     /// How long an estimated route (a record of where a prompt was sent) stays valid after its last
     /// use.

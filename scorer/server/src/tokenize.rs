@@ -127,6 +127,16 @@ impl Prepared {
 }
 
 impl Parsed {
+    /// The input that this was made of, unless it was a body.
+    pub(crate) fn into_plain_input(self) -> Option<Input> {
+        match self {
+            Self::Text(text) => Some(Input::Text(text)),
+            Self::Tokens(ids) => Some(Input::Tokens(ids)),
+            Self::Keys(keys) => Some(Input::Keys(keys)),
+            Self::Chat(..) | Self::Completion(_) => None,
+        }
+    }
+
     pub(crate) fn model(&self) -> Option<&str> {
         match self {
             Self::Chat(_, chat) => chat.model(),
@@ -208,10 +218,16 @@ impl Prompts {
         document: &Document,
         max_bytes: usize,
     ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
-        self.needs_tokenizers.store(true, Ordering::Relaxed);
-
         let kind = input.kind();
-        let plain = match self.parse(input, document)? {
+        let parsed = self.parse(input, document)?;
+
+        let has_token_ids = matches!(&parsed, Parsed::Completion(request)
+            if matches!(request.prompts().first(), Some(CompletionPrompt::Tokens(_))));
+        if !has_token_ids {
+            self.needs_tokenizers.store(true, Ordering::Relaxed);
+        }
+
+        let plain = match parsed {
             Parsed::Text(text) => PlainPrompt::of_text(text, max_bytes),
             Parsed::Chat(field, body) => body
                 .into_plain(max_bytes)

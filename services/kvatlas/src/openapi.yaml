@@ -148,6 +148,7 @@ paths:
                       type: object
                       properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count,
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
+                        learning: {type: object, properties: {phase: &learningPhase {enum: [checking, linking, done, unknown]}, checked_percent: *count, open_questions: *count, hashes_proven: {type: boolean}}},
                         blocks: &media {type: object, properties: {gpu: *count, cpu: *count, disk: *count, remote: *count}},
                         spaces: &spaces {type: array, items: {type: object, properties: {profile: &profile {enum: [content, engine, text, unknown]},
                           model: *text, lora: &textOrNull {type: [string, "null"]}, block_size: *count, extras_hidden: &flag {type: boolean}, scope: *text}}}}
@@ -230,10 +231,10 @@ paths:
                         decision_us: *count, scoring_us: *countOrNull, queue_us: *countOrNull, eligible: *count, prefill: *textOrNull, source: *textOrNull, fetched_tokens: *count,
                         key: *textOrNull, tenant: *textOrNull, conversation: *textOrNull,
                         tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag, estimated: *flag}},
-                        exact: {type: boolean, description: The predicted tokens rest on exact events alone}, several_samples: *flag,
+                        exact: {type: boolean, description: The predicted tokens rest on exact events alone}, several_samples: *flag, learning: *flag,
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
-                        causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count,
+                        causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count, not_indexed: *count,
                           unexplained: *count, reasons: {type: array, items: *text}, unused_ms: *countOrNull, changed_at: *textOrNull}},
                         result: {type: [object, "null"], properties: {served_by: *text, status: *countOrNull, complete: *flag, predicted_tokens: *countOrNull, fetched_tokens: *countOrNull, cached_tokens: *countOrNull,
                           prompt_tokens: *countOrNull, completion_tokens: *countOrNull, duration_us: *countOrNull, first_token_us: *countOrNull, refusal: *textOrNull}}}
@@ -267,7 +268,7 @@ paths:
                       hits: {type: array, description: "The prompt tokens, by how their cached tokens are known", items: {type: object,
                         properties: {basis: {enum: [reported, predicted, estimated]}, label: *text, prompt_tokens: *count, cached_tokens: *count}}}
                       caveats: {type: array, description: Why the figures of requests may mislead, items: *text}
-                      causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed, rewritten, not_cacheable, unexplained]},
+                      causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed, rewritten, not_cacheable, not_indexed, unexplained]},
                         label: *text, tokens: *count, share: *number,
                         reasons: {type: array, description: The largest first, items: {type: object, properties: {reason: *text, tokens: *count, remedy: *text}}},
                         detail: *textOrNull, remedy: *text, example: *textOrNull,
@@ -305,6 +306,8 @@ paths:
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
                         started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
                   index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}}}}
+                  learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
+                    properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
                   own_part_only: &ownPartOnly {type: [string, "null"], description: "Set if the response covers only this process. It says why no scorer responded"}
         default: *error
   /v1/overview:
@@ -330,6 +333,7 @@ paths:
                   peers: *members
                   stores: {type: array, items: *members, description: The nodes of each Raft store}
                   index: {type: [object, "null"], properties: {state: *text, blocks: *count}}
+                  learning: *fleetLearning
                   processes: *processes
                   under_way: {type: [object, "null"], description: "The requests at this moment, of `model` or `engine` if that is given",
                     properties: {waiting_at_pickers: *count, longest_wait_seconds: *count, waiting_in_engines: *count, running: *count}}
@@ -601,7 +605,7 @@ components:
           items:
             type: object
             properties: {cluster: *text, address: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
-              by_medium: *media, score: *number, trust: *trust, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
+              by_medium: *media, score: *number, trust: *trust, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         unlisted_blocks: *count
         revision: *count
@@ -673,7 +677,7 @@ components:
           type: array
           items:
             type: object
-            properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, terminating: *flag, requests: *count, conversations: *count, live_tokens: *count, source: *flag, bypassed: *flag, state: *text, kind: *text, version: *textOrNull,
+            properties: {name: *text, address: *text, url: *text, listed_by: *text, pod_uid: *text, role: *text, drained: *flag, terminating: *flag, requests: *count, conversations: *count, live_tokens: *count, kv_tokens: *count, source: *flag, bypassed: *flag, state: *text, kind: *text, version: *textOrNull,
               ranks: {type: array, items: *count}, models: *texts, base_models: *texts, pool: *text, cluster: *text, disagreement: *text,
               load: {type: [object, "null"], properties: {waiting: *count, running: *count, kv_usage: *number}},
               no_load: {type: object, properties: {level: *level, seen: *text, advice: *text}},

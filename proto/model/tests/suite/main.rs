@@ -3,6 +3,7 @@
 mod content_golden;
 mod edges;
 mod engine_golden;
+mod linking;
 mod payload;
 mod properties;
 mod recorded;

@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 use proto_model::engine::{
     EngineDigest, EngineExtras, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
 };
+use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{
     BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraRef, Extras, KeySpace,
     LocalHash, Lora, MediaItem, Profile, PromptContext, content_keys, engine_keys, event_extras,
@@ -179,6 +180,11 @@ impl Recording {
         keys
     }
 
+    fn published_hashes(&self) -> HashSet<EngineHash> {
+        let hashes = self.events.iter().flat_map(|event| &event.hashes);
+        hashes.map(|hash| hash.short).collect()
+    }
+
     /// Calls with each answered request's tokens and context.
     fn prompts(&self, mut prompt: impl FnMut(&[u32], &PromptContext<'_>)) {
         for request in self
@@ -282,4 +288,70 @@ fn prompts_have_the_keys_of_what_was_stored() {
         });
         assert_eq!(blocks, expected, "{tag}: full blocks in prompts");
     }
+}
+
+#[test]
+fn linking_gives_the_hashes_and_keys_of_the_events() {
+    for (tag, ..) in RECORDINGS {
+        let recording = Recording::open(tag);
+        let keys = recording.content_keys();
+        let hashes = recording.published_hashes();
+        let is_published =
+            |chain: &PromptChain| chain.hashes.iter().all(|hash| hashes.contains(hash));
+
+        // Settings only tell hidden salts apart. The scheme is found without them.
+        let configured = (recording.extras == Extras::Hidden).then_some(&recording.hasher);
+        let mut schemes = HashScheme::all(recording.block_size, None);
+        recording.prompts(|tokens, context| {
+            if tokens.len() < recording.block_size as usize {
+                return;
+            }
+            let prompt = LinkPrompt {
+                space: &recording.space(Profile::Content, context.lora.map(|lora| &*lora.name)),
+                tokens,
+                salt: context.salt,
+                items: context.items,
+                adapters: std::slice::from_ref(&recording.lora),
+                configured,
+            };
+
+            schemes.retain(|scheme| prompt.chains(scheme).iter().any(is_published));
+            assert_eq!(schemes.len(), 1, "{tag}");
+            let chain = prompt
+                .chains(&schemes[0])
+                .into_iter()
+                .find(is_published)
+                .unwrap();
+            assert!(chain.keys.iter().all(|key| keys.contains(key)), "{tag}");
+        });
+    }
+}
+
+#[test]
+fn linking_gives_the_hashes_of_engines_that_look_ahead() {
+    let recording = Recording {
+        extras: Extras::Lookahead(1),
+        ..Recording::open("v0.35.0-sha256_cbor-eagle")
+    };
+    let hashes = recording.published_hashes();
+    let scheme = &HashScheme::likely(Some(&recording.hasher))[0];
+
+    let mut blocks = 0;
+    recording.prompts(|tokens, context| {
+        let prompt = LinkPrompt {
+            space: &recording.space(Profile::Content, None),
+            tokens,
+            salt: context.salt,
+            items: &[],
+            adapters: &[],
+            configured: None,
+        };
+        if context.lora.is_none()
+            && let Some(chain) = prompt.chains(scheme).first()
+        {
+            assert!(chain.hashes.iter().all(|hash| hashes.contains(hash)));
+            blocks += chain.hashes.len();
+        }
+    });
+    assert!(blocks > 0);
 }

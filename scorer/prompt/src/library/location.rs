@@ -9,6 +9,7 @@ use crate::hub::HubModel;
 use crate::model::{CONFIG_FILE, ServingSettings, TOKENIZER_FILE};
 
 /// Beyond this many names, the descriptions of models that have no slot in the library are dropped.
+/// Engines describe their models again, whereas a traffic policy assigns a location once, which stays.
 const DESCRIBED_MAX: usize = 16_384;
 
 /// A model as its engines and traffic policies describe it.
@@ -31,7 +32,9 @@ impl ModelLibrary {
         let mut all = self.described.lock();
         if all.len() >= DESCRIBED_MAX && !all.contains_key(name) {
             let slots = self.slots.lock();
-            all.retain(|name, _| slots.by_name.contains_key(name));
+            all.retain(|name, described| {
+                described.assigned.is_some() || slots.by_name.contains_key(name)
+            });
         }
 
         let described = all.entry(name.to_owned()).or_default();

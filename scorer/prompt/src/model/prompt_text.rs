@@ -88,6 +88,11 @@ impl PromptText {
         &self.ids
     }
 
+    /// The memory of the text and its ids.
+    pub fn bytes(&self) -> usize {
+        self.text.capacity() + self.ids.capacity() * size_of::<u32>()
+    }
+
     pub fn into_ids(self) -> Vec<u32> {
         self.ids
     }

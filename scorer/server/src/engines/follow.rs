@@ -8,6 +8,7 @@ use std::time::Duration;
 use common_engine::{Descriptions, EngineDescription};
 use tokio::time::sleep;
 
+use super::adapter_paths;
 use super::probing::probe_new_versions;
 use super::served::ServedModels;
 use crate::scoring::Scoring;
@@ -39,6 +40,8 @@ impl Scoring {
     /// Takes the names and rules of this process's pool, and starts to load the tokenizers of new
     /// models.
     pub fn describe(&self, engines: &[Arc<EngineDescription>]) {
+        self.engines().adapters.write().own = adapter_paths(engines);
+
         let mut described = self.engines().described.lock();
         described.own = engines.to_vec();
         self.take_descriptions(&described.all());

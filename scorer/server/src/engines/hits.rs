@@ -5,7 +5,7 @@
 //! counts only once the index has the engine's events from the time of the request.
 //!
 //! These are no differences: a shorter hit at an engine with several ranks, a hit that is a single
-//! block short, and any hit at an engine whose trust was below `exact` already.
+//! block short, and any hit at an engine whose index was incomplete already.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +133,8 @@ impl Hit {
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
         let agreement = &scoring.engines().agreement;
-        let has_events = prediction.exact || agreement.is_doubted(&target.model, rules, APIS[api]);
+        let is_doubted = agreement.is_doubted(&target.model, rules, APIS[api]);
+        let has_events = !decision.learning && (prediction.exact || is_doubted);
 
         Some(Self {
             model: target.model,

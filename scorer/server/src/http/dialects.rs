@@ -162,6 +162,15 @@ pub(super) async fn register(
 ) -> Result<(StatusCode, Json<Value>), HttpFailure> {
     let worker = WorkerJson::read(body)?;
     let id = worker.instance_id.to_string();
+
+    let view = View::of(http.scorer.scoring().replicas());
+    let directories = view.directories();
+    http.instances.make_room(|host| {
+        directories
+            .iter()
+            .any(|directory| directory.at_address(host).next().is_some())
+    });
+
     http.instances.register(&id, &worker.endpoint)?;
     Ok((StatusCode::CREATED, Json(json!({"status": "ok"}))))
 }

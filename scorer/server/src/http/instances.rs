@@ -65,6 +65,15 @@ impl InstanceNames {
         }
     }
 
+    /// Makes room in a full table by forgetting the hosts that are not alive. Clients do not always
+    /// unregister a worker that has gone.
+    pub(super) fn make_room(&self, is_alive: impl Fn(&str) -> bool) {
+        let mut registered = self.registered.lock();
+        if registered.len() >= REGISTERED_MAX {
+            registered.retain(|host, _| is_alive(host));
+        }
+    }
+
     /// Returns whether the id was registered.
     pub(super) fn unregister(&self, id: &str) -> bool {
         let mut registered = self.registered.lock();
@@ -128,5 +137,9 @@ mod tests {
         assert_eq!(register(0), Ok(()), "a known host needs no room");
         assert!(names.unregister("0"));
         assert_eq!(register(REGISTERED_MAX), Ok(()));
+
+        names.make_room(|host| host == "10.0.0.1");
+        assert_eq!(register(REGISTERED_MAX + 1), Ok(()));
+        assert!(names.unregister("1") && !names.unregister("2"));
     }
 }

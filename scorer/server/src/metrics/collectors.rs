@@ -9,6 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use proto_api::ReplicaState;
+use proto_model::LearningPhase;
 use scorer_index::IndexStats;
 
 use crate::compat::{TOKEN_CACHE_COUNTERS, TOKEN_CACHE_GAUGES, TOKEN_CACHE_HELP};
@@ -30,10 +31,12 @@ struct ReplicaSample {
     revision: u64,
     publishers: u64,
     unheard: u64,
+    learning: u64,
+    questions: u64,
     index: IndexStats,
 }
 
-const GAUGES: [ReplicaMetric; 11] = [
+const GAUGES: [ReplicaMetric; 13] = [
     (
         "revision",
         "Store revision that the scorer has applied",
@@ -73,6 +76,16 @@ const GAUGES: [ReplicaMetric; 11] = [
         "unheard_publishers",
         "Publishers that no ingestor has contact with",
         |_, sample| sample.unheard,
+    ),
+    (
+        "learning_publishers",
+        "Publishers whose cache the index is learning, because it has missed events",
+        |_, sample| sample.learning,
+    ),
+    (
+        "open_questions",
+        "Parents of new blocks that the scorer is looking for in prompts",
+        |_, sample| sample.questions,
     ),
     (
         "memberships",
@@ -119,12 +132,20 @@ impl ReplicaSample {
         let directory = content.directory();
         let publishers = directory.len() as u64;
         let unheard = directory.count_unheard(tokio::time::Instant::now()) as u64;
+        let learning = directory
+            .publishers()
+            .filter_map(|known| known.learning)
+            .filter(|learning| learning.phase != LearningPhase::Done)
+            .count() as u64;
         drop(directory);
+        let questions = content.questions().len() as u64;
 
         Self {
             revision: content.revision().0,
             publishers,
             unheard,
+            learning,
+            questions,
             index: content.index().stats(),
         }
     }

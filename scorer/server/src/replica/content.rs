@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use proto_model::{BlockKey, Delta, DrainRecord, Revision, Source};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use proto_model::{
+    BlockKey, Delta, DrainRecord, Fingerprint, HistoryId, Publisher, Revision, Source,
+};
 use scorer_index::{IndexLimits, PrefixIndex};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -14,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::directory::Directory;
 use super::drains::ReplicatedDrains;
 use super::leases::DeltaTime;
+use super::questions::Questions;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +48,7 @@ pub(crate) trait DeltaObserver: fmt::Debug + Send {
 pub struct Content {
     index: PrefixIndex,
     directory: RwLock<Directory>,
+    questions: Mutex<Questions>,
     drains: Mutex<ReplicatedDrains>,
     delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
@@ -57,6 +61,7 @@ impl Content {
         Self {
             index: PrefixIndex::new(limits),
             directory: RwLock::new(Directory::new(label)),
+            questions: Mutex::default(),
             drains: Mutex::default(),
             delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
             revision: AtomicU64::new(0),
@@ -85,6 +90,11 @@ impl Content {
         self.directory.read()
     }
 
+    /// Hold the lock briefly, and take no other lock meanwhile.
+    pub(crate) fn questions(&self) -> MutexGuard<'_, Questions> {
+        self.questions.lock()
+    }
+
     /// Whether any engine's events say that it holds the block.
     pub(crate) fn has_confirmed(&self, key: BlockKey) -> bool {
         let holders = self.index().holders(key);
@@ -98,6 +108,15 @@ impl Content {
     /// A revision, and the store's drains at exactly that revision.
     pub(crate) fn drains(&self) -> (Revision, Arc<[DrainRecord]>) {
         self.drains.lock().read()
+    }
+
+    /// `None` while the store has no configuration.
+    pub(crate) fn history(&self) -> Option<HistoryId> {
+        self.drains.lock().history
+    }
+
+    pub(super) fn set_history(&self, fingerprint: Option<Fingerprint>) {
+        self.drains.lock().history = fingerprint.map(|fingerprint| fingerprint.history);
     }
 
     /// Replaces the observer. When this returns, the earlier observer gets no further call.
@@ -145,16 +164,34 @@ impl Content {
                 Delta::Stored { .. } | Delta::Removed { .. } => self.index.apply(delta),
                 // The directory gains a holder before the index does, and loses it after. So a
                 // holder from a lookup that the directory lacks has ended since.
-                Delta::HolderBegan { .. } => {
+                Delta::HolderBegan {
+                    publisher, source, ..
+                } => {
                     self.directory.write().apply(delta);
                     self.index.apply(delta);
+                    if *source == Source::Confirmed {
+                        self.change_questions(publisher, Questions::forget_scheme);
+                    }
                 }
                 Delta::HolderEnded { .. } => {
                     self.index.apply(delta);
                     self.directory.write().apply(delta);
                 }
-                Delta::Status(_) | Delta::Space(_) | Delta::PublisherRemoved { .. } => {
+                Delta::Status(_)
+                | Delta::Space(_)
+                | Delta::SpaceEnded(_)
+                | Delta::Learning { .. } => {
                     self.directory.write().apply(delta);
+                }
+                Delta::PublisherRemoved { publisher } => {
+                    self.change_questions(publisher, Questions::remove_publisher);
+                    self.directory.write().apply(delta);
+                }
+                Delta::QuestionAsked(question) => {
+                    self.change_questions(&question.publisher, |all, slot| all.ask(slot, question));
+                }
+                Delta::QuestionClosed { publisher, parent } => {
+                    self.change_questions(publisher, |all, slot| all.close(slot, *parent));
                 }
                 Delta::DrainBegan(record) => self.drains.lock().begin(record),
                 Delta::DrainEnded { id } => self.drains.lock().end(*id),
@@ -165,6 +202,13 @@ impl Content {
                 }
                 Delta::LeaseEnded { ingestor } => self.directory.write().end_lease(*ingestor),
             }
+        }
+    }
+
+    fn change_questions(&self, publisher: &Publisher, change: impl FnOnce(&mut Questions, usize)) {
+        let slot = self.directory().slot_of(publisher);
+        if let Some(slot) = slot {
+            change(&mut self.questions(), slot);
         }
     }
 

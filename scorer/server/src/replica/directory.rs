@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    Delta, Endpoint, Holder, IngestorId, KeySpace, LeaseTerm, LeasedPublisher, Publisher,
+    Delta, Endpoint, Holder, IngestorId, KeySpace, Learning, LeaseTerm, LeasedPublisher, Publisher,
     PublisherStatus, Source, SpaceAnnounced,
 };
 use slab::Slab;
@@ -33,6 +33,10 @@ pub struct KnownPublisher {
     pub spaces: BTreeSet<Arc<KeySpace>>,
     /// The spaces of its KV-cache groups that need not hold every block.
     pub groups: Vec<KeySpace>,
+    /// `None` if the index has missed none of its events, or cannot recover from that.
+    pub learning: Option<Learning>,
+    /// How many statuses in a row have had parked blocks.
+    pub(crate) statuses_while_parked: u32,
     /// Its place in the directory.
     pub(crate) slot: usize,
     leases: NamingLeases,
@@ -106,6 +110,15 @@ impl Directory {
     pub fn holder(&self, holder: Holder) -> Option<(&KnownPublisher, Source)> {
         let (slot, source) = *self.holders.get(&holder)?;
         Some((self.publishers.get(slot)?, source))
+    }
+
+    pub(crate) fn in_slot(&self, slot: usize) -> Option<&KnownPublisher> {
+        self.publishers.get(slot)
+    }
+
+    /// By the publisher's name in the store.
+    pub(super) fn slot_of(&self, publisher: &Publisher) -> Option<usize> {
+        self.by_name.get(&self.key(publisher)).copied()
     }
 
     /// How long ago an ingestor last heard the publisher in this slot. `None` if one hears it now, if
@@ -232,12 +245,23 @@ impl Directory {
             Delta::HolderEnded { holder } => self.end(*holder),
             Delta::Status(status) => self.set_status(status),
             Delta::Space(announced) => self.announce(announced),
+            Delta::SpaceEnded(ended) => self.end_space(ended),
+            Delta::Learning {
+                publisher,
+                learning,
+            } => {
+                if let Some(slot) = self.slot_of(publisher) {
+                    self.publishers[slot].learning = *learning;
+                }
+            }
             Delta::PublisherRemoved { publisher } => self.remove(publisher),
             Delta::Stored { .. }
             | Delta::Removed { .. }
             | Delta::DrainBegan(_)
             | Delta::DrainEnded { .. }
             | Delta::LeaseRenewed { .. }
+            | Delta::QuestionAsked(_)
+            | Delta::QuestionClosed { .. }
             | Delta::LeaseEnded { .. } => {}
         }
     }
@@ -261,8 +285,8 @@ impl Directory {
 
     fn update_leases_of(&mut self, publishers: Vec<&Publisher>) {
         for publisher in publishers {
-            if let Some(slot) = self.by_name.get(&self.key(publisher)) {
-                self.publishers[*slot].leases = self.leases.naming(publisher);
+            if let Some(slot) = self.slot_of(publisher) {
+                self.publishers[slot].leases = self.leases.naming(publisher);
             }
         }
     }
@@ -292,7 +316,12 @@ impl Directory {
             publisher: key.0.clone(),
             ..status.clone()
         };
-        let before = self.entry(&key).status.replace(listed);
+        let known = self.entry(&key);
+        let before = known.status.replace(listed);
+        known.statuses_while_parked = match status.parked {
+            0 => 0,
+            _ => known.statuses_while_parked.saturating_add(1),
+        };
 
         let model_before = before.map_or_else(String::new, |before| before.model);
         if model_before != status.model {
@@ -332,6 +361,8 @@ impl Directory {
                 estimated: None,
                 spaces: BTreeSet::new(),
                 groups: Vec::new(),
+                learning: None,
+                statuses_while_parked: 0,
                 slot,
                 leases: NamingLeases::default(),
             })
@@ -369,6 +400,14 @@ impl Directory {
             self.change_model(&space.model, |model| {
                 *model.spaces.entry(shared).or_default() += 1;
             });
+        }
+    }
+
+    fn end_space(&mut self, ended: &SpaceAnnounced) {
+        if let Some(slot) = self.slot_of(&ended.publisher)
+            && let Some(space) = self.publishers[slot].spaces.take(&ended.space)
+        {
+            self.change_model(&space.model, |model| decrement(&mut model.spaces, &space));
         }
     }
 

@@ -1,11 +1,11 @@
 //! The follower: one watch after another, each from where the last one ended.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use indexer_store::{
-    Backoff, IndexWatch, Position, WatchError, WatchItem, WatchStream, report_divergence,
+    Backoff, IndexWatch, Position, WatchError, WatchItem, WatchStream, report_divergence, steady_ms,
 };
 use proto_model::Revision;
 use tokio::time::error::Elapsed;
@@ -13,6 +13,7 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::overflow::OverflowWatch;
 use super::unheard_log::UnheardLog;
 use super::{Content, Replica, RevisionWentBack};
 
@@ -60,6 +61,8 @@ enum WatchEnd {
     },
     #[error("the watch ended unexpectedly")]
     Finished,
+    #[error("the index has room for the blocks that it has dropped, and is loaded again")]
+    HasRoom,
     #[error("the watch is out of order: {0}")]
     Unexpected(&'static str),
     #[error(transparent)]
@@ -82,12 +85,13 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let store = replica.name();
     let mut failures = 0_u32;
     let mut resume = replica.resume_from().map(Position::from);
+    let mut overflow = OverflowWatch::default();
     loop {
         let began = Instant::now();
         let mut progressed = false;
         let end = tokio::select! {
             () = stop.cancelled() => return,
-            end = follow_watch(replica, watch, &mut progressed, &mut resume) => end,
+            end = follow_watch(replica, watch, &mut progressed, &mut resume, &mut overflow) => end,
         };
         replica.freshness.disconnected(end.to_string());
 
@@ -97,6 +101,10 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
         failures = failures.saturating_add(1);
         let mut wait = Duration::ZERO;
         match &end {
+            WatchEnd::HasRoom => {
+                info!(store, "{end}");
+                continue;
+            }
             WatchEnd::WentBack(back) => {
                 refused(replica, back);
                 if replica.store_went_back() {
@@ -143,6 +151,7 @@ async fn follow_watch(
     watch: &dyn IndexWatch,
     progressed: &mut bool,
     resume: &mut Option<Position>,
+    overflow: &mut OverflowWatch,
 ) -> WatchEnd {
     let timeout = replica.settings.silent_after;
     let mut items = watch.watch_from(*resume);
@@ -172,6 +181,7 @@ async fn follow_watch(
 
         if item == WatchItem::SnapshotBegin {
             *resume = None;
+            *overflow = OverflowWatch::default();
         } else if resume.is_none() && staged.is_none() {
             return WatchEnd::Unexpected("no snapshot at its beginning");
         }
@@ -198,8 +208,20 @@ async fn follow_watch(
         }
         if staged.is_none() {
             unheard_log.update(replica, now);
+            if has_room_again(&replica.content(), overflow, now) {
+                *resume = None;
+                return WatchEnd::HasRoom;
+            }
         }
     }
+}
+
+fn has_room_again(content: &Content, overflow: &mut OverflowWatch, now: Instant) -> bool {
+    if !content.has_overflowed() {
+        return false;
+    }
+    let stats = content.index().stats();
+    overflow.has_room(stats.overflowed, stats.memberships, now)
 }
 
 /// Applying never awaits, so a flood of changes would starve this thread's queries. The task therefore
@@ -233,8 +255,7 @@ fn delay(item: &WatchItem) -> Duration {
         return Duration::ZERO;
     }
 
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    now.saturating_sub(Duration::from_millis(at_ms))
+    Duration::from_millis(steady_ms().saturating_sub(at_ms))
 }
 
 /// Applies one item. `staged` is the snapshot that is being received.
@@ -259,7 +280,8 @@ fn apply_item(
             let change = || snapshot.content.apply(&deltas);
             replica.memory.within(snapshot.content.index(), change);
         }
-        WatchItem::SnapshotEnd(revision, _) => {
+        WatchItem::SnapshotEnd(revision, fingerprint) => {
+            snapshot.content.set_history(fingerprint);
             install_snapshot(replica, snapshot.content, revision)?;
             replica
                 .freshness
@@ -281,9 +303,10 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
             revision,
             deltas,
             applied_at_ms,
-            ..
+            fingerprint,
         } => advance(replica, revision, |content| {
             content.set_delay(delay);
+            content.set_history(fingerprint);
 
             // The count of stored blocks applies each delta after it has looked at it.
             replica
@@ -345,6 +368,9 @@ fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) 
         replica.memory.within(content.index(), || apply(&content));
         content.reached(revision);
         replica.freshness.reached(revision);
+        if content.questions().take_news() {
+            replica.asked.notify_one();
+        }
     }
 
     if revision < current {

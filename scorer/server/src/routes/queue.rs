@@ -116,6 +116,9 @@ impl Queue {
 fn weight(command: &Command) -> usize {
     match command {
         Command::RouteRecorded(route) => COMMAND_BYTES + route.keys.len() * size_of::<u64>(),
+        Command::Answer(answer) => {
+            COMMAND_BYTES + (answer.keys.len() + answer.hashes.len()) * size_of::<u64>()
+        }
         _ => COMMAND_BYTES,
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
 use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
-use proto_model::{Cursor, KeySpace, Medium, Publisher, Trust};
+use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher, Trust};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -54,6 +54,7 @@ pub struct Row {
     pub(crate) cursor: Option<Cursor>,
     /// The publisher's place in its directory, if the row is about its events.
     pub(crate) slot: Option<usize>,
+    pub(crate) learning: Option<LearningPhase>,
     pub(crate) unheard_ms: u64,
     /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
@@ -98,6 +99,23 @@ impl Row {
         self.held.reusable.saturating_mul(self.block_size())
     }
 
+    /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
+    pub(crate) fn has_incomplete_events(&self) -> bool {
+        self.trust_only().has_incomplete_events()
+    }
+
+    /// The fields that say how far the row can be believed.
+    fn trust_only(&self) -> EndpointScore {
+        // Without a cursor, no event of the publisher is known.
+        let trust = self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
+        let learning = self.learning.map(v1::LearningPhase::from);
+        EndpointScore {
+            trust: v1::Trust::from(trust).into(),
+            learning: learning.unwrap_or_default().into(),
+            ..EndpointScore::default()
+        }
+    }
+
     fn to_score(&self) -> EndpointScore {
         let block_size = self.block_size();
         let profile = self
@@ -109,8 +127,6 @@ impl Row {
         };
         let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
 
-        // Without a cursor, no event of the publisher is known.
-        let trust = self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
         EndpointScore {
             cluster: self.publisher.endpoint.cluster().to_owned(),
             address: self.publisher.endpoint.address().to_owned(),
@@ -125,7 +141,6 @@ impl Row {
                 remote,
             }),
             score: self.score,
-            trust: v1::Trust::from(trust).into(),
             incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
             block_size,
             profile: profile.into(),
@@ -133,6 +148,7 @@ impl Row {
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
             unheard_ms: self.unheard_ms,
+            ..self.trust_only()
         }
     }
 
@@ -153,6 +169,7 @@ impl Row {
             held: MatchedBlocks::default(),
             cursor: known.status.as_ref().map(|status| status.cursor),
             slot: Some(known.slot),
+            learning: known.learning.map(|learning| learning.phase),
             unheard_ms: 0,
             format,
             score: 0.0,
@@ -171,6 +188,7 @@ impl Row {
             held: MatchedBlocks::of_text(blocks),
             cursor: None,
             slot: None,
+            learning: None,
             unheard_ms: 0,
             format: Some(format),
             score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),

@@ -57,6 +57,18 @@ pub enum ScoreError {
     WorkerLost,
 }
 
+impl ScoreError {
+    /// Whether the prompt may be readable once an engine has published, or a tokenizer has loaded.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::UnknownModel { .. }
+                | Self::ModelMissing
+                | Self::Prompt(PromptsError::NoTokenizer { .. })
+        )
+    }
+}
+
 impl From<&ScoreError> for Failure {
     fn from(error: &ScoreError) -> Self {
         use FailureKind as Kind;

@@ -185,7 +185,7 @@ impl KeySource<'_> {
     }
 }
 
-fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<BlockKey>) {
+pub(crate) fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<BlockKey>) {
     out.clear();
     let scope = space.scope();
     match keys.form {

@@ -78,8 +78,7 @@ pub(crate) fn deltas(revision: u64, keys: &[u64]) -> Result<WatchItem, WatchErro
 
 /// Says what was so `seconds` ago.
 fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError> {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let now = now.expect("after 1970").as_millis() as u64;
+    let now = indexer_store::steady_ms();
     Ok(WatchItem::Heartbeat {
         revision: Revision(revision),
         at_ms: now - seconds * 1000,

@@ -16,6 +16,7 @@ mod http;
 mod key_sample;
 mod keying;
 mod leases;
+mod linking;
 mod reports;
 mod reuse;
 mod routes_grpc;

@@ -241,6 +241,9 @@ impl ScorerRole {
         if let Some(writing) = self.route_writing {
             process.roles.spawn("routes", writing.run(stop.clone()));
         }
+        let linking =
+            scorer_server::link_blocks(Arc::clone(&self.scorer), Arc::clone(&self.routes));
+        process.spawn_until_stop("linking", linking);
 
         // Commands ask this route for the gRPC port, so that they need only the HTTP address.
         let grpc_port = self.grpc.address().ok().map(|address| address.port());

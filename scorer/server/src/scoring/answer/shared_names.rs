@@ -81,6 +81,7 @@ fn by_score(a: &&Row, b: &&Row) -> Ordering {
 fn best(same: &[Row]) -> Option<Row> {
     let mut row = same.iter().max_by(by_score)?.clone();
     row.cursor = same.iter().find_map(|row| row.cursor);
+    row.learning = same.iter().find_map(|row| row.learning);
     Some(row)
 }
 

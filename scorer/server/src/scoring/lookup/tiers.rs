@@ -186,6 +186,7 @@ impl TierLookup<'_> {
             held: Default::default(),
             cursor: None,
             slot: None,
+            learning: None,
             unheard_ms: 0,
             format: Some(format),
             score: 0.0,

@@ -1,0 +1,74 @@
+//! The paths from which engines have loaded their adapters. Block hashes depend on them, and events do
+//! not carry them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use common_engine::EngineDescription;
+use proto_model::Lora;
+
+use super::Engines;
+use crate::scoring::Scoring;
+
+/// The most paths that are tried for one adapter.
+const PATHS_MAX: usize = 8;
+
+/// By the adapter's name.
+pub type AdapterPaths = BTreeMap<String, BTreeSet<String>>;
+
+#[derive(Debug, Default)]
+pub(super) struct KnownAdapters {
+    /// Of this process's pool.
+    pub(super) own: AdapterPaths,
+    remote: AdapterPaths,
+}
+
+/// The paths in the engines' lists of models.
+pub fn adapter_paths(engines: &[Arc<EngineDescription>]) -> AdapterPaths {
+    let lists = engines.iter().filter_map(|engine| engine.models.as_ref());
+    let distinct: BTreeSet<_> = lists
+        .flat_map(|list| list.iter())
+        .filter(|model| model.parent.is_some())
+        .filter_map(|model| Some((&model.id, model.root.as_ref()?)))
+        .collect();
+
+    let mut paths = AdapterPaths::new();
+    for (name, path) in distinct {
+        paths.entry(name.clone()).or_default().insert(path.clone());
+    }
+    paths
+}
+
+impl Scoring {
+    /// Replaces the adapters of the pools of all pickers in other processes.
+    pub fn describe_remote_adapters(&self, paths: AdapterPaths) {
+        self.engines().adapters.write().remote = paths;
+    }
+}
+
+impl Engines {
+    /// The adapter once for each of its known paths, the configured one first, or else without a path.
+    pub(crate) fn with_paths(&self, lora: &Lora) -> Vec<Lora> {
+        let adapters = self.adapters.read();
+        let listed: BTreeSet<_> = [&adapters.own, &adapters.remote]
+            .into_iter()
+            .filter_map(|paths| paths.get(&lora.name))
+            .flatten()
+            .filter(|path| lora.path.as_ref() != Some(*path))
+            .collect();
+        if listed.is_empty() {
+            return vec![lora.clone()];
+        }
+
+        let with_path = |path: &String| Lora {
+            path: Some(path.clone()),
+            ..lora.clone()
+        };
+        lora.path
+            .iter()
+            .chain(listed)
+            .take(PATHS_MAX)
+            .map(with_path)
+            .collect()
+    }
+}

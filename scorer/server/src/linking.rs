@@ -1,0 +1,208 @@
+//! Answers the stores' questions from the prompts that this scorer sees, and so links the blocks whose
+//! parents the index has missed.
+//!
+//! ```text
+//!  Score ──▶ inbox ──▶ recent prompts ──▶ search ──▶ Answer ──▶ the store's queue of routes
+//!                                           ▲
+//!  watch ──▶ the replica's questions ───────┘
+//! ```
+//! A question comes after its prompt was scored, so a query leaves its prompt in the inbox instead of
+//! dropping it. Everything else happens in the background, within a budget, and only while a question
+//! is open. `proto_model::linking` has the hashing.
+
+mod budget;
+mod findings;
+mod inbox;
+mod recent;
+mod search;
+
+pub(crate) use inbox::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_server::diagnosis::Diagnoses;
+use futures::future::{BoxFuture, select_all};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until};
+
+use crate::routes::Routes;
+use crate::scorer::Scorer;
+use inbox::Demand;
+use search::{Answer, Search};
+
+/// How often old prompts are dropped, lost answers are noticed, and findings are renewed.
+const TICK: Duration = Duration::from_secs(1);
+
+/// More questions are expected for this long after the last one was open.
+const EXPECTED_FOR: Duration = Duration::from_secs(600);
+
+/// The answers on their way to one store may take half of its queue, and leave the rest to routes.
+const IN_FLIGHT_KIB: usize = 4096;
+const ANSWER_KIB_MIN: usize = 2;
+
+/// Links blocks until the future is dropped.
+pub fn link_blocks(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
+    scorer.scoring().inbox().set_demand(Demand::Unlikely);
+
+    let replicas = scorer.scoring().replicas().iter();
+    let linker = Linker {
+        outboxes: replicas.map(|_| Outbox::new()).collect(),
+        scorer,
+        routes,
+        search: Arc::default(),
+        asked_at: None,
+        findings: Diagnoses::default(),
+    };
+    Box::pin(linker.run())
+}
+
+struct Linker {
+    scorer: Arc<Scorer>,
+    routes: Arc<Routes>,
+    /// In the order of the stores.
+    outboxes: Vec<Outbox>,
+    search: Arc<Mutex<Search>>,
+    /// When a question was last open.
+    asked_at: Option<Instant>,
+    findings: Diagnoses,
+}
+
+/// The answers on their way to one store.
+struct Outbox {
+    free_kib: Arc<Semaphore>,
+    /// Why the last answer was not appended.
+    failure: Arc<Mutex<Option<String>>>,
+}
+
+impl Outbox {
+    fn new() -> Self {
+        Self {
+            free_kib: Arc::new(Semaphore::new(IN_FLIGHT_KIB)),
+            failure: Arc::default(),
+        }
+    }
+}
+
+impl Linker {
+    async fn run(mut self) {
+        let mut tick_at = Instant::now() + TICK;
+        loop {
+            if Instant::now() >= tick_at {
+                self.tick();
+                tick_at = Instant::now() + TICK;
+            }
+
+            let demand = self.demand();
+            self.scorer.scoring().inbox().set_demand(demand);
+            if demand == Demand::Open {
+                // New prompts and questions must not wake a search that has no time left.
+                let pause = self.search.lock().pause();
+                if !pause.is_zero() {
+                    sleep_until(tick_at.min(Instant::now() + pause)).await;
+                    continue;
+                }
+                if self.search_once().await {
+                    continue;
+                }
+            }
+            self.wait_for_news(tick_at).await;
+        }
+    }
+
+    fn tick(&self) {
+        let scoring = self.scorer.scoring();
+        scoring.inbox().drop_old();
+        self.search.lock().drop_old();
+        for replica in scoring.replicas().iter() {
+            replica.content().questions().renew_overdue();
+        }
+
+        let failures = self
+            .outboxes
+            .iter()
+            .map(|outbox| outbox.failure.lock().clone());
+        self.findings.set(findings::examine(scoring, failures));
+    }
+
+    fn demand(&mut self) -> Demand {
+        let mut replicas = self.scorer.scoring().replicas().iter();
+        if replicas.any(|replica| !replica.content().questions().is_empty()) {
+            self.asked_at = Some(Instant::now());
+            Demand::Open
+        } else if self.asked_at.is_some_and(|at| at.elapsed() < EXPECTED_FOR) {
+            Demand::Expected
+        } else {
+            Demand::Unlikely
+        }
+    }
+
+    /// Searches for one time slice, and sends the answers. Returns whether more is to be searched.
+    async fn search_once(&self) -> bool {
+        let scorer = Arc::clone(&self.scorer);
+        let search = Arc::clone(&self.search);
+        let slice = match spawn_blocking(move || search.lock().run(scorer.scoring())).await {
+            Ok(slice) => slice,
+            Err(error) => {
+                if error.is_panic() {
+                    self.scorer.metrics().panicked();
+                }
+                // The same prompt would cause the panic again.
+                *self.search.lock() = Search::default();
+                return false;
+            }
+        };
+
+        self.scorer.metrics().links.searched(slice.took);
+        for answer in slice.answers {
+            self.send(answer).await;
+        }
+        slice.is_unfinished
+    }
+
+    /// Appends in the background. If that fails, the question stays open and is answered again.
+    async fn send(&self, answer: Answer) {
+        let outbox = &self.outboxes[answer.store];
+        let kib = (ANSWER_KIB_MIN + answer.bytes() / 1024) as u32;
+
+        // A store that fails must not hold up the answers to other stores.
+        let free_kib = Arc::clone(&outbox.free_kib);
+        let is_failing = outbox.failure.lock().is_some();
+        let permit = if is_failing {
+            free_kib.try_acquire_many_owned(kib).ok()
+        } else {
+            free_kib.acquire_many_owned(kib).await.ok()
+        };
+        let Some(permit) = permit else { return };
+
+        let routes = Arc::clone(&self.routes);
+        let failure = Arc::clone(&outbox.failure);
+        let metrics = self.scorer.metrics().links.clone();
+        tokio::spawn(async move {
+            let ancestry = answer.ancestry();
+            let kind = if ancestry.hashes.is_empty() {
+                "keys"
+            } else {
+                "hashes"
+            };
+            let result = routes.answer(answer.store, ancestry).await;
+
+            metrics.answered(kind, if result.is_ok() { "ok" } else { "failed" });
+            *failure.lock() = result.err();
+            drop(permit);
+        });
+    }
+
+    async fn wait_for_news(&self, until: Instant) {
+        let scoring = self.scorer.scoring();
+        let replicas = scoring.replicas().iter();
+        let asked = select_all(replicas.map(|replica| Box::pin(replica.asked.notified())));
+        tokio::select! {
+            _ = asked => {}
+            () = scoring.inbox().filled() => {}
+            () = sleep_until(until) => {}
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Why parked blocks cannot be linked.
+//!
+//! An open question alone is no finding: its prompt may have reached the engine past all scorers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_model::linking::HashScheme;
+use proto_model::{Lora, Medium};
+
+use crate::replica::{Content, KnownPublisher, Unlinked};
+use crate::scoring::Scoring;
+
+/// How long blocks must have been parked.
+const PARKED_MIN: Duration = Duration::from_secs(10);
+
+/// How many prompts must have been tried, and how often the engine must have published meanwhile.
+const TRIES_MIN: u32 = 4;
+
+/// An adapter's parked blocks are not counted apart, so more of its prompts must have been tried.
+const ADAPTER_TRIES_MIN: u32 = 16;
+
+/// The third answer to a question comes after three seconds, in which no other scorer has closed it.
+const ANSWERS_MIN: u32 = 3;
+
+const LISTED_MAX: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UnlinkedCause {
+    HashSettings,
+    AdapterPath,
+    AdapterId,
+    NoTokens,
+}
+
+/// `failures` says for each store why its last answer was not appended.
+pub(super) fn examine(
+    scoring: &Scoring,
+    failures: impl Iterator<Item = Option<String>>,
+) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+    let mut engines: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for (replica, failure) in scoring.replicas().iter().zip(failures) {
+        let content = replica.content();
+        if let Some(failure) = failure
+            && content.questions().has_answered(ANSWERS_MIN)
+        {
+            found.push(no_write_access(&failure));
+        }
+
+        let all_unlinked = content.questions().unlinked();
+        for unlinked in all_unlinked {
+            let directory = content.directory();
+            if let Some(known) = directory.in_slot(unlinked.slot)
+                && let Some(cause) = cause_of(scoring, &content, known, &unlinked)
+            {
+                let model = unlinked
+                    .space
+                    .lora
+                    .as_ref()
+                    .unwrap_or(&unlinked.space.model);
+                let name = format!("{} ({model})", known.name.endpoint.address());
+                engines.entry(cause).or_default().insert(name);
+            }
+        }
+    }
+
+    found.extend(engines.iter().map(|(cause, names)| cause.diagnosis(names)));
+    found
+}
+
+fn cause_of(
+    scoring: &Scoring,
+    content: &Content,
+    known: &KnownPublisher,
+    unlinked: &Unlinked,
+) -> Option<UnlinkedCause> {
+    let attempts = unlinked.attempts;
+    if attempts.keyless_since?.elapsed() < PARKED_MIN || known.statuses_while_parked < TRIES_MIN {
+        return None;
+    }
+
+    if let Some(adapter) = &unlinked.space.lora
+        && !unlinked.has_mismatch
+        && attempts.prompts_hashed > 0
+    {
+        if attempts.prompts_hashed < ADAPTER_TRIES_MIN {
+            return None;
+        }
+        if !has_path(scoring, &unlinked.space.model, adapter) {
+            return Some(UnlinkedCause::AdapterPath);
+        }
+        if unlinked.scheme == Some(HashScheme::Sglang) {
+            return Some(UnlinkedCause::AdapterId);
+        }
+    }
+
+    if unlinked.scheme.is_some() || known.learning?.has_proven_hashes {
+        return None;
+    }
+    if unlinked.has_mismatch {
+        return Some(UnlinkedCause::HashSettings);
+    }
+
+    let listed = content.index().held_by(known.holder?)[Medium::Gpu as usize];
+    if known.status.as_ref()?.parked <= listed {
+        None
+    } else if attempts.prompts_hashed >= TRIES_MIN {
+        Some(UnlinkedCause::HashSettings)
+    } else if attempts.prompts_hashed == 0 && attempts.prompts_without_tokens >= TRIES_MIN {
+        Some(UnlinkedCause::NoTokens)
+    } else {
+        None
+    }
+}
+
+fn has_path(scoring: &Scoring, model: &str, adapter: &str) -> bool {
+    let settings = scoring.catalog().find(model);
+    let configured = settings.and_then(|(model, _)| model.adapter(adapter));
+    let lora = configured.cloned().unwrap_or_else(|| Lora::named(adapter));
+
+    let possible = scoring.engines().with_paths(&lora);
+    possible.iter().any(|lora| lora.path.is_some())
+}
+
+impl UnlinkedCause {
+    fn diagnosis(self, engines: &BTreeSet<String>) -> Diagnosis {
+        let (subject, reason, advice) = match self {
+            Self::HashSettings => (
+                "hash settings",
+                "no known hash settings give the parents' hashes for the prompts that this scorer sees",
+                "if the engines set PYTHONHASHSEED, put its value into models[].engine.hash_seed and \
+                 their algorithm into models[].engine.algorithm. Without it, vLLM before 0.29 and the \
+                 xxhash algorithms use a random seed: restart them with PYTHONHASHSEED=0. Prompts that \
+                 bypass KVAtlas or begin with an image cannot be linked with any seed",
+            ),
+            Self::AdapterPath => (
+                "adapters",
+                "this scorer does not know the adapter's path, which engines include in their hashes",
+                "set models[].adapters[].path to the adapter's `root` in the engine's /v1/models",
+            ),
+            Self::AdapterId => (
+                "adapters of SGLang",
+                "the adapter's name and path do not give SGLang's hashes",
+                "name the adapter in SGLang's --lora-paths. If it must be loaded at run time, unload it \
+                 and load it again, so that SGLang publishes all its blocks",
+            ),
+            Self::NoTokens => (
+                "no tokens",
+                "this scorer gets only block keys, or text for which it has no tokenizer",
+                "send token IDs, or send text and give the scorer a tokenizer with --model NAME=SOURCE",
+            ),
+        };
+
+        let first: Vec<_> = engines
+            .iter()
+            .take(LISTED_MAX)
+            .map(String::as_str)
+            .collect();
+        let names = match engines.len() - first.len() {
+            0 => first.join(", "),
+            more => format!("{} and {more} more", first.join(", ")),
+        };
+        let seen =
+            format!("blocks of {names} wait for parents whose events were missed, and {reason}");
+        warning(subject, seen, advice)
+    }
+}
+
+fn no_write_access(failure: &str) -> Diagnosis {
+    let seen = format!(
+        "this scorer has found blocks that the index asks for, and cannot store them: {failure}"
+    );
+    let advice = "let a scorer that gets prompts write to the store, as it does to record routes";
+    warning("no write access", seen, advice)
+}
+
+fn warning(subject: &str, seen: String, advice: &str) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("unlinked blocks: {subject}"),
+        seen,
+        expected:
+            "an engine's cache is learnt after a few requests; until then it is routed by estimates"
+                .to_owned(),
+        advice: advice.to_owned(),
+    }
+}

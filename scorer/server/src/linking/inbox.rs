@@ -1,0 +1,240 @@
+//! The last prompts that were scored. A query moves its prompt here, and copies no token.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use proto_api::{Input, ScoreQuery};
+use proto_model::{Lora, MediaItem, PromptExtras};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::engines::Rendering;
+use crate::scoring::Target;
+use crate::tokenize::Prepared;
+
+/// How long a prompt is kept. Its request may wait in an engine's queue before any block is stored.
+pub(super) const PROMPT_TTL: Duration = Duration::from_secs(120);
+
+/// The limits of the inbox while questions come, and those of the prompts that are being searched.
+pub(super) const PROMPTS_MAX: usize = 512;
+pub(super) const BYTES_MAX: usize = 32 << 20;
+
+/// The limits in a fleet without questions.
+const IDLE_PROMPTS_MAX: usize = 32;
+const IDLE_BYTES_MAX: usize = 2 << 20;
+
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one"
+)]
+pub(crate) enum SeenPrompt {
+    Read(ReadPrompt),
+    Unread(Box<UnreadPrompt>),
+}
+
+/// A prompt of a known model. Its text may be tokenised only in part.
+pub(crate) struct ReadPrompt {
+    pub(crate) model: String,
+    pub(crate) lora: Option<Lora>,
+    pub(crate) prepared: Prepared,
+}
+
+/// A query whose model or tokenizer was not known. The engine's first event may change that.
+pub(crate) struct UnreadPrompt {
+    pub(crate) query: ScoreQuery,
+    pub(crate) rendering: Option<Rendering>,
+}
+
+impl SeenPrompt {
+    pub(crate) fn unread(query: &ScoreQuery, rendering: Option<&Rendering>, input: Input) -> Self {
+        let query = ScoreQuery {
+            extras: query.extras.clone(),
+            held_prefix_only: true,
+            ..ScoreQuery::new(&*query.model, input)
+        };
+        Self::Unread(Box::new(UnreadPrompt {
+            query,
+            rendering: rendering.cloned(),
+        }))
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Read(read) => prepared_bytes(&read.prepared),
+            Self::Unread(unread) => unread.bytes(),
+        }
+    }
+}
+
+impl ReadPrompt {
+    pub(crate) fn new(target: Target<'_>, prepared: Prepared) -> Self {
+        Self {
+            model: target.model,
+            lora: target.lora,
+            prepared,
+        }
+    }
+}
+
+impl UnreadPrompt {
+    pub(super) fn bytes(&self) -> usize {
+        let input = match &self.query.input {
+            Input::Tokens(ids) => ids.capacity() * size_of::<u32>(),
+            Input::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
+            text => text.text_bytes().unwrap_or(0),
+        };
+        input + extras_bytes(&self.query.extras)
+    }
+}
+
+pub(super) fn prepared_bytes(prepared: &Prepared) -> usize {
+    match prepared {
+        Prepared::Tokens(prompt) => prompt.text.bytes() + extras_bytes(&prompt.extras),
+        Prepared::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
+    }
+}
+
+fn extras_bytes(PromptExtras { lora, items, salt }: &PromptExtras) -> usize {
+    let of_item = |item: &MediaItem| size_of::<MediaItem>() + item.identifier.len();
+    items.iter().map(of_item).sum::<usize>()
+        + lora.as_ref().map_or(0, |lora| lora.name.len())
+        + salt.as_ref().map_or(0, |salt| salt.expose().len())
+}
+
+/// Whether a question will need the prompts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Demand {
+    /// Nothing links blocks in this process.
+    #[default]
+    Never,
+    Unlikely,
+    Expected,
+    /// A question is open, so each prompt wakes the search.
+    Open,
+}
+
+#[derive(Default)]
+pub(crate) struct Inbox {
+    queue: Mutex<PromptQueue>,
+    filled: Notify,
+}
+
+#[derive(Default)]
+struct PromptQueue {
+    demand: Demand,
+    /// Oldest first, each with the time of its query.
+    prompts: VecDeque<(Instant, SeenPrompt)>,
+    bytes: usize,
+}
+
+impl Inbox {
+    pub(crate) fn push(&self, prompt: SeenPrompt) {
+        let bytes = prompt.bytes();
+        let now = Instant::now();
+
+        let mut queue = self.queue.lock();
+        let demand = queue.demand;
+        let (prompts_max, bytes_max) = match demand {
+            Demand::Never => return,
+            Demand::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
+            Demand::Expected | Demand::Open => (PROMPTS_MAX, BYTES_MAX),
+        };
+        if bytes > bytes_max {
+            return;
+        }
+
+        // Usually one prompt makes room, and it is freed after the lock.
+        let mut evicted = None;
+        while queue.prompts.len() >= prompts_max || queue.bytes + bytes > bytes_max {
+            evicted = queue.pop_oldest();
+        }
+        queue.bytes += bytes;
+        queue.prompts.push_back((now, prompt));
+        drop(queue);
+        drop(evicted);
+
+        if demand == Demand::Open {
+            self.filled.notify_one();
+        }
+    }
+
+    pub(super) fn set_demand(&self, demand: Demand) {
+        self.queue.lock().demand = demand;
+    }
+
+    pub(super) async fn filled(&self) {
+        self.filled.notified().await;
+    }
+
+    /// Oldest first.
+    pub(super) fn take(&self) -> VecDeque<(Instant, SeenPrompt)> {
+        let mut queue = self.queue.lock();
+        queue.bytes = 0;
+        std::mem::take(&mut queue.prompts)
+    }
+
+    pub(super) fn drop_old(&self) {
+        let mut queue = self.queue.lock();
+        while queue
+            .prompts
+            .front()
+            .is_some_and(|(seen_at, _)| seen_at.elapsed() >= PROMPT_TTL)
+        {
+            queue.pop_oldest();
+        }
+    }
+}
+
+impl PromptQueue {
+    fn pop_oldest(&mut self) -> Option<SeenPrompt> {
+        let (_, oldest) = self.prompts.pop_front()?;
+        self.bytes -= oldest.bytes();
+        Some(oldest)
+    }
+}
+
+impl fmt::Debug for Inbox {
+    /// The prompts are the users'.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inbox").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(inbox: &Inbox, count: usize, bytes: usize) {
+        let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
+        for _ in 0..count {
+            inbox.push(SeenPrompt::unread(
+                &query,
+                None,
+                Input::Tokens(vec![0; bytes / 4]),
+            ));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn prompts_are_limited_in_number_size_and_age() {
+        let inbox = Inbox::default();
+        for (demand, count, bytes, kept) in [
+            (Demand::Never, 1, 4, 0),
+            (Demand::Unlikely, 1000, 4, IDLE_PROMPTS_MAX),
+            (Demand::Unlikely, 5, IDLE_BYTES_MAX / 2, 2),
+            (Demand::Unlikely, 1, IDLE_BYTES_MAX * 2, 0),
+            (Demand::Expected, 1000, 4, PROMPTS_MAX),
+        ] {
+            inbox.set_demand(demand);
+            fill(&inbox, count, bytes);
+            assert_eq!(inbox.take().len(), kept, "{demand:?}, {bytes} bytes");
+        }
+
+        fill(&inbox, 3, 4);
+        tokio::time::advance(PROMPT_TTL).await;
+        inbox.drop_old();
+        assert!(inbox.take().is_empty());
+    }
+}

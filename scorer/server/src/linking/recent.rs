@@ -1,0 +1,216 @@
+//! The prompts that are searched, by model and adapter, with the chains that were computed of them.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_model::linking::{HashScheme, PromptChain};
+use proto_model::{KeySpace, Lora};
+use scorer_prompt::LibraryError;
+use tokio::time::Instant;
+
+use super::inbox::{BYTES_MAX, PROMPT_TTL, PROMPTS_MAX, prepared_bytes};
+use super::{ReadPrompt, SeenPrompt, UnreadPrompt};
+use crate::replica::QuestionsVersion;
+use crate::scoring::{ScoreError, Scoring};
+use crate::tokenize::{Prepared, PromptsError};
+
+/// Queries for unknown models may never become readable, and must not crowd the others out.
+const UNREAD_MAX: usize = 16;
+const UNREAD_BYTES_MAX: usize = BYTES_MAX / 8;
+
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct RecentPrompts {
+    /// None is empty.
+    pub(super) groups: Vec<PromptGroup>,
+    /// Oldest first.
+    unread: VecDeque<WaitingPrompt>,
+}
+
+/// The prompts of one model and adapter.
+pub(super) struct PromptGroup {
+    pub(super) model: String,
+    pub(super) lora: Option<Lora>,
+    /// Oldest first.
+    pub(super) prompts: VecDeque<RecentPrompt>,
+    /// The unusual scheme that the next prompt is tried with first.
+    pub(super) next_scheme: usize,
+}
+
+pub(super) struct RecentPrompt {
+    seen_at: Instant,
+    pub(super) prepared: Prepared,
+    pub(super) spaces: Vec<PromptInSpace>,
+}
+
+/// The work that was done on a prompt for one key space of one store.
+pub(super) struct PromptInSpace {
+    pub(super) store: usize,
+    pub(super) space: Arc<KeySpace>,
+    /// The questions that each stage of the search has seen.
+    pub(super) searched: [QuestionsVersion; 3],
+    /// A paused search among the unusual schemes: the questions at its start, and the schemes left.
+    pub(super) unusual: Option<(QuestionsVersion, Range<usize>)>,
+    pub(super) keys: Option<Arc<PromptChain>>,
+    pub(super) hashed: Vec<(HashScheme, Vec<Arc<PromptChain>>)>,
+}
+
+struct WaitingPrompt {
+    seen_at: Instant,
+    read_at: Instant,
+    prompt: Box<UnreadPrompt>,
+}
+
+impl RecentPrompts {
+    /// Adds the prompts of the inbox.
+    pub(super) fn receive(&mut self, scoring: &Scoring) {
+        for (seen_at, prompt) in scoring.inbox().take() {
+            match prompt {
+                SeenPrompt::Read(prompt) => self.add(scoring, seen_at, prompt),
+                SeenPrompt::Unread(prompt) => {
+                    self.unread.push_back(WaitingPrompt {
+                        seen_at,
+                        read_at: seen_at,
+                        prompt,
+                    });
+                }
+            }
+        }
+
+        while self.unread.len() > UNREAD_MAX || self.unread_bytes() > UNREAD_BYTES_MAX {
+            self.unread.pop_front();
+        }
+        self.keep_limits();
+    }
+
+    /// Reads the prompts whose model or tokenizer may have become known.
+    pub(super) fn read_waiting(&mut self, scoring: &Scoring) {
+        let now = Instant::now();
+        for mut waiting in std::mem::take(&mut self.unread) {
+            if now < waiting.read_at {
+                self.unread.push_back(waiting);
+                continue;
+            }
+
+            match scoring.read_again(&waiting.prompt) {
+                Ok(prompt) => self.add(scoring, waiting.seen_at, prompt),
+                Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error }))
+                    if !matches!(error, LibraryError::Loading) =>
+                {
+                    note_without_tokens(scoring, &model);
+                }
+                Err(error) if error.is_temporary() => {
+                    waiting.read_at = now + READ_AGAIN_AFTER.max(waiting.seen_at.elapsed());
+                    self.unread.push_back(waiting);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn add(&mut self, scoring: &Scoring, seen_at: Instant, prompt: ReadPrompt) {
+        let ReadPrompt {
+            model,
+            lora,
+            prepared,
+        } = prompt;
+        if matches!(prepared, Prepared::Keys(_)) {
+            note_without_tokens(scoring, &model);
+        }
+
+        let prompt = RecentPrompt {
+            seen_at,
+            prepared,
+            spaces: Vec::new(),
+        };
+        let mut groups = self.groups.iter_mut();
+        match groups.find(|group| group.model == model && group.lora == lora) {
+            Some(group) => group.prompts.push_back(prompt),
+            None => self.groups.push(PromptGroup {
+                model,
+                lora,
+                prompts: VecDeque::from([prompt]),
+                next_scheme: 0,
+            }),
+        }
+    }
+
+    /// Drops the oldest prompts of the largest groups, so that a busy model leaves a quiet one its own.
+    fn keep_limits(&mut self) {
+        let prompts = self.groups.iter().flat_map(|group| &group.prompts);
+        let mut count = self.count();
+        let mut bytes = self.unread_bytes() + prompts.map(RecentPrompt::bytes).sum::<usize>();
+
+        while count > PROMPTS_MAX || bytes > BYTES_MAX {
+            // Among equal groups, the oldest loses.
+            let groups = self.groups.iter_mut().rev();
+            let largest = groups.max_by_key(|group| group.prompts.len());
+            let Some(oldest) = largest.and_then(|group| group.prompts.pop_front()) else {
+                break;
+            };
+            count -= 1;
+            bytes -= oldest.bytes();
+        }
+        self.groups.retain(|group| !group.prompts.is_empty());
+    }
+
+    pub(super) fn drop_old(&mut self) {
+        self.unread
+            .retain(|waiting| waiting.seen_at.elapsed() < PROMPT_TTL);
+        self.groups.retain_mut(|group| {
+            group
+                .prompts
+                .retain(|prompt| prompt.seen_at.elapsed() < PROMPT_TTL);
+            !group.prompts.is_empty()
+        });
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.groups.iter().map(|group| group.prompts.len()).sum()
+    }
+
+    fn unread_bytes(&self) -> usize {
+        self.unread
+            .iter()
+            .map(|waiting| waiting.prompt.bytes())
+            .sum()
+    }
+}
+
+fn note_without_tokens(scoring: &Scoring, model: &str) {
+    for replica in scoring.replicas().iter() {
+        replica.content().questions().note_without_tokens(model);
+    }
+}
+
+impl RecentPrompt {
+    /// The index of a key space in `spaces`, where it is added if it is new.
+    pub(super) fn space_index(&mut self, store: usize, space: &Arc<KeySpace>) -> usize {
+        let is_same = |known: &PromptInSpace| known.store == store && known.space == *space;
+        self.spaces.iter().position(is_same).unwrap_or_else(|| {
+            self.spaces.push(PromptInSpace {
+                store,
+                space: Arc::clone(space),
+                searched: Default::default(),
+                unusual: None,
+                keys: None,
+                hashed: Vec::new(),
+            });
+            self.spaces.len() - 1
+        })
+    }
+
+    fn bytes(&self) -> usize {
+        let mut bytes = prepared_bytes(&self.prepared);
+        for space in &self.spaces {
+            let hashed = space.hashed.iter().flat_map(|(_, chains)| chains);
+            for chain in hashed.chain(&space.keys) {
+                bytes += (chain.keys.capacity() + chain.hashes.capacity()) * size_of::<u64>();
+            }
+        }
+        bytes
+    }
+}

@@ -1,0 +1,480 @@
+//! Looks for the parents that questions name in the recent prompts, newest prompt first.
+//!
+//! Each [`Stage`] has a budget of its own. Engines whose hashes cannot be computed use up only the two
+//! small ones, so they neither delay the answers for other engines nor are ever given up.
+
+use std::cell::OnceCell;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto_api::KeyForm;
+use proto_model::engine::EngineHasher;
+use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
+use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
+
+use super::budget::CpuBudget;
+use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
+use crate::replica::{AskedSpace, Content, QuestionsVersion};
+use crate::scoring::{Scoring, fill_from_keys};
+use crate::tokenize::{Prepared, TokenPrompt};
+
+/// After this long, a stage makes way for newer prompts and questions.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
+/// The search before an answer by keys cannot pause, so it skips the unusual schemes that take more
+/// hashes than this.
+const HASHES_AT_ONCE_MAX: usize = 8192;
+
+/// The most unusual schemes that are remembered as likely for other engines.
+const FOUND_SCHEMES_MAX: usize = 4;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The schemes that are proven for the publishers in question, and then keys alone.
+    Proven,
+    /// For other publishers: the configured scheme, the engines' defaults, and the fleet's schemes.
+    Likely,
+    /// All remaining schemes. Their chains are too many to keep.
+    Unusual,
+}
+
+impl Stage {
+    const ALL: [Self; 3] = [Self::Proven, Self::Likely, Self::Unusual];
+
+    fn budget(self) -> CpuBudget {
+        CpuBudget::percent_of_a_core(match self {
+            Self::Proven => 25,
+            Self::Likely => 3,
+            Self::Unusual => 2,
+        })
+    }
+}
+
+/// The first blocks of a chain, which answer a publisher's questions.
+pub(super) struct Answer {
+    pub(super) store: usize,
+    publisher: Arc<Publisher>,
+    scope: Scope,
+    /// All engines of a fleet may ask about one system prompt, and then share its chain.
+    chain: Arc<PromptChain>,
+    depth: usize,
+}
+
+impl Answer {
+    pub(super) fn bytes(&self) -> usize {
+        self.depth * 2 * size_of::<u64>()
+    }
+
+    pub(super) fn ancestry(&self) -> Ancestry {
+        self.chain
+            .ancestry((*self.publisher).clone(), self.scope, self.depth)
+    }
+}
+
+/// The result of one time slice.
+#[derive(Default)]
+pub(super) struct Slice {
+    pub(super) answers: Vec<Answer>,
+    pub(super) is_unfinished: bool,
+    pub(super) took: Duration,
+    /// The schemes that gave the answers' hashes.
+    schemes: Vec<HashScheme>,
+}
+
+pub(super) struct Search {
+    recent: RecentPrompts,
+    /// By stage.
+    budgets: [CpuBudget; 3],
+    /// By stage, the group of prompts whose turn it is.
+    next_groups: [usize; 3],
+    found_schemes: Vec<HashScheme>,
+}
+
+impl Default for Search {
+    fn default() -> Self {
+        Self {
+            recent: RecentPrompts::default(),
+            budgets: Stage::ALL.map(Stage::budget),
+            next_groups: [0; 3],
+            found_schemes: Vec::new(),
+        }
+    }
+}
+
+impl Search {
+    /// How long until [`Self::run`] may be called.
+    pub(super) fn pause(&self) -> Duration {
+        self.budgets[Stage::Proven as usize].pause()
+    }
+
+    pub(super) fn drop_old(&mut self) {
+        self.recent.drop_old();
+    }
+
+    /// Gives each stage a time slice, and returns at the first answers. Blocks the thread.
+    pub(super) fn run(&mut self, scoring: &Scoring) -> Slice {
+        let mut slice = Slice::default();
+        for stage in Stage::ALL {
+            if !self.budgets[stage as usize].pause().is_zero() {
+                continue;
+            }
+
+            let began = Instant::now();
+            match stage {
+                Stage::Proven => self.recent.receive(scoring),
+                Stage::Likely => slice.is_unfinished |= self.read_waiting(scoring),
+                Stage::Unusual => {}
+            }
+            let flow = self.run_stage(scoring, stage, &mut slice);
+            slice.is_unfinished |= flow.is_break();
+
+            let took = began.elapsed();
+            self.budgets[stage as usize].spend(took);
+            slice.took += took;
+            // Unusual schemes are slow, and wait while a likely one may still fit.
+            if !slice.answers.is_empty() || (stage == Stage::Likely && flow.is_break()) {
+                break;
+            }
+        }
+
+        self.remember(&slice.schemes);
+        slice
+    }
+
+    /// Returns whether the first stage has new prompts to search.
+    fn read_waiting(&mut self, scoring: &Scoring) -> bool {
+        let before = self.recent.count();
+        self.recent.read_waiting(scoring);
+        self.recent.count() > before
+    }
+
+    fn run_stage(&mut self, scoring: &Scoring, stage: Stage, slice: &mut Slice) -> ControlFlow<()> {
+        let until = Instant::now() + TIME_SLICE;
+        let groups = &mut self.recent.groups;
+        let next_group = &mut self.next_groups[stage as usize];
+
+        for _ in 0..groups.len() {
+            *next_group = (*next_group + 1) % groups.len();
+            let group = &mut groups[*next_group];
+            let spaces = SpaceSearch::all(scoring, group, stage, &self.found_schemes, until);
+
+            for prompt in group.prompts.iter_mut().rev() {
+                let mut has_searched = false;
+                for space in &spaces {
+                    has_searched |= space.search(prompt, &mut group.next_scheme, slice);
+                }
+                if has_searched && (!slice.answers.is_empty() || Instant::now() >= until) {
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn remember(&mut self, schemes: &[HashScheme]) {
+        for scheme in schemes {
+            self.found_schemes.retain(|other| other != scheme);
+            self.found_schemes.insert(0, scheme.clone());
+            self.found_schemes.truncate(FOUND_SCHEMES_MAX);
+        }
+    }
+}
+
+/// One stage's search in one key space of one store.
+struct SpaceSearch<'a> {
+    stage: Stage,
+    store: usize,
+    content: Arc<Content>,
+    asked: AskedSpace,
+    adapters: Vec<Lora>,
+    configured: Option<&'a EngineHasher>,
+    found_schemes: &'a [HashScheme],
+    /// Those of this stage. Most time slices find nothing to hash, and need no list.
+    schemes: OnceCell<Vec<HashScheme>>,
+    /// The end of the time slice.
+    until: Instant,
+}
+
+impl<'a> SpaceSearch<'a> {
+    /// The searches that a group's prompts may succeed in.
+    fn all(
+        scoring: &'a Scoring,
+        group: &PromptGroup,
+        stage: Stage,
+        found_schemes: &'a [HashScheme],
+        until: Instant,
+    ) -> Vec<Self> {
+        let settings = scoring.catalog().find(&group.model);
+        let configured = settings.and_then(|(model, _)| model.hasher.as_ref());
+
+        // Events name an adapter, or give its number. Those of SGLang before 0.5.22 omit it.
+        let mut names = vec![None];
+        if let Some(lora) = &group.lora {
+            names.push(Some(lora.name.clone()));
+            names.extend(lora.id.map(|id| Some(format!("#{id}"))));
+        }
+
+        let mut searches = Vec::new();
+        for (store, replica) in scoring.replicas().iter().enumerate() {
+            let content = replica.content();
+            for name in &names {
+                let mut spaces = content.questions().spaces_of(&group.model, name.as_deref());
+                spaces.retain(|asked| stage == Stage::Proven || asked.has_unproven);
+
+                let lora = group.lora.as_ref().filter(|_| name.is_some());
+                searches.extend(spaces.into_iter().map(|asked| Self {
+                    stage,
+                    store,
+                    content: Arc::clone(&content),
+                    asked,
+                    adapters: lora.map_or_else(Vec::new, |lora| scoring.engines().with_paths(lora)),
+                    configured,
+                    found_schemes,
+                    schemes: OnceCell::new(),
+                    until,
+                }));
+            }
+        }
+        searches
+    }
+
+    /// Returns `false` if this stage has searched the prompt for all open questions before.
+    fn search(
+        &self,
+        prompt: &mut RecentPrompt,
+        next_scheme: &mut usize,
+        slice: &mut Slice,
+    ) -> bool {
+        let index = prompt.space_index(self.store, &self.asked.space);
+        let work = &mut prompt.spaces[index];
+        let version = self.asked.news.version;
+        if work.searched[self.stage as usize] == version {
+            return false;
+        }
+
+        let mut searched = version;
+        if let Prepared::Tokens(tokens) = &mut prompt.prepared
+            && !self.schemes().is_empty()
+        {
+            self.begin_hashing(tokens, work);
+            let tokens = self.link_prompt(tokens);
+            if self.stage == Stage::Unusual {
+                searched = self.continue_unusual(&tokens, work, next_scheme, slice);
+            } else {
+                for scheme in self.schemes() {
+                    self.search_by_hashes(&tokens, scheme, work, slice);
+                }
+            }
+        }
+        if self.stage == Stage::Proven && self.asked.has_keys {
+            self.search_by_keys(&prompt.prepared, work, slice);
+        }
+        work.searched[self.stage as usize] = searched;
+        true
+    }
+
+    /// Tokenises the rest of the prompt, and counts a new prompt for the findings.
+    fn begin_hashing(&self, prompt: &mut TokenPrompt, work: &mut PromptInSpace) {
+        let space = &self.asked.space;
+        if !prompt.text.is_complete() {
+            // After a failure, the tokens before it are searched.
+            let _ = prompt.tokenize(Ancestry::BLOCKS_MAX * space.block_size as usize);
+            work.keys = None;
+        }
+
+        let is_new = work.searched[self.stage as usize] == QuestionsVersion::default()
+            && work.unusual.is_none();
+        if is_new && self.stage != Stage::Likely {
+            self.content
+                .questions()
+                .note_hashed(space, self.stage == Stage::Proven);
+        }
+    }
+
+    /// Tries schemes until the time slice ends. Returns the questions that all schemes have seen.
+    ///
+    /// A busy scorer finishes no prompt before a newer one comes. That prompt goes on at `next_scheme`,
+    /// so every scheme is tried on a common system prompt.
+    fn continue_unusual(
+        &self,
+        prompt: &LinkPrompt<'_>,
+        work: &mut PromptInSpace,
+        next_scheme: &mut usize,
+        slice: &mut Slice,
+    ) -> QuestionsVersion {
+        let schemes = self.schemes();
+        let (version, mut remaining) = work.unusual.take().unwrap_or_else(|| {
+            (
+                self.asked.news.version,
+                *next_scheme..*next_scheme + schemes.len(),
+            )
+        });
+
+        while let Some(number) = remaining.next() {
+            self.search_by_hashes(prompt, &schemes[number % schemes.len()], work, slice);
+            *next_scheme = (number + 1) % schemes.len();
+
+            if !slice.answers.is_empty() || Instant::now() >= self.until {
+                work.unusual = Some((version, remaining));
+                return work.searched[self.stage as usize];
+            }
+        }
+
+        slice.is_unfinished |= version != self.asked.news.version;
+        version
+    }
+
+    fn search_by_hashes(
+        &self,
+        prompt: &LinkPrompt<'_>,
+        scheme: &HashScheme,
+        work: &mut PromptInSpace,
+        slice: &mut Slice,
+    ) {
+        let searched = work.searched[self.stage as usize];
+        for chain in self.chains(prompt, scheme, work) {
+            if self.asked.news.may_concern(&chain, searched) {
+                self.answer(&chain, Some(scheme), slice);
+            }
+        }
+    }
+
+    fn schemes(&self) -> &[HashScheme] {
+        self.schemes.get_or_init(|| self.list_schemes())
+    }
+
+    fn list_schemes(&self) -> Vec<HashScheme> {
+        let mut schemes = match self.stage {
+            Stage::Proven => return self.asked.proven.clone(),
+            Stage::Likely => self.likely_schemes(),
+            Stage::Unusual => self.unusual_schemes(),
+        };
+        schemes.retain(|scheme| !self.asked.proven.contains(scheme));
+        schemes
+    }
+
+    fn likely_schemes(&self) -> Vec<HashScheme> {
+        let mut schemes = HashScheme::likely(self.configured);
+        schemes.retain(|scheme| !self.found_schemes.contains(scheme));
+        schemes.extend_from_slice(self.found_schemes);
+        schemes
+    }
+
+    fn unusual_schemes(&self) -> Vec<HashScheme> {
+        let likely = self.likely_schemes();
+        let mut schemes = HashScheme::all(self.asked.space.block_size, self.configured);
+        schemes.retain(|scheme| !likely.contains(scheme));
+        schemes
+    }
+
+    fn chains(
+        &self,
+        prompt: &LinkPrompt<'_>,
+        scheme: &HashScheme,
+        work: &mut PromptInSpace,
+    ) -> Vec<Arc<PromptChain>> {
+        if let Some((_, chains)) = work.hashed.iter().find(|(known, _)| known == scheme) {
+            return chains.clone();
+        }
+
+        let chains: Vec<_> = prompt.chains(scheme).into_iter().map(Arc::new).collect();
+        if self.stage != Stage::Unusual {
+            work.hashed.push((scheme.clone(), chains.clone()));
+        }
+        chains
+    }
+
+    fn search_by_keys(&self, prepared: &Prepared, work: &mut PromptInSpace, slice: &mut Slice) {
+        let keys = work
+            .keys
+            .get_or_insert_with(|| Arc::new(self.keys_of(prepared)));
+        if !self
+            .asked
+            .news
+            .may_concern(keys, work.searched[self.stage as usize])
+        {
+            return;
+        }
+
+        if let Prepared::Tokens(prompt) = prepared {
+            self.answer_with_hashes(self.link_prompt(prompt), keys, slice);
+        }
+        self.answer(keys, None, slice);
+    }
+
+    /// An answer without hashes repairs nothing. But a parent that is found by its key has known
+    /// tokens, so one search settles whether any scheme fits its publisher.
+    fn answer_with_hashes(
+        &self,
+        mut prompt: LinkPrompt<'_>,
+        keys: &PromptChain,
+        slice: &mut Slice,
+    ) {
+        let space = &self.asked.space;
+        let unproven_depth = || self.content.questions().unproven_depth(space, keys);
+        let Some(depth) = unproven_depth() else {
+            return;
+        };
+        let tokens = depth * space.block_size as usize + usize::from(space.lookahead());
+        prompt.tokens = prompt.tokens.get(..tokens).unwrap_or(prompt.tokens);
+
+        let mut unusual = self.unusual_schemes();
+        unusual.retain(|scheme| depth * scheme.hashes_per_block() as usize <= HASHES_AT_ONCE_MAX);
+        for scheme in self.likely_schemes().into_iter().chain(unusual) {
+            for chain in prompt.chains(&scheme) {
+                self.answer(&Arc::new(chain), Some(&scheme), slice);
+            }
+            if slice.schemes.contains(&scheme) && unproven_depth().is_none() {
+                return;
+            }
+        }
+        self.content
+            .questions()
+            .note_mismatches(&self.asked, keys, depth);
+    }
+
+    fn keys_of(&self, prepared: &Prepared) -> PromptChain {
+        let space = &self.asked.space;
+        match prepared {
+            Prepared::Tokens(prompt) => self.link_prompt(prompt).keys_only(),
+            Prepared::Keys(list) => {
+                let mut keys = Vec::new();
+                if space.profile == Profile::Content || list.form == KeyForm::Key {
+                    fill_from_keys(space, list, &mut keys);
+                }
+                PromptChain::new(keys, Vec::new())
+            }
+        }
+    }
+
+    fn link_prompt<'p>(&'p self, prompt: &'p TokenPrompt) -> LinkPrompt<'p> {
+        LinkPrompt {
+            space: &self.asked.space,
+            tokens: prompt.text.ids(),
+            salt: prompt.extras.salt.as_ref(),
+            items: &prompt.extras.items,
+            adapters: &self.adapters,
+            configured: self.configured,
+        }
+    }
+
+    fn answer(&self, chain: &Arc<PromptChain>, scheme: Option<&HashScheme>, slice: &mut Slice) {
+        let found = self.content.questions().answer(&self.asked, chain, scheme);
+        if found.is_empty() {
+            return;
+        }
+
+        let scope = self.asked.space.scope();
+        slice.schemes.extend(scheme.cloned());
+        slice
+            .answers
+            .extend(found.into_iter().map(|(publisher, depth)| Answer {
+                store: self.store,
+                publisher,
+                scope,
+                chain: Arc::clone(chain),
+                depth,
+            }));
+    }
+}
