@@ -8,13 +8,15 @@
 //!
 //! Real are the order of events, the state, its history with its watches, and the index. Simulated
 //! are the engines' caches and everything that takes time. Each invariant has a file. `cluster` simulates whole
-//! ingestors in time, for the invariants that need a clock.
+//! ingestors in time, for the invariants that need a clock. `healing` simulates real prompts and their
+//! hashes, for an index that recovers from missed events.
 
 mod cluster;
 mod engine;
 mod equal_scorers;
 mod exact_answers;
 mod feed;
+mod healing;
 pub(crate) mod network;
 mod one_incarnation;
 mod scorer;
@@ -24,7 +26,7 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
-use proto_model::{Endpoint, Publisher, Rank, Trust};
+use proto_model::{Endpoint, Publisher, Rank, Rules, Trust};
 
 use engine::Engine;
 use feed::{Delivery, Feed};
@@ -41,6 +43,9 @@ const HISTORIES: u64 = 400;
 /// Faults and work before everything heals.
 const STEPS: usize = 300;
 
+/// The messages of a warm engine before anybody listens.
+const WARM_MESSAGES: usize = 30;
+
 /// The SplitMix64 generator.
 struct Random(u64);
 
@@ -51,6 +56,19 @@ impl Random {
         z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         usize::try_from((z ^ z >> 31) % bound as u64).expect("below a usize")
+    }
+
+    fn chance(&mut self, percent: usize) -> bool {
+        self.below(100) < percent
+    }
+
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())].clone()
+    }
+
+    /// Another generator, whose use does not change this one's numbers.
+    fn fork(&mut self) -> Self {
+        Self(self.below(usize::MAX) as u64)
     }
 }
 
@@ -74,19 +92,32 @@ impl World {
     fn new(seed: u64) -> Self {
         // Some engines keep little for replays, so that gaps stay.
         let kept = [usize::MAX, 6][seed as usize % 2];
-        let store = Store::new();
+        let rules = if seed.is_multiple_of(5) {
+            Rules::FIRST
+        } else {
+            Rules::NEWEST
+        };
+        let store = Store::new(rules);
         Self {
             random: Random(seed),
             engines: (0..ENGINES).map(|index| Engine::new(index, kept)).collect(),
             feeds: (0..INGESTORS)
                 .map(|_| {
                     (0..ENGINES)
-                        .map(|index| Feed::new(publisher(index)))
+                        .map(|index| Feed::new(publisher(index), true))
                         .collect()
                 })
                 .collect(),
             scorers: (0..SCORERS).map(|_| Scorer::new(&store)).collect(),
             store,
+        }
+    }
+
+    fn warm_up(&mut self) {
+        for engine in &mut self.engines {
+            for _ in 0..WARM_MESSAGES {
+                engine.step(&mut self.random);
+            }
         }
     }
 
@@ -100,7 +131,7 @@ impl World {
             0..30 => {
                 let message = self.engines[engine].step(&mut self.random);
                 for feeds in &mut self.feeds {
-                    feeds[engine].send(&message);
+                    feeds[engine].send(message.clone());
                 }
             }
             30..60 => {
@@ -110,9 +141,9 @@ impl World {
                     _ => Delivery::Acknowledged,
                 };
                 feed.receive(self.random.below(4));
-                feed.append(&mut self.store, delivery);
+                feed.append(delivery, |command| self.store.append(command));
             }
-            60..75 => feed.replay(&self.engines[engine], self.random.below(5)),
+            60..75 => self.engines[engine].replay(feed, self.random.below(5)),
             75..78 => feed.disconnect(),
             78..83 => feed.connect(),
             83 => {
@@ -121,7 +152,7 @@ impl World {
                     .iter_mut()
                     .for_each(|feeds| feeds[engine].disconnect());
             }
-            84 => *feed = Feed::new(publisher(engine)),
+            84 => *feed = Feed::new(publisher(engine), true),
             85 => self.store.restart(),
             86 => self.scorers[scorer] = Scorer::new(&self.store),
             87 => self.scorers[scorer].disconnect(),
@@ -143,15 +174,15 @@ impl World {
             let message = engine.step(&mut self.random);
             self.feeds
                 .iter_mut()
-                .for_each(|feeds| feeds[at].send(&message));
+                .for_each(|feeds| feeds[at].send(message.clone()));
         }
         for _ in 0..2_000 {
             let mut idle = true;
             for feeds in &mut self.feeds {
                 for (feed, engine) in feeds.iter_mut().zip(&self.engines) {
                     feed.receive(usize::MAX);
-                    feed.append(&mut self.store, Delivery::Acknowledged);
-                    feed.replay(engine, usize::MAX);
+                    feed.append(Delivery::Acknowledged, |command| self.store.append(command));
+                    engine.replay(feed, usize::MAX);
                     idle &= feed.is_idle();
                 }
             }
@@ -172,6 +203,9 @@ async fn whatever_fails_scorers_are_right_once_it_has_healed() {
     for seed in 0..HISTORIES {
         let history = async {
             let mut world = World::new(seed);
+            if seed % 4 >= 2 {
+                world.warm_up();
+            }
             for _ in 0..STEPS {
                 world.step().await;
             }

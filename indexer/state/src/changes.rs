@@ -11,13 +11,11 @@
 //! - `Cleared` of everything, or of the only medium with copies, replaces the holder. Otherwise the
 //!   keys are removed in ascending order.
 
-use proto_model::{
-    Change, Delta, EngineHash, KeySpace, Medium, Message, SpaceAnnounced, Trust, marker_hash,
-};
+use proto_model::{Change, EngineHash, KeySpace, Medium, Message, Trust, marker_hash};
 use smallvec::SmallVec;
 
 use crate::parked::ParkedCopy;
-use crate::publisher::{ApplyContext, KnownSpace, PublisherState};
+use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::MEDIUM;
 use crate::table::PREFETCHED_BLOCKS;
 
@@ -27,7 +25,18 @@ pub(crate) struct Changes<'a, 'c> {
     pub(crate) context: &'a mut ApplyContext<'c>,
     /// The command's spaces, and their indexes in the publisher's list once looked up.
     pub(crate) spaces: &'a [KeySpace],
-    indexes: SmallVec<[Option<u16>; 4]>,
+    pub(crate) indexes: SmallVec<[Option<u16>; 4]>,
+    /// Whether a search during this message has found every key space in use.
+    pub(crate) are_all_spaces_used: bool,
+}
+
+/// Where copies are removed, and why.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Removal {
+    pub(crate) medium: Medium,
+    group: u16,
+    /// False if the next change stores the same copies again.
+    pub(crate) is_eviction: bool,
 }
 
 impl<'a, 'c> Changes<'a, 'c> {
@@ -42,15 +51,20 @@ impl<'a, 'c> Changes<'a, 'c> {
             context,
             spaces,
             indexes,
+            are_all_spaces_used: false,
         }
     }
 
     /// Applies a message that is next in order, and moves the cursor.
     pub(crate) fn message(&mut self, message: &Message) {
         self.state.position.advance(message);
-        for change in &message.changes {
-            self.change(change);
+        self.state.healing.note_message();
+        self.are_all_spaces_used = false;
+
+        for (index, change) in message.changes.iter().enumerate() {
+            self.change(change, message.changes.get(index + 1));
         }
+        self.state.advance_rounds(self.context);
     }
 
     /// Begins the incarnation that the message reveals.
@@ -59,7 +73,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         self.indexes.fill(None);
     }
 
-    fn change(&mut self, change: &Change) {
+    fn change(&mut self, change: &Change, next: Option<&Change>) {
         match change {
             Change::Stored {
                 space,
@@ -78,7 +92,7 @@ impl<'a, 'c> Changes<'a, 'c> {
                 medium,
                 group,
                 hashes,
-            } => self.removed(hashes, *medium, *group),
+            } => self.removed(hashes, Removal::of(hashes, *medium, *group, next)),
             Change::Cleared { medium: None } => {
                 self.state.empty(self.context);
                 // The cache is known to be empty, so earlier losses do not matter.
@@ -92,21 +106,28 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, hashes: &[EngineHash], medium: Medium, group: u16) {
+    fn removed(&mut self, hashes: &[EngineHash], removal: Removal) {
         self.context.deltas.reserve(hashes.len());
-        if self.state.groups.index(group).is_some() {
-            return self.remove_copies(hashes, medium, group);
+        if self.state.groups.index(removal.group).is_some() {
+            return self.remove_copies(hashes, removal);
         }
 
         // A group that takes no part in memberships has only markers.
         let markers: SmallVec<[EngineHash; PREFETCHED_BLOCKS]> = hashes
             .iter()
-            .map(|hash| marker_hash(group, *hash))
+            .map(|hash| marker_hash(removal.group, *hash))
             .collect();
-        self.remove_copies(&markers, medium, group);
+        self.remove_copies(&markers, removal);
     }
 
-    fn remove_copies(&mut self, mut hashes: &[EngineHash], medium: Medium, group: u16) {
+    fn remove_copies(&mut self, evicted: &[EngineHash], removal: Removal) {
+        let Removal { medium, group, .. } = removal;
+        let is_followed = removal.is_eviction && self.state.healing.is_active();
+        if is_followed {
+            self.state.count_evictions(evicted, medium, group);
+        }
+
+        let mut hashes = evicted;
         while !hashes.is_empty() {
             let deltas = &mut self.context.deltas;
             let mut done = self.state.remove_stretch(hashes, medium, group, deltas);
@@ -115,22 +136,25 @@ impl<'a, 'c> Changes<'a, 'c> {
                 // Unusual blocks come in stretches too.
                 done = hashes.len().min(PREFETCHED_BLOCKS);
                 for hash in &hashes[..done] {
-                    self.remove_copy(*hash, medium, group);
+                    self.remove_copy(*hash, removal);
                 }
             }
             hashes = &hashes[done..];
         }
+
+        if is_followed {
+            self.follow_witnesses(evicted, medium, group);
+        }
     }
 
     #[inline(never)]
-    fn remove_copy(&mut self, hash: EngineHash, medium: Medium, group: u16) {
+    fn remove_copy(&mut self, hash: EngineHash, removal: Removal) {
+        let Removal { medium, group, .. } = removal;
         if let Some(id) = self.state.table.find(hash.0)
             && let Some(column) = self.state.column(id, group)
-            && self.state.table.take_copy(id, column, medium)
+            && self.state.table.copies(id, column, medium) > 0
         {
-            let deltas = &mut self.context.deltas;
-            self.state.update_member(id, medium, deltas);
-            self.state.table.release_and_tidy(id);
+            self.state.take_copy(id, column, removal, self.context);
         } else if self.state.parked.take_copy(hash, group, medium) {
             *self.context.parked_total -= 1;
         } else if !self.state.groups.is_excluded(group) {
@@ -140,6 +164,7 @@ impl<'a, 'c> Changes<'a, 'c> {
 
     fn cleared(&mut self, medium: Medium) {
         self.drop_parked(|copy| copy.medium == medium);
+        self.state.cancel_round(medium, self.context);
         self.context.cache_ended |= medium == MEDIUM;
         if !self.state.table.has_copies_off(medium) {
             return self.state.empty_table(self.context);
@@ -160,6 +185,9 @@ impl<'a, 'c> Changes<'a, 'c> {
         let Some(column) = self.state.groups.exclude(group) else {
             return;
         };
+
+        // The eviction of a witness in this group would go unnoticed.
+        self.state.close_all_questions(self.context);
 
         // The last group takes the excluded one's column.
         let last = self.state.groups.list().len();
@@ -183,39 +211,32 @@ impl<'a, 'c> Changes<'a, 'c> {
     fn drop_parked(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) {
         *self.context.parked_total -= self.state.parked.drop_where(dropped);
     }
+}
 
-    /// The publisher's index of one of the command's spaces, which is announced if it is new.
-    pub(crate) fn space(&mut self, index_in_command: u16) -> Option<u16> {
-        let index_in_command = usize::from(index_in_command);
-        if let Some(index) = *self.indexes.get(index_in_command)? {
-            return Some(index);
-        }
-
-        let space = &self.spaces[index_in_command];
-        let index = match self.state.space_index(space) {
-            Some(index) => index,
-            None => self.announce(space)?,
+impl Removal {
+    /// Where an engine announces reused blocks again, ingestors put a removal before each store.
+    fn of(hashes: &[EngineHash], medium: Medium, group: u16, next: Option<&Change>) -> Self {
+        let place = (&medium, &group);
+        let is_stored_next = match next {
+            Some(Change::Stored {
+                medium,
+                group,
+                blocks,
+                ..
+            }) => (medium, group) == place && blocks.iter().map(|block| &block.hash).eq(hashes),
+            Some(Change::StoredByHash {
+                medium,
+                group,
+                hashes: stored,
+                ..
+            }) => (medium, group) == place && stored == hashes,
+            _ => false,
         };
-        self.indexes[index_in_command] = Some(index);
-        Some(index)
-    }
 
-    fn announce(&mut self, space: &KeySpace) -> Option<u16> {
-        let index = u16::try_from(self.state.spaces.len()).ok()?;
-        if let Some(group) = space.group()
-            && self.state.groups.is_excluded(group.number)
-            && !self.state.spaces.iter().any(|known| known.is_group)
-            && self.state.table.len() > 0
-        {
-            // An earlier writer did not record the blocks of excluded groups.
-            self.state.lower_trust(Trust::Partial);
+        Self {
+            medium,
+            group,
+            is_eviction: !is_stored_next,
         }
-
-        self.state.spaces.push(KnownSpace::new(space));
-        self.context.deltas.push(Delta::Space(SpaceAnnounced {
-            publisher: self.context.publisher.clone(),
-            space: space.clone(),
-        }));
-        Some(index)
     }
 }

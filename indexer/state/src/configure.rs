@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use proto_model::{Configuration, Delta, Fingerprint, Medium, Outcome, Publisher};
 
+use crate::publisher::PublisherState;
 use crate::state::State;
 
 impl State {
@@ -28,7 +29,7 @@ impl State {
     }
 
     /// A lower limit drops nothing that is held. The rules never go back.
-    pub(crate) fn configure(&mut self, new: Configuration) {
+    pub(crate) fn configure(&mut self, new: Configuration, deltas: &mut Vec<Delta>) {
         let rules = new.rules.max(self.limits.rules);
         let new = Configuration { rules, ..new };
         if self.configuration() == Some(new) {
@@ -49,7 +50,11 @@ impl State {
             fingerprint.add_words(members.into_iter().chain([state.holder.0.into()]));
         }
 
+        let healed_before = self.limits.heals();
         self.adopt(new, fingerprint.hash);
+        if self.limits.heals() && !healed_before {
+            self.change_all(deltas, |state| state.healing.note_loss(state.trust));
+        }
     }
 
     pub(crate) fn adopt(&mut self, configuration: Configuration, hash: u64) {
@@ -61,10 +66,14 @@ impl State {
 
     /// Makes every publisher `suspect` until its engine confirms its position.
     pub(crate) fn doubt_all(&mut self, deltas: &mut Vec<Delta>) {
+        self.change_all(deltas, |state| state.is_unconfirmed = true);
+    }
+
+    fn change_all(&mut self, deltas: &mut Vec<Delta>, change: fn(&mut PublisherState)) {
         let publishers: Vec<Arc<Publisher>> = self.publishers.keys().cloned().collect();
         for publisher in publishers {
             self.change(&publisher, deltas, |state, _| {
-                state.is_unconfirmed = true;
+                change(state);
                 Outcome::default()
             });
         }

@@ -10,8 +10,8 @@ mod sorted;
 use std::iter::once;
 
 use proto_model::{
-    BlockKey, Configuration, DrainId, DrainRecord, Holder, Incarnation, KeySpace, Lease, MediumSet,
-    Publisher, RouteKind, Rules, StreamId, Timestamp, Trust,
+    BlockKey, Configuration, DrainId, DrainRecord, EngineHash, Holder, Incarnation, KeySpace,
+    Lease, Medium, MediumSet, Publisher, RouteKind, Rules, StreamId, Timestamp, Trust,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,10 +19,12 @@ pub use self::runs::{RunCopiesImage, RunImage};
 use self::sorted::sorted_blocks;
 pub use self::sorted::{BlockImage, CopyImage};
 use crate::drains::StoredDrains;
+use crate::healing::Healing;
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
 use crate::state::State;
+use crate::table::Doubts;
 
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
@@ -37,7 +39,7 @@ const DRAINS_PER_PIECE: usize = 128;
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
 /// 2. `Drains`, `EndedDrains` and each `Lease`, if there are any.
-/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`.
+/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`, `Healing` and `Doubts`.
 /// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
 /// 5. `End`.
 ///
@@ -74,6 +76,17 @@ pub enum ImagePiece {
     EndedDrains(Vec<DrainId>),
     Runs(Vec<RunImage>),
     Lease(Lease),
+    Healing(Box<Healing>),
+    /// Ascending by medium and engine hash.
+    Doubts(Vec<DoubtImage>),
+}
+
+/// What is uncertain about a block's copies on a medium.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DoubtImage {
+    pub hash: EngineHash,
+    pub medium: Medium,
+    pub doubts: Doubts,
 }
 
 /// A publisher without its blocks. `PublisherPosition` explains the fields from `stream` to
@@ -204,10 +217,29 @@ fn publisher_pieces(
 ) -> impl Iterator<Item = ImagePiece> {
     let image = publisher_image(publisher, state);
     let parked = state.parked.iter().copied();
+    let healing = state.healing.image(&state.parked).map(Box::new);
+    let doubts = Medium::ALL
+        .into_iter()
+        .flat_map(|medium| doubts_on(state, medium));
 
     once(ImagePiece::Publisher(Box::new(image)))
         .chain(block_pieces(state, order))
         .chain(into_pieces(parked, ImagePiece::Parked))
+        .chain(healing.map(ImagePiece::Healing))
+        .chain(into_pieces(doubts, ImagePiece::Doubts))
+}
+
+fn doubts_on(state: &PublisherState, medium: Medium) -> Vec<DoubtImage> {
+    let table = &state.table;
+    let image_of = |id| DoubtImage {
+        hash: EngineHash(table.hash(id)),
+        medium,
+        doubts: table.doubts(id, medium),
+    };
+
+    let mut images: Vec<_> = table.doubted(medium, Doubts::ALL).map(image_of).collect();
+    images.sort_unstable_by_key(|image| image.hash);
+    images
 }
 
 fn block_pieces(

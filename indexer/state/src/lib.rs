@@ -3,7 +3,7 @@
 //! Commands go in, deltas for readers come out. There is no clock here, no randomness and no
 //! I/O, and nothing depends on the order in which a hash table lists its entries. Two copies
 //! that apply the same commands are equal, and so are their deltas. Each module states its own
-//! rules: see `order`, `publisher`, `changes`, `shares` and `routes`.
+//! rules: see `order`, `publisher`, `changes`, `healing`, `shares` and `routes`.
 //!
 //! ```text
 //!  Command ──▶ State ──▶ Outcome        (to the writer)
@@ -12,7 +12,7 @@
 //!                └─ image() everything, for disks and Raft snapshots
 //! ```
 //!
-//! Each module imports only modules above it:
+//! Each module builds on those above it, except that stores and removals also report to `healing`:
 //!
 //! ```text
 //!  limits, order                what may be held; which message is next
@@ -21,6 +21,8 @@
 //!  deltas, publisher            what readers receive; everything about one publisher
 //!  shared_publisher             what snapshots share with the live state
 //!  changes, stored, messages    one change, one store, the messages of one command
+//!  spaces, parking              which key spaces and parked copies a publisher keeps
+//!  healing                      recovery from missed events
 //!  routes                       what routing decisions say of caches
 //!  drains                       which endpoints operators have drained
 //!  leases                       which publishers each ingestor hears
@@ -35,26 +37,30 @@ mod configure;
 mod deltas;
 mod drains;
 mod groups;
+mod healing;
 mod image;
 mod leases;
 mod limits;
 mod messages;
 mod order;
 mod parked;
+mod parking;
 mod publisher;
 mod restore;
 mod routes;
 mod shared_publisher;
 mod shares;
 mod slot_index;
+mod spaces;
 mod state;
 mod stored;
 mod table;
 mod view;
 
 pub use deltas::KEYS_PER_DELTA;
+pub use healing::Healing;
 pub use image::{
-    BlockImage, CopyImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
+    BlockImage, CopyImage, DoubtImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
     RunCopiesImage, RunImage,
 };
 pub use leases::StoredLeases;
@@ -62,3 +68,4 @@ pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedCopy;
 pub use restore::{RestoreError, Restorer};
 pub use state::State;
+pub use table::Doubts;

@@ -28,9 +28,9 @@ pub struct StateLimits {
     /// Parked copies per publisher. One more drops the oldest, which is counted and makes the
     /// publisher `partial`.
     pub parked_per_publisher: usize,
-    /// Parked copies of all publishers together.
+    /// Parked copies of all publishers together. `parking.rs` says whom it binds.
     pub parked: usize,
-    /// Key spaces per publisher, 1,024 at most. A command that names more is refused.
+    /// Key spaces per publisher, 1,024 at most. `spaces.rs` has the rules.
     pub spaces_per_publisher: usize,
     /// Keys of one publisher's routes of one kind. Beyond it, as beyond the capacity that a
     /// route names, the least recently used keys are dropped.
@@ -59,6 +59,11 @@ impl Default for StateLimits {
 }
 
 impl StateLimits {
+    /// Whether the rules let the state recover from missed events and from full lists.
+    pub(crate) fn heals(&self) -> bool {
+        self.rules >= Rules::FOURTH
+    }
+
     pub(crate) fn spaces(&self) -> usize {
         self.spaces_per_publisher.min(SPACES_MAX)
     }
@@ -75,14 +80,22 @@ pub struct Counters {
     pub removals_unknown: u64,
     /// Parked copies dropped because of the limits on them.
     pub parked_dropped: u64,
-    /// Blocks that were refused or dropped because of the limits on blocks.
+    /// Blocks that were refused or dropped because of the limits on blocks and on key spaces.
     pub blocks_refused: u64,
+    /// The part of `blocks_refused` that is due to the limit on key spaces.
+    pub blocks_without_space: u64,
     /// Stores that gave a held hash other content. The first content is kept.
     pub conflicts: u64,
     /// Copies not counted because a count or the table of groups was full.
     pub copies_uncounted: u64,
     /// Routes recorded; refused routes are not counted.
     pub routes_recorded: u64,
+    /// Scorers' answers that closed a question.
+    pub answers: u64,
+    /// Blocks that answers added.
+    pub blocks_linked: u64,
+    /// Blocks and markers that were dropped because their removal may have been missed.
+    pub blocks_swept: u64,
 }
 
 /// What the state holds, and what happened to it.

@@ -70,7 +70,8 @@ pub(crate) fn outcome_if_unknown(command: &EventsCommand) -> Option<Outcome> {
     Some(outcome)
 }
 
-/// Whether every index names a space, and the publisher may have all of them.
+/// Whether every index names a space, and the publisher may have all of them. Under rules that heal,
+/// a space too many costs only its own blocks.
 pub(crate) fn spaces_fit(
     command: &EventsCommand,
     state: Option<&PublisherState>,
@@ -80,7 +81,10 @@ pub(crate) fn spaces_fit(
     let known = state.map_or(0, |state| state.spaces.len());
 
     // Counting the new spaces takes time, and matters only near the limit.
-    if known + named > limits.spaces() && known + new_spaces(command, state) > limits.spaces() {
+    if !limits.heals()
+        && known + named > limits.spaces()
+        && known + new_spaces(command, state) > limits.spaces()
+    {
         return false;
     }
 

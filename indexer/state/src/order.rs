@@ -23,7 +23,8 @@
 //! - `Reset` leaves no floor, so a late message of the ended incarnation passes if it has the expected
 //!   sequence. Writers use `Restart` instead, unless the engine's clock went back.
 //! - A new incarnation whose first visible message has the expected sequence looks like the old one.
-//!   So a writer with a new connection and no replay appends an empty `Gap`.
+//!   So a writer that has lost a connection and has no replay appends an empty `Gap`. A writer that
+//!   has just started accepts the risk.
 
 use std::cmp::Ordering;
 

@@ -28,6 +28,7 @@ pub(crate) struct Parked {
     copies: BTreeMap<u64, ParkedCopy>,
     by_needs: BTreeSet<(EngineHash, u64)>,
     by_location: BTreeSet<(EngineHash, u16, Medium, u64)>,
+    by_medium: [usize; Medium::ALL.len()],
 }
 
 impl Parked {
@@ -37,6 +38,23 @@ impl Parked {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.copies.is_empty()
+    }
+
+    pub(crate) fn has_copies_on(&self, medium: Medium) -> bool {
+        self.by_medium[medium as usize] > 0
+    }
+
+    /// The id of the next copy. Ids grow with each one.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.next_id
+    }
+
+    pub(crate) fn count_before(&self, id: u64) -> u64 {
+        self.copies.range(..id).count() as u64
+    }
+
+    pub(crate) fn spaces_mut(&mut self) -> impl Iterator<Item = &mut u16> {
+        self.copies.values_mut().map(|copy| &mut copy.space)
     }
 
     /// Oldest first.
@@ -51,6 +69,7 @@ impl Parked {
         self.by_needs.insert((copy.needs, id));
         self.by_location
             .insert((copy.hash, copy.group, copy.medium, id));
+        self.by_medium[copy.medium as usize] += 1;
         self.copies.insert(id, copy);
     }
 
@@ -64,6 +83,7 @@ impl Parked {
         self.by_needs.remove(&(copy.needs, id));
         self.by_location
             .remove(&(copy.hash, copy.group, copy.medium, id));
+        self.by_medium[copy.medium as usize] -= 1;
         Some(copy)
     }
 
@@ -80,20 +100,59 @@ impl Parked {
             .collect()
     }
 
-    /// Removes the oldest copy of `hash` in this group and medium; false if there is none.
-    pub(crate) fn take_copy(&mut self, hash: EngineHash, group: u16, medium: Medium) -> bool {
+    /// The id of the oldest copy of `hash` in this group and medium.
+    pub(crate) fn oldest_copy(&self, hash: EngineHash, group: u16, medium: Medium) -> Option<u64> {
         let range = (hash, group, medium, 0)..=(hash, group, medium, u64::MAX);
-        let found = self.by_location.range(range).next().map(|(.., id)| *id);
-        found.is_some_and(|id| self.remove(id).is_some())
+        self.by_location.range(range).next().map(|(.., id)| *id)
+    }
+
+    /// The index of that copy's key space.
+    pub(crate) fn space_of(&self, hash: EngineHash, group: u16, medium: Medium) -> Option<u16> {
+        let id = self.oldest_copy(hash, group, medium)?;
+        Some(self.copies.get(&id)?.space)
+    }
+
+    /// Removes that copy; false if there is none.
+    pub(crate) fn take_copy(&mut self, hash: EngineHash, group: u16, medium: Medium) -> bool {
+        let oldest = self.oldest_copy(hash, group, medium);
+        oldest.is_some_and(|id| self.remove(id).is_some())
     }
 
     /// Drops the copies that match, and returns their number.
     pub(crate) fn drop_where(&mut self, is_dropped: impl Fn(&ParkedCopy) -> bool) -> usize {
-        let copies = self.copies.iter().filter(|(_, copy)| is_dropped(copy));
+        self.drop_before(self.next_id, is_dropped)
+    }
+
+    /// As [`Self::drop_where`], among the copies with a lower id than `end`.
+    pub(crate) fn drop_before(
+        &mut self,
+        end: u64,
+        is_dropped: impl Fn(&ParkedCopy) -> bool,
+    ) -> usize {
+        let copies = self
+            .copies
+            .range(..end)
+            .filter(|(_, copy)| is_dropped(copy));
         let ids: Vec<u64> = copies.map(|(id, _)| *id).collect();
         for id in &ids {
             self.remove(*id);
         }
         ids.len()
+    }
+
+    /// Drops the blocks on the medium that descend from `ancestor`, and returns their number.
+    pub(crate) fn drop_below(&mut self, ancestor: EngineHash, medium: Medium) -> usize {
+        let before = self.len();
+        let mut parents = vec![ancestor];
+
+        while let Some(parent) = parents.pop() {
+            for (id, copy) in self.needing(parent) {
+                if copy.local.is_some() && copy.medium == medium {
+                    self.remove(id);
+                    parents.push(copy.hash);
+                }
+            }
+        }
+        before - self.len()
     }
 }

@@ -7,15 +7,17 @@
 //! | event | trust becomes |
 //! |---|---|
 //! | a new incarnation, a reset, `Cleared` of all media | exact |
-//! | `Gap` for an unknown publisher | partial |
-//! | `Gap` for a known one, an unreadable message | at most suspect |
+//! | `Gap` for an unknown publisher, or under rules that heal for one without a message | partial |
+//! | any other `Gap`, an unreadable message | at most suspect |
 //! | a block or a parked copy is refused or dropped for lack of capacity | at most partial |
 //! | an excluded group gets a space while blocks are held, which earlier writers left out | at most partial |
 //! | a copy is not counted, or a held hash is stored with another content | at most suspect |
 //! | the state is restored from a backup | at most suspect, until a message is applied or the newest is repeated |
+//! | an answer adds a block | at most partial |
+//! | every medium has been swept or cleared since the last loss (module `healing`) | at least partial |
 //!
-//! `Cleared` of one medium leaves the trust, because lost messages may concern another medium. So
-//! does a parked copy, because no prompt can hit it without its parent.
+//! `Cleared` of one medium does not make a publisher exact, because lost messages may concern another
+//! medium. A parked copy leaves the trust, because no prompt can hit it without its parent.
 
 use proto_model::{
     Cursor, Delta, EngineHash, Holder, Incarnation, KeySpace, Medium, Message, Publisher,
@@ -24,6 +26,7 @@ use proto_model::{
 
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::groups::{Groups, MARKERS};
+use crate::healing::Healing;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::Parked;
@@ -62,6 +65,7 @@ pub(crate) struct PublisherState {
     pub(crate) groups: Groups,
     pub(crate) table: Table,
     pub(crate) parked: Parked,
+    pub(crate) healing: Healing,
     /// Markers that are members, by medium.
     markers: [u64; Medium::ALL.len()],
 }
@@ -73,6 +77,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) limits: &'a StateLimits,
     pub(crate) counters: &'a mut Counters,
     pub(crate) parked_total: &'a mut usize,
+    /// How many publishers the state has, this one included.
+    pub(crate) publishers: usize,
     /// Blocks of all other publishers.
     pub(crate) blocks_elsewhere: usize,
     pub(crate) holders: &'a mut HolderNumbers,
@@ -100,6 +106,7 @@ impl PublisherState {
             groups: Groups::default(),
             table: Table::default(),
             parked: Parked::default(),
+            healing: Healing::default(),
             markers: [0; Medium::ALL.len()],
         }
     }
@@ -131,12 +138,21 @@ impl PublisherState {
     }
 
     /// The part of a status whose change readers must learn.
-    pub(crate) fn progress(&self) -> (Cursor, usize, u64) {
-        (self.cursor(), self.parked.len(), self.lost)
+    pub(crate) fn progress(&self) -> (Cursor, usize, u64, [u64; Medium::ALL.len()]) {
+        (self.cursor(), self.parked.len(), self.lost, self.markers)
     }
 
+    /// Records a loss, from which the publisher then begins to recover.
     pub(crate) fn lower_trust(&mut self, trust: Trust) {
         self.trust = self.trust.min(trust);
+        self.healing.note_loss(trust);
+    }
+
+    /// The members on the medium that are not markers.
+    pub(crate) fn member_blocks(&self, medium: Medium) -> u64 {
+        self.table
+            .members(medium)
+            .saturating_sub(self.markers[medium as usize])
     }
 
     /// Whether nothing has been applied in this incarnation.
@@ -172,6 +188,7 @@ impl PublisherState {
         self.empty(context);
 
         self.groups = Groups::default();
+        self.healing = Healing::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
         self.trust = Trust::Exact;
@@ -193,6 +210,7 @@ impl PublisherState {
         *context.parked_total -= self.parked.len();
         self.parked = Parked::default();
         context.cache_ended = true;
+        self.stop_healing(context);
         self.empty_table(context);
     }
 

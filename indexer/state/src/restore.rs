@@ -143,6 +143,28 @@ impl Restorer {
                     restore_parked(image, state, copy)?;
                 }
             }
+            ImagePiece::Healing(mut healing) => {
+                let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
+                for space in healing.questions.spaces_mut() {
+                    check_index(
+                        &image.publisher,
+                        "question's space",
+                        *space,
+                        image.spaces.len(),
+                    )?;
+                }
+                state.healing = *healing;
+            }
+            ImagePiece::Doubts(blocks) => {
+                let (_, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
+                for block in blocks {
+                    let id = state
+                        .table
+                        .find(block.hash.0)
+                        .ok_or_else(|| expect("Runs"))?;
+                    state.table.set_doubts(id, block.medium, block.doubts);
+                }
+            }
 
             ImagePiece::Routes { tables } => {
                 self.close_publisher()?;
@@ -182,6 +204,8 @@ impl Restorer {
             | ImagePiece::Runs(_)
             | ImagePiece::Blocks(_)
             | ImagePiece::Parked(_)
+            | ImagePiece::Healing(_)
+            | ImagePiece::Doubts(_)
             | ImagePiece::Routes { .. } => is_among_routes.then_some("RouteTable"),
             _ => None,
         }
@@ -497,5 +521,7 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::Drains(_) => "Drains",
         ImagePiece::EndedDrains(_) => "EndedDrains",
         ImagePiece::Lease(_) => "Lease",
+        ImagePiece::Healing(_) => "Healing",
+        ImagePiece::Doubts(_) => "Doubts",
     }
 }

@@ -106,17 +106,9 @@ impl State {
     ) {
         self.change(publisher, deltas, |state, context| {
             let held = state.table.weight();
-            let before = state.status(publisher);
-
             shrink(state, context);
             context.counters.blocks_refused += (held - state.table.weight()) as u64;
             state.lower_trust(Trust::Partial);
-
-            // `change` sends no status if only the count of markers is new.
-            let status = state.status(publisher);
-            if status.cursor == before.cursor && status != before {
-                context.deltas.push(Delta::Status(status));
-            }
             Outcome::default()
         });
     }

@@ -86,7 +86,7 @@ impl State {
                 configuration,
                 is_restored,
             } => {
-                self.configure(*configuration);
+                self.configure(*configuration, deltas);
                 if *is_restored {
                     self.doubt_all(deltas);
                 }
@@ -100,6 +100,13 @@ impl State {
             }
             Command::RenewLease(renewal) => {
                 self.leases.apply(renewal, deltas);
+                Outcome::default()
+            }
+            Command::Answer(ancestry) => {
+                self.change(&ancestry.publisher, deltas, |state, context| {
+                    Changes::new(state, context, &[]).answer(ancestry);
+                    Outcome::default()
+                });
                 Outcome::default()
             }
         };
@@ -240,8 +247,15 @@ impl State {
             return unchanged(state);
         }
 
-        self.change(publisher, deltas, |state, _| {
-            state.skip_to(next, Trust::Suspect);
+        self.change(publisher, deltas, |state, context| {
+            // Before the first message nothing is listed, so no removal can have been missed.
+            let is_late_start = context.limits.heals() && state.is_untouched();
+            let trust = if is_late_start {
+                Trust::Partial
+            } else {
+                Trust::Suspect
+            };
+            state.skip_to(next, trust);
             Outcome::default()
         })
     }
@@ -381,10 +395,12 @@ impl State {
         deltas: &mut Vec<Delta>,
         change: impl FnOnce(&mut PublisherState, &mut ApplyContext<'_>) -> Outcome,
     ) -> Outcome {
+        let publishers = self.publishers.len();
         let Some(state) = self.publishers.get_mut(publisher) else {
             return Outcome::default();
         };
         let before = state.progress();
+        let learning_before = state.learning(&self.limits);
         let from = deltas.len();
         let blocks_elsewhere = self.blocks_total.saturating_sub(state.table.weight());
 
@@ -394,11 +410,16 @@ impl State {
             limits: &self.limits,
             counters: &mut self.counters,
             parked_total: &mut self.parked_total,
+            publishers,
             blocks_elsewhere,
             holders: &mut self.holders,
             cache_ended: false,
         };
-        let mut outcome = state.change(|state| change(state, &mut context));
+        let mut outcome = state.change(|state| {
+            let outcome = change(state, &mut context);
+            state.advance_rounds(&mut context);
+            outcome
+        });
         context.deltas.flush();
         let cache_ended = context.cache_ended;
 
@@ -406,6 +427,15 @@ impl State {
         outcome.cursor = Some(state.cursor());
         if !self.routes.is_empty() {
             self.routes.follow(publisher, cache_ended, from, deltas);
+        }
+
+        let learning = state.learning(&self.limits);
+        if learning != learning_before {
+            let publisher = publisher.clone();
+            deltas.push(Delta::Learning {
+                publisher,
+                learning,
+            });
         }
         if state.progress() != before {
             deltas.push(Delta::Status(state.status(publisher)));

@@ -1,6 +1,4 @@
-//! Stores: parents, keys, copies, and copies that must wait for a parent.
-
-use std::collections::VecDeque;
+//! Stores: parents, keys and copies.
 
 use proto_model::{
     BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
@@ -9,18 +7,20 @@ use proto_model::{
 
 use crate::changes::Changes;
 use crate::groups::GroupEffect;
+use crate::healing::CopyOrigin;
 use crate::parked::ParkedCopy;
 use crate::publisher::KnownSpace;
 use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, Stretch};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
-struct CopyTarget {
-    space: u16,
-    medium: Medium,
-    group: u16,
+pub(crate) struct CopyTarget {
+    pub(crate) space: u16,
+    pub(crate) medium: Medium,
+    pub(crate) group: u16,
     /// Whether one copy makes a new block a member. False is always correct, and slower.
-    decides_alone: bool,
+    pub(crate) decides_alone: bool,
+    pub(crate) origin: CopyOrigin,
 }
 
 /// The point of a chain at which the next block is stored.
@@ -32,17 +32,17 @@ struct ChainEnd {
 
 /// The key of a block that is being stored, and the block from whose key it was chained.
 #[derive(Debug, Clone, Copy)]
-struct DerivedKey {
-    key: u64,
-    parent: Option<SlotId>,
+pub(crate) struct DerivedKey {
+    pub(crate) key: u64,
+    pub(crate) parent: Option<SlotId>,
 }
 
 /// A block that has been given a copy.
 #[derive(Debug, Clone, Copy)]
-struct AddedBlock {
+pub(crate) struct AddedBlock {
     id: SlotId,
     /// Whether the hash was not held before.
-    is_new: bool,
+    pub(crate) is_new: bool,
 }
 
 impl ChainEnd {
@@ -67,6 +67,8 @@ impl Changes<'_, '_> {
         let Some(target) = self.target(space, medium, group, blocks.len()) else {
             return;
         };
+        self.check_parent(parent, blocks, target);
+
         let KnownSpace { space, scope, .. } = self.space_at(target);
         if space.profile == Profile::Engine {
             return self.stored_engine(target, parent, blocks, |block| block.hash);
@@ -160,8 +162,7 @@ impl Changes<'_, '_> {
                 continue;
             }
             let Some(mut end) = end.or_else(|| self.chain_after(parent, target.space)) else {
-                let needs = parent.unwrap_or(block.hash);
-                self.park(block.hash, needs, Some(block.local), target);
+                self.add_orphan(*block, parent.unwrap_or(block.hash), target);
                 continue;
             };
 
@@ -172,6 +173,18 @@ impl Changes<'_, '_> {
                 end.parent = Some(id);
                 known_end = Some(end);
             }
+        }
+    }
+
+    /// A block whose parent has no key is parked, unless an earlier store has given it its own.
+    fn add_orphan(&mut self, block: StoredBlock, parent: EngineHash, target: CopyTarget) {
+        if self.context.limits.heals()
+            && let Some(id) = self.state.table.find(block.hash.0)
+            && self.state.space_of(id).scope == self.space_at(target).scope
+        {
+            self.add_copy(id, target);
+        } else {
+            self.park(block.hash, parent, Some(block.local), target);
         }
     }
 
@@ -208,7 +221,8 @@ impl Changes<'_, '_> {
             self.group_excluded(group);
         }
         let Some(space) = self.space(space) else {
-            return;
+            // Readers do not learn of the group, so they overrate what the engine can reuse.
+            return self.state.lower_trust(Trust::Suspect);
         };
 
         let target = CopyTarget {
@@ -216,6 +230,7 @@ impl Changes<'_, '_> {
             medium,
             group,
             decides_alone: false,
+            origin: CopyOrigin::Event,
         };
         self.context.deltas.reserve(blocks.len());
 
@@ -229,7 +244,7 @@ impl Changes<'_, '_> {
         }
     }
 
-    fn add_marker(&mut self, block: EngineHash, target: CopyTarget) {
+    pub(crate) fn add_marker(&mut self, block: EngineHash, target: CopyTarget) {
         let hash = marker_hash(target.group, block);
         if let Some(id) = self.state.table.find(hash.0) {
             self.add_copy(id, target);
@@ -298,7 +313,11 @@ impl Changes<'_, '_> {
         if blocks == 0 {
             return None;
         }
-        let space = self.space(space)?;
+        let Some(space) = self.space(space) else {
+            self.context.counters.blocks_without_space += blocks as u64;
+            self.refuse_blocks(blocks, medium);
+            return None;
+        };
 
         match self.state.groups.stored(group, medium) {
             GroupEffect::Known => {}
@@ -321,6 +340,7 @@ impl Changes<'_, '_> {
             medium,
             group,
             decides_alone: !is_group && self.state.groups.decides_alone(group, medium),
+            origin: CopyOrigin::Event,
         })
     }
 
@@ -352,7 +372,7 @@ impl Changes<'_, '_> {
 
     /// Adds a copy, then the copies that were parked for the hash. `None` if the block was refused.
     #[inline]
-    fn add_and_resolve(
+    pub(crate) fn add_and_resolve(
         &mut self,
         hash: EngineHash,
         derived: DerivedKey,
@@ -367,7 +387,7 @@ impl Changes<'_, '_> {
 
     /// Adds a copy. A hash that is held keeps the key that its first store gave it.
     #[inline]
-    fn add(
+    pub(crate) fn add(
         &mut self,
         hash: EngineHash,
         derived: DerivedKey,
@@ -395,7 +415,7 @@ impl Changes<'_, '_> {
         target: CopyTarget,
     ) -> Option<SlotId> {
         if self.is_full() {
-            self.refuse_block();
+            self.refuse_blocks(1, target.medium);
             return None;
         }
 
@@ -418,8 +438,8 @@ impl Changes<'_, '_> {
 
         let adds_weight = column > 0 && self.state.table.copies(id, column, medium) == 0;
         if adds_weight && self.is_full() {
-            self.refuse_block();
-        } else if !self.state.table.add_copy(id, column, medium) {
+            self.refuse_blocks(1, medium);
+        } else if !self.state.count_copy(id, column, medium, target.origin) {
             self.context.counters.copies_uncounted += 1;
             self.state.lower_trust(Trust::Suspect);
         }
@@ -428,33 +448,8 @@ impl Changes<'_, '_> {
         self.state.update_member(id, medium, deltas);
     }
 
-    /// Gives keys to the copies parked for `hash`, then to those parked for them.
-    fn resolve_parked(&mut self, hash: EngineHash) {
-        let mut known = VecDeque::from([hash]);
-        while let Some(hash) = known.pop_front() {
-            for (id, copy) in self.state.parked.needing(hash) {
-                let Some(derived) = self.key_of(&copy) else {
-                    continue;
-                };
-                self.state.parked.remove(id);
-                *self.context.parked_total -= 1;
-
-                let target = CopyTarget {
-                    space: copy.space,
-                    medium: copy.medium,
-                    group: copy.group,
-                    decides_alone: false,
-                };
-                let added = self.add(copy.hash, derived, target);
-                if added.is_some_and(|added| added.is_new) {
-                    known.push_back(copy.hash);
-                }
-            }
-        }
-    }
-
     /// The key of a parked copy, if the hash that it needs is known.
-    fn key_of(&self, copy: &ParkedCopy) -> Option<DerivedKey> {
+    pub(crate) fn key_of(&self, copy: &ParkedCopy) -> Option<DerivedKey> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {
             Some(local) => {
@@ -472,40 +467,6 @@ impl Changes<'_, '_> {
         }
     }
 
-    fn park(
-        &mut self,
-        hash: EngineHash,
-        needs: EngineHash,
-        local: Option<LocalHash>,
-        target: CopyTarget,
-    ) {
-        if self.is_full() {
-            return self.refuse_block();
-        }
-
-        let limits = self.context.limits;
-        let is_at_limit = self.state.parked.len() >= limits.parked_per_publisher
-            || *self.context.parked_total >= limits.parked;
-        if is_at_limit {
-            self.context.counters.parked_dropped += 1;
-            self.state.lower_trust(Trust::Partial);
-            if self.state.parked.pop_oldest().is_none() {
-                return;
-            }
-            *self.context.parked_total -= 1;
-        }
-
-        self.state.parked.push(ParkedCopy {
-            hash,
-            needs,
-            local,
-            space: target.space,
-            medium: target.medium,
-            group: target.group,
-        });
-        *self.context.parked_total += 1;
-    }
-
     /// How many more blocks the limits allow.
     fn free_capacity(&self) -> usize {
         let limits = self.context.limits;
@@ -514,12 +475,13 @@ impl Changes<'_, '_> {
         allowed.saturating_sub(self.state.table.weight())
     }
 
-    fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.free_capacity() == 0
     }
 
-    fn refuse_block(&mut self) {
-        self.context.counters.blocks_refused += 1;
+    pub(crate) fn refuse_blocks(&mut self, count: usize, medium: Medium) {
+        self.context.counters.blocks_refused += count as u64;
+        self.state.healing.note_forgotten(medium);
         self.state
             .lower_trust(self.context.limits.trust_when_full());
     }

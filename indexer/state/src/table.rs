@@ -15,6 +15,7 @@
 //! Where a block lies depends on the table's history, and a restored table has another layout than
 //! the one that was saved. So no delta may depend on the order of [`Table::ids`].
 
+mod doubts;
 mod index;
 mod packed;
 mod run;
@@ -27,6 +28,7 @@ use std::collections::BTreeSet;
 
 use proto_model::{BlockKey, Medium};
 
+pub use self::doubts::Doubts;
 pub(crate) use self::index::TableIndex;
 pub(crate) use self::packed::{EqualCopies, PackedRun};
 pub(crate) use self::run::Block;
@@ -91,11 +93,15 @@ impl Table {
         self.members.iter().any(|count| *count > 0)
     }
 
+    pub(crate) fn has_copies_on(&self, medium: Medium) -> bool {
+        self.copies[medium as usize] > 0
+    }
+
     /// Whether any copy lies elsewhere than on `medium`.
     pub(crate) fn has_copies_off(&self, medium: Medium) -> bool {
         Medium::ALL
             .iter()
-            .any(|other| *other != medium && self.copies[*other as usize] > 0)
+            .any(|other| *other != medium && self.has_copies_on(*other))
     }
 
     /// Without the index. Linear in the number of runs.
@@ -106,6 +112,20 @@ impl Table {
     #[inline]
     pub(crate) fn find(&self, hash: u64) -> Option<SlotId> {
         self.index.by_hash.find(hash, |id| self.hash(id) == hash)
+    }
+
+    /// The block, if it has a copy on the medium.
+    #[inline]
+    pub(crate) fn find_on(&self, hash: u64, medium: Medium) -> Option<SlotId> {
+        self.find(hash).filter(|id| self.has_copy(*id, medium))
+    }
+
+    #[inline]
+    pub(crate) fn has_copy(&self, id: SlotId, medium: Medium) -> bool {
+        has(
+            self.runs[run_of(id)].with_copies_on(medium),
+            position_of(id),
+        )
     }
 
     #[inline]
@@ -122,6 +142,17 @@ impl Table {
     #[inline]
     pub(crate) fn space(&self, id: SlotId) -> u16 {
         self.runs[run_of(id)].space
+    }
+
+    /// The indexes of the key spaces that have blocks, with repetitions.
+    pub(crate) fn spaces(&self) -> impl Iterator<Item = u16> {
+        let in_use = self.runs.iter().filter(|(_, run)| run.live != 0);
+        in_use.map(|(_, run)| run.space)
+    }
+
+    /// `new_indexes` has the new index of each key space at its old one.
+    pub(crate) fn renumber_spaces(&mut self, new_indexes: &[u16]) {
+        self.runs.renumber_spaces(new_indexes);
     }
 
     /// Every block, run by run.
@@ -231,6 +262,7 @@ impl Table {
             for column in 0..columns {
                 table.set_copies(new_id, column, medium, self.copies(id, column, medium));
             }
+            table.set_doubts(new_id, medium, self.doubts(id, medium));
             previous = Some(new_id);
         }
         table
@@ -249,16 +281,6 @@ impl Table {
             self.set_copies(id, column, medium, held + 1);
         }
         held < COPIES_MAX
-    }
-
-    /// Takes one copy away; false if there is none.
-    #[inline]
-    pub(crate) fn take_copy(&mut self, id: SlotId, column: usize, medium: Medium) -> bool {
-        let held = self.copies(id, column, medium);
-        if held > 0 {
-            self.set_copies(id, column, medium, held - 1);
-        }
-        held > 0
     }
 
     #[inline]
@@ -310,12 +332,17 @@ impl Table {
         (is_linked && self.key(child) == key).then_some(child)
     }
 
+    /// The block that has this key alone.
+    #[inline]
+    fn find_unshared(&self, key: u64, parent: Option<SlotId>) -> Option<SlotId> {
+        self.linked_child(parent, key)
+            .or_else(|| self.index.find_head(&self.runs, key))
+    }
+
     /// If a block has had this key alone, makes the key shared and returns true.
     #[inline]
     fn share_with_twin(&mut self, key: u64, parent: Option<SlotId>) -> bool {
-        let twin = self
-            .linked_child(parent, key)
-            .or_else(|| self.index.find_head(&self.runs, key));
+        let twin = self.find_unshared(key, parent);
         if let Some(twin) = twin {
             self.make_shared(twin);
         }

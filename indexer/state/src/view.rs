@@ -9,6 +9,7 @@ use std::sync::Arc;
 use proto_model::{Delta, Medium, Publisher, Source, SpaceAnnounced};
 
 use crate::deltas::KEYS_PER_DELTA;
+use crate::limits::StateLimits;
 use crate::publisher::PublisherState;
 use crate::state::State;
 
@@ -37,13 +38,14 @@ impl State {
     #[must_use]
     pub fn view_of(&self, publisher: &Publisher) -> Vec<Delta> {
         let state = self.publishers.get(publisher);
-        let mut deltas = state.map_or_else(Vec::new, |state| by_events(state, publisher));
+        let mut deltas =
+            state.map_or_else(Vec::new, |state| by_events(state, publisher, &self.limits));
         self.routes.view_of(publisher, &mut deltas);
         deltas
     }
 }
 
-fn by_events(state: &PublisherState, publisher: &Publisher) -> Vec<Delta> {
+fn by_events(state: &PublisherState, publisher: &Publisher, limits: &StateLimits) -> Vec<Delta> {
     let holder = state.holder;
     let mut deltas = vec![Delta::HolderBegan {
         holder,
@@ -64,6 +66,15 @@ fn by_events(state: &PublisherState, publisher: &Publisher) -> Vec<Delta> {
             medium,
             keys: keys.to_vec(),
         }));
+    }
+
+    deltas.extend(state.open_questions(publisher));
+    if let learning @ Some(_) = state.learning(limits) {
+        let publisher = publisher.clone();
+        deltas.push(Delta::Learning {
+            publisher,
+            learning,
+        });
     }
 
     deltas.push(Delta::Status(state.status(publisher)));

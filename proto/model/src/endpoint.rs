@@ -146,7 +146,7 @@ pub enum Trust {
     Estimated = 0,
     /// Events were lost: listed blocks may have been evicted, and more may exist.
     Suspect = 1,
-    /// The first events were missed: listed blocks exist, and more may.
+    /// Events were missed: listed blocks exist, and more may.
     Partial = 2,
     /// The whole incarnation has been seen from sequence 0 or from an engine
     /// snapshot, or the engine has since said that its cache is empty.

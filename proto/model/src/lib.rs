@@ -10,6 +10,7 @@ mod endpoint;
 pub mod engine;
 mod ids;
 mod keys;
+pub mod linking;
 mod medium;
 pub mod processor;
 mod state;
@@ -33,6 +34,7 @@ pub use state::change::{
 pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
+pub use state::healing::{Ancestry, Learning, LearningPhase, Question};
 pub use state::lease::{
     Hearing, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
 };

@@ -4,5 +4,6 @@ pub(crate) mod change;
 pub(crate) mod configuration;
 pub(crate) mod delta;
 pub(crate) mod drain;
+pub(crate) mod healing;
 pub(crate) mod lease;
 pub(crate) mod route;

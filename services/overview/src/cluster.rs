@@ -6,10 +6,11 @@
 //! | it limits how often the large sections are sent | `pacer` |
 //! | a scorer lists the processes, and those that have gone | `processes` |
 //! | it adds up the pickers' pools and queues | `pools`, `backlog` |
-//! | it learns the kinds, versions and models of the pickers' engines | `engines` |
+//! | it learns the kinds, versions and models of the pickers' engines | `engines`, `adapters` |
 //!
 //! A process that reaches no scorer runs the same code over its own status alone.
 
+mod adapters;
 mod backlog;
 mod engines;
 mod pacer;

@@ -281,7 +281,7 @@ impl Cluster {
 
         let is_running = |ingestor: usize| self.ingestors[ingestor].is_some();
         for engine in &self.engines {
-            checks::exact_was_true(&self.scorer, engine)?;
+            checks::answer_was_true(&self.scorer, engine)?;
             self.unbroken
                 .check(&self.observer, engine, &self.network, is_running)?;
         }

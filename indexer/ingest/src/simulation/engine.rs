@@ -9,6 +9,7 @@ use proto_model::{
 };
 
 use super::Random;
+use super::feed::Feed;
 use crate::pending::PendingMessage;
 
 /// Blocks of every prompt.
@@ -27,7 +28,7 @@ pub(super) struct Engine {
     /// Blocks held of each prompt, from the first.
     held: BTreeMap<u64, usize>,
     /// What this incarnation has said.
-    pub(super) published: Vec<PendingMessage>,
+    published: Vec<PendingMessage>,
     /// Messages kept for replays.
     kept: usize,
     space: Arc<KeySpace>,
@@ -46,9 +47,11 @@ impl Engine {
         }
     }
 
-    /// The first message that a replay can still bring.
-    pub(super) fn oldest(&self) -> usize {
-        self.published.len().saturating_sub(self.kept)
+    /// Sends at most so many messages of the replay that the feed has asked for.
+    pub(super) fn replay(&self, feed: &mut Feed, messages: usize) {
+        let end = self.published.len();
+        let kept = end.saturating_sub(self.kept)..end;
+        feed.replay(kept, messages, |sequence| self.published[sequence].clone());
     }
 
     pub(super) fn restart(&mut self) {

@@ -1,11 +1,10 @@
 //! One engine at one ingestor: the link between them, and the order of its messages.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
-use proto_model::{Command, Publisher};
+use proto_model::{Command, Outcome, Publisher};
 
-use super::engine::Engine;
-use super::store::Store;
 use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, Work};
 use crate::pending::PendingMessage;
 
@@ -33,9 +32,9 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new(publisher: Publisher) -> Self {
+    pub(super) fn new(publisher: Publisher, replayable: bool) -> Self {
         let settings = SequencerSettings {
-            replayable: true,
+            replayable,
             attempts: 3,
             held_messages: 5,
             // As at a store without leases, where no doubt waits for a witness.
@@ -52,9 +51,9 @@ impl Feed {
         }
     }
 
-    pub(super) fn send(&mut self, message: &PendingMessage) {
+    pub(super) fn send(&mut self, message: PendingMessage) {
         if self.connected {
-            self.on_the_way.push_back(message.clone());
+            self.on_the_way.push_back(message);
         }
     }
 
@@ -74,6 +73,15 @@ impl Feed {
         }
     }
 
+    pub(super) fn is_connected(&self) -> bool {
+        self.connected
+    }
+
+    /// The store may have lost batches.
+    pub(super) fn verify_store(&mut self) {
+        self.sequencer.verify(self.connected);
+    }
+
     pub(super) fn receive(&mut self, messages: usize) {
         let count = messages.min(self.on_the_way.len());
         for message in self.on_the_way.drain(..count) {
@@ -81,7 +89,7 @@ impl Feed {
         }
     }
 
-    pub(super) fn append(&mut self, store: &mut Store, delivery: Delivery) {
+    pub(super) fn append(&mut self, delivery: Delivery, apply: impl FnOnce(&Command) -> Outcome) {
         let next = self.unanswered.take().or_else(|| {
             let publisher = self.publisher.clone();
             self.sequencer.take_command(publisher, "m", 3, 1 << 20)
@@ -93,7 +101,7 @@ impl Feed {
             self.unanswered = Some((command, work));
             return;
         }
-        let outcome = store.append(&command);
+        let outcome = apply(&command);
         match delivery {
             Delivery::Acknowledged => self.sequencer.done(work, &outcome),
             _ => self.unanswered = Some((command, work)),
@@ -101,7 +109,13 @@ impl Feed {
     }
 
     /// A pause ends, or the engine sends so many messages of the replay that it was asked for.
-    pub(super) fn replay(&mut self, engine: &Engine, messages: usize) {
+    /// `read` gives the messages whose sequences the engine has `kept`.
+    pub(super) fn replay(
+        &mut self,
+        kept: Range<usize>,
+        messages: usize,
+        mut read: impl FnMut(usize) -> PendingMessage,
+    ) {
         if let Some(run) = self.pause.take() {
             self.sequencer.paused(run);
         }
@@ -112,11 +126,11 @@ impl Feed {
         let Some((request, next)) = self.replay.filter(|_| self.connected) else {
             return;
         };
-        let next = next.max(engine.oldest());
-        let rest = engine.published.get(next..).unwrap_or_default();
+        let next = next.max(kept.start);
+        let rest = next..kept.end;
         let count = messages.min(rest.len());
-        for message in &rest[..count] {
-            self.sequencer.replayed(request.run, message.clone());
+        for sequence in next..next + count {
+            self.sequencer.replayed(request.run, read(sequence));
         }
         self.replay = Some((request, next + count));
         if count == rest.len() {

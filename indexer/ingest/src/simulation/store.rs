@@ -2,10 +2,11 @@
 
 use indexer_state::{Restorer, State, StateLimits};
 use indexer_store::{History, HistorySettings};
-use proto_model::{Batch, Command, Outcome, Revision};
+use proto_model::{Batch, Command, Outcome, Revision, Rules};
 
 pub(super) struct Store {
     pub(super) history: History,
+    limits: StateLimits,
 }
 
 fn settings() -> HistorySettings {
@@ -17,10 +18,15 @@ fn settings() -> HistorySettings {
 }
 
 impl Store {
-    pub(super) fn new() -> Self {
-        let state = State::new(StateLimits::default());
+    pub(super) fn new(rules: Rules) -> Self {
+        let limits = StateLimits {
+            rules,
+            ..StateLimits::default()
+        };
+        let state = State::new(limits.clone());
         Self {
             history: History::new(state, Revision(1), settings()),
+            limits,
         }
     }
 
@@ -33,12 +39,17 @@ impl Store {
     /// Comes back with everything, read from its image, and without its readers.
     pub(super) fn restart(&mut self) {
         let (revision, state) = self.history.state();
-        let mut restorer = Restorer::new(StateLimits::default());
-        for piece in state.image() {
-            restorer.push(piece).expect("a whole image");
-        }
-        let state = restorer.finish().expect("a whole image");
+        let state = from_image(&state, self.limits.clone());
         self.history.close("restarted");
         self.history = History::new(state, revision, settings());
     }
+}
+
+/// A copy of the state, read from its image.
+pub(super) fn from_image(state: &State, limits: StateLimits) -> State {
+    let mut restorer = Restorer::new(limits);
+    for piece in state.image() {
+        restorer.push(piece).expect("a whole image");
+    }
+    restorer.finish().expect("a whole image")
 }

@@ -33,7 +33,7 @@ pub(super) struct Run {
     pub(super) heads: u64,
     /// The blocks whose key is counted among the shared keys.
     pub(super) shared: u64,
-    further: Option<Box<FurtherCopies>>,
+    rare: Option<Box<RareMasks>>,
     pub(super) media: [MediumMasks; Medium::ALL.len()],
     /// The index of the blocks' key space.
     pub(super) space: u16,
@@ -46,9 +46,16 @@ pub(super) struct MediumMasks {
     pub(super) first_copies: u64,
 }
 
-/// All copies that [`MediumMasks::first_copies`] does not count. Most runs have none.
+/// One mask for each kind of doubt, in the order of their bits.
+pub(super) type DoubtMasks = [u64; 3];
+
+/// What most runs do without.
 #[derive(Debug, Clone, Default)]
-struct FurtherCopies(Vec<Counts>);
+struct RareMasks {
+    /// All copies that [`MediumMasks::first_copies`] does not count.
+    further: Vec<Counts>,
+    doubts: [DoubtMasks; Medium::ALL.len()],
+}
 
 #[derive(Debug, Clone)]
 struct Counts {
@@ -74,11 +81,10 @@ impl Run {
 
     /// Bytes on the heap.
     pub(super) fn bytes(&self) -> usize {
-        let counts = self
-            .further
-            .as_ref()
-            .map_or(0, |further| further.0.capacity());
-        size_of_val(&*self.blocks) + 2 * size_of::<usize>() + counts * size_of::<Counts>()
+        let rare = self.rare.as_ref().map_or(0, |rare| {
+            size_of::<RareMasks>() + rare.further.capacity() * size_of::<Counts>()
+        });
+        size_of_val(&*self.blocks) + 2 * size_of::<usize>() + rare
     }
 
     #[inline]
@@ -154,6 +160,16 @@ impl Run {
                 self.set_further_copies(position, counts.column, counts.medium, count);
             }
         }
+
+        if other.rare.is_some() {
+            for medium in Medium::ALL {
+                let mut masks = self.doubts(medium);
+                for (mask, other_mask) in masks.iter_mut().zip(other.doubts(medium)) {
+                    *mask |= moved(other_mask);
+                }
+                self.set_doubts(medium, masks);
+            }
+        }
     }
 
     #[inline]
@@ -186,9 +202,45 @@ impl Run {
             further = count.saturating_sub(1);
         }
 
-        if further > 0 || self.further.is_some() {
+        if further > 0 || self.rare.is_some() {
             self.set_further_copies(position, column, medium, further);
+            self.trim_doubts(medium);
         }
+    }
+
+    #[inline]
+    pub(super) fn doubts(&self, medium: Medium) -> DoubtMasks {
+        self.rare
+            .as_ref()
+            .map_or([0; 3], |rare| rare.doubts[medium as usize])
+    }
+
+    /// Only blocks with a copy on the medium keep their bits.
+    pub(super) fn set_doubts(&mut self, medium: Medium, masks: DoubtMasks) {
+        let with_copies = self.with_copies_on(medium);
+        let masks = masks.map(|mask| mask & with_copies);
+        if masks != self.doubts(medium) {
+            self.rare.get_or_insert_default().doubts[medium as usize] = masks;
+            self.rare.take_if(|rare| rare.is_empty());
+        }
+    }
+
+    /// Ends the doubts of the blocks that have lost their last copy on the medium.
+    #[inline]
+    pub(super) fn trim_doubts(&mut self, medium: Medium) {
+        if self.rare.is_some() {
+            self.set_doubts(medium, self.doubts(medium));
+        }
+    }
+
+    #[inline]
+    pub(super) fn with_copies_on(&self, medium: Medium) -> u64 {
+        let first_copies = self.media[medium as usize].first_copies;
+        let further = self
+            .further_counts()
+            .iter()
+            .filter(|counts| counts.medium == medium);
+        further.fold(first_copies, |blocks, counts| blocks | counts.blocks)
     }
 
     /// The blocks that have any copy.
@@ -210,21 +262,22 @@ impl Run {
 
     #[inline]
     fn further_counts(&self) -> &[Counts] {
-        self.further.as_ref().map_or(&[], |further| &further.0)
+        self.rare.as_ref().map_or(&[], |rare| &rare.further)
     }
 
     fn set_further_copies(&mut self, position: usize, column: usize, medium: Medium, count: u16) {
-        let list = &mut self.further.get_or_insert_default().0;
-        let found = list.iter().position(|counts| counts.is_for(column, medium));
-        let index = match found {
-            Some(index) => index,
-            None if count == 0 && !list.is_empty() => return,
-            None => {
-                list.reserve_exact(1);
-                list.push(Counts::new(column, medium));
-                list.len() - 1
-            }
-        };
+        let mut known = self.further_counts().iter();
+        let found = known.position(|counts| counts.is_for(column, medium));
+        if found.is_none() && count == 0 {
+            return;
+        }
+
+        let list = &mut self.rare.get_or_insert_default().further;
+        let index = found.unwrap_or_else(|| {
+            list.reserve_exact(1);
+            list.push(Counts::new(column, medium));
+            list.len() - 1
+        });
 
         let counts = &mut list[index];
         counts.counts[position] = count;
@@ -233,14 +286,18 @@ impl Run {
         if counts.blocks == 0 {
             list.swap_remove(index);
         }
-        if list.is_empty() {
-            self.further = None;
-        }
+        self.rare.take_if(|rare| rare.is_empty());
     }
 
     #[cfg(test)]
     pub(super) fn shares_blocks_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.blocks, &other.blocks)
+    }
+}
+
+impl RareMasks {
+    fn is_empty(&self) -> bool {
+        self.further.is_empty() && self.doubts.as_flattened().iter().all(|mask| *mask == 0)
     }
 }
 

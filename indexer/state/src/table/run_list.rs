@@ -8,7 +8,7 @@
 //! The runs lie in pages, which a clone shares until they change. Every publisher changes within a
 //! second of a snapshot, and copying all their runs then would hold up a large store for seconds.
 
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 use std::sync::Arc;
 
 use super::run::{Block, RUN_BLOCKS, Run, positions};
@@ -71,7 +71,29 @@ impl RunList {
     /// Every run, the free ones included.
     pub(super) fn iter(&self) -> impl Iterator<Item = (RunNumber, &Run)> {
         let runs = self.pages.iter().flat_map(|page| page.iter());
-        (0..self.length as RunNumber).zip(runs)
+        self.numbers().zip(runs)
+    }
+
+    pub(super) fn numbers(&self) -> Range<RunNumber> {
+        0..self.length as RunNumber
+    }
+
+    pub(super) fn renumber_spaces(&mut self, new_indexes: &[u16]) {
+        let mut mixed = vec![None; new_indexes.len()];
+        for number in self.numbers() {
+            if self[number].live == 0 {
+                continue;
+            }
+
+            let space = new_indexes[usize::from(self[number].space)];
+            if self.is_open_mixed_run(number) {
+                mixed[usize::from(space)] = Some(number);
+            }
+            if space != self[number].space {
+                self[number].space = space;
+            }
+        }
+        self.mixed = mixed;
     }
 
     /// The blocks that `select` picks from each run, in the order in which they lie.

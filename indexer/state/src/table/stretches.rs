@@ -7,9 +7,9 @@
 use proto_model::{EngineHash, Medium};
 use smallvec::SmallVec;
 
-use super::Table;
 use super::run::{Block, RUN_BLOCKS, has};
 use super::run_list::{RunNumber, SlotId, position_of, run_of, slot_id};
+use super::{Doubts, Table};
 use crate::slot_index::Probe;
 
 /// The most blocks whose buckets are prefetched together: enough to wait for memory once, and few
@@ -234,7 +234,8 @@ impl Table {
 
         if is_selected(run.space) {
             let masks = run.media[medium as usize];
-            let unusual = run.shared | run.with_further_copies();
+            let uncounted = Doubts::UNCOUNTED.select(run.doubts(medium));
+            let unusual = run.shared | run.with_further_copies() | uncounted;
             removal.removable = masks.members & masks.first_copies & !unusual;
         }
         for other in Medium::ALL {
@@ -251,9 +252,11 @@ impl Table {
             return;
         };
 
-        let masks = &mut self.runs[number].media[medium as usize];
+        let run = &mut self.runs[number];
+        let masks = &mut run.media[medium as usize];
         masks.members &= !removal.removed;
         masks.first_copies &= !removal.removed;
+        run.trim_doubts(medium);
 
         let unused = removal.removed & !removal.on_other_media;
         if unused != 0 {

@@ -115,7 +115,7 @@ fn a_key_that_collides_with_a_linked_block_leaves_the_table_sound() {
 
         for hash in (first_removed..4).chain(0..first_removed) {
             let id = table.find(hash).expect("held");
-            table.take_copy(id, 0, Medium::Gpu);
+            table.set_copies(id, 0, Medium::Gpu, 0);
             table.set_member(id, Medium::Gpu, false);
             table.release_and_tidy(id);
             table.put_index(None);

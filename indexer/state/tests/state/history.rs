@@ -8,6 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proto_model::*;
 
+use crate::healing::ancestry;
 use crate::naive::Naive;
 use crate::support::*;
 
@@ -328,5 +329,59 @@ proptest! {
             prop_assert!(state.stats().blocks <= blocks as u64);
             prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), replica.now());
         }
+    }
+}
+
+/// An answer to one of the open questions, with random ancestors.
+fn some_answer(replica: &Replica, ancestors: &[u64], has_hashes: bool) -> Option<Command> {
+    let question = replica.questions.values().next()?;
+    let mut answer = ancestry(0, &[ancestors, &[question.parent.0]].concat());
+    answer.publisher = question.publisher.clone();
+    if !has_hashes {
+        answer.hashes.clear();
+        answer.keys.extend(question.key);
+    }
+    Some(Command::Answer(answer))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+
+    #[test]
+    fn copies_of_a_state_heal_alike(
+        steps in vec((step(), proptest::option::of((vec(hash(), 0..3), any::<bool>()))), 1..60),
+        blocks in 4_usize..40,
+    ) {
+        let limits = StateLimits {
+            rules: Rules::FOURTH,
+            blocks,
+            parked: 8,
+            spaces_per_publisher: 3,
+            ..StateLimits::default()
+        };
+        let mut state = State::new(limits.clone());
+        let mut model = Naive::default();
+        let mut clock = 1_000_000;
+        let mut replica = Replica::default();
+
+        for (step, answer) in &steps {
+            let answer = answer.as_ref().and_then(|(ancestors, has_hashes)| {
+                some_answer(&replica, ancestors, *has_hashes)
+            });
+            for command in answer.into_iter().chain(command(step, &model, &mut clock)) {
+                model.apply(&command);
+                let mut copy = reload(&state, limits.clone());
+                let mut deltas = Vec::new();
+                let mut of_copy = Vec::new();
+                state.apply(&command, &mut deltas);
+                copy.apply(&command, &mut of_copy);
+
+                prop_assert_eq!(&deltas, &of_copy);
+                prop_assert!(state.sorted_image().eq(copy.sorted_image()));
+                prop_assert_eq!(state.stats().parked, copy.stats().parked);
+                deltas.iter().for_each(|delta| replica.apply(delta));
+            }
+        }
+        prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), replica.now());
     }
 }

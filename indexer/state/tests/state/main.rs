@@ -5,6 +5,7 @@ mod chains;
 mod changes;
 mod configure;
 mod drains;
+mod healing;
 mod history;
 mod images;
 mod naive;

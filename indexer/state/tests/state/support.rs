@@ -102,6 +102,8 @@ pub(crate) struct Replica {
     pub(crate) keys: BTreeSet<(Holder, Medium, BlockKey)>,
     pub(crate) status: BTreeMap<Publisher, PublisherStatus>,
     pub(crate) spaces: BTreeMap<Publisher, BTreeSet<KeySpace>>,
+    pub(crate) questions: BTreeMap<(Publisher, EngineHash), Question>,
+    pub(crate) learning: BTreeMap<Publisher, Learning>,
     ended: BTreeSet<Holder>,
 }
 
@@ -213,6 +215,28 @@ impl Replica {
                 );
                 self.status.remove(publisher);
                 self.spaces.remove(publisher);
+                self.questions.retain(|(of, _), _| of != publisher);
+                self.learning.remove(publisher);
+            }
+            Delta::SpaceEnded(SpaceAnnounced { publisher, space }) => {
+                let spaces = self.spaces.entry(publisher.clone()).or_default();
+                assert!(spaces.remove(space), "ended space was not there");
+            }
+            Delta::QuestionAsked(question) => {
+                let name = (question.publisher.clone(), question.parent);
+                assert_eq!(self.questions.insert(name, *question.clone()), None);
+            }
+            Delta::QuestionClosed { publisher, parent } => {
+                let closed = self.questions.remove(&(publisher.clone(), *parent));
+                assert!(closed.is_some(), "closed question was not open");
+            }
+            Delta::Learning {
+                publisher,
+                learning,
+            } => {
+                assert_ne!(self.learning.remove(publisher), *learning);
+                self.learning
+                    .extend(learning.map(|learning| (publisher.clone(), learning)));
             }
             Delta::DrainBegan(_)
             | Delta::DrainEnded { .. }

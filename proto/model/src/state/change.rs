@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace, LeaseRenewal,
-    LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp, Trust,
+    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace,
+    LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp,
+    Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.
@@ -89,6 +90,8 @@ pub enum Command {
         publisher: Publisher,
         incarnation: Incarnation,
     },
+    /// A scorer's answer to open questions. The outcome is empty, because it moves no cursor.
+    Answer(Ancestry),
 }
 
 impl Command {
@@ -104,6 +107,7 @@ impl Command {
             | Self::Expire { .. } => Rules::FIRST,
             Self::Configure { configuration, .. } => configuration.rules,
             Self::ChangeDrains(_) | Self::RenewLease(_) | Self::Restart { .. } => Rules::THIRD,
+            Self::Answer(_) => Rules::FOURTH,
         }
     }
 }
@@ -243,7 +247,8 @@ pub struct SequenceGap {
 pub enum Refusal {
     /// The limit on publishers is reached.
     TooManyPublishers,
-    /// The command lists too many key spaces, or uses an index beyond its list.
+    /// The command uses an index beyond its list of key spaces. Before [`Rules::FOURTH`], a command
+    /// that would give its publisher too many key spaces is refused likewise.
     BadSpace,
     /// The limit on routed keys is reached, and none of them can be evicted for this route.
     TooManyRoutes,

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{BlockKey, Delta, Holder, Medium, Publisher};
+use crate::{BlockKey, Delta, Holder, LearningPhase, Medium, Publisher};
 
 /// A version of the rules by which commands are applied, and of what may be stored.
 ///
@@ -37,8 +37,10 @@ impl Rules {
     pub const SECOND: Self = Self(2);
     /// Adds operators' drains, ingestors' leases, and images of runs.
     pub const THIRD: Self = Self(3);
+    /// Adds healing, shares of the parked copies, and the end of unused key spaces.
+    pub const FOURTH: Self = Self(4);
     /// The highest version that this program can apply.
-    pub const NEWEST: Self = Self::THIRD;
+    pub const NEWEST: Self = Self::FOURTH;
 
     /// The rules in force under `configuration`.
     #[must_use]
@@ -80,7 +82,7 @@ pub struct Fingerprint {
 const WORDS_AT_ONCE: usize = 30;
 
 impl Fingerprint {
-    /// Continues the hash with a delta. The numbers 0 to 11 tell the kinds of deltas apart.
+    /// Continues the hash with a delta. The numbers 0 to 15 tell the kinds of deltas apart.
     pub fn add(&mut self, delta: &Delta) {
         match delta {
             Delta::Stored {
@@ -132,6 +134,27 @@ impl Fingerprint {
                 }
             }
             Delta::LeaseEnded { ingestor } => self.add_words([11, ingestor.0]),
+            Delta::QuestionAsked(question) => {
+                self.add_about(&question.publisher, [12, question.parent.0]);
+            }
+            Delta::QuestionClosed { publisher, parent } => {
+                self.add_about(publisher, [13, parent.0])
+            }
+            Delta::Learning {
+                publisher,
+                learning,
+            } => {
+                let phase = match learning.map(|learning| learning.phase) {
+                    None => 0,
+                    Some(LearningPhase::Done) => 1,
+                    Some(LearningPhase::Linking) => 2,
+                    Some(LearningPhase::Checking { percent }) => 3 + u64::from(percent),
+                };
+                self.add_about(publisher, [14, phase]);
+            }
+            Delta::SpaceEnded(ended) => {
+                self.add_about(&ended.publisher, [15, ended.space.scope().0])
+            }
         }
     }
 

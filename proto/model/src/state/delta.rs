@@ -5,8 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BlockKey, Cursor, DrainId, DrainRecord, Holder, IngestorId, KeySpace, LeaseTerm,
-    LeasedPublisher, Medium, Publisher, Rules, Source,
+    BlockKey, Cursor, DrainId, DrainRecord, EngineHash, Holder, IngestorId, KeySpace, Learning,
+    LeaseTerm, LeasedPublisher, Medium, Publisher, Question, Rules, Source,
 };
 
 /// One change that a reader applies to its replica, in order.
@@ -44,8 +44,8 @@ pub enum Delta {
     },
     /// A publisher's cursor, trust or counters changed. It comes last, once for each command.
     Status(PublisherStatus),
-    /// A publisher was seen to store blocks in a key space for the first time. It comes before the
-    /// first key there. A group's space ends with the incarnation, and is repeated for each holder.
+    /// A publisher has begun to store blocks in a key space. The delta comes before the first
+    /// key there. A group's space ends with the incarnation, and is repeated for each holder.
     Space(SpaceAnnounced),
     /// The publisher has neither events nor routes left. Its holders were ended by earlier deltas.
     PublisherRemoved { publisher: Publisher },
@@ -61,6 +61,21 @@ pub enum Delta {
     },
     /// Another ingestor answers for the publishers of this lease.
     LeaseEnded { ingestor: IngestorId },
+    /// The question is open until it is closed, or its publisher is removed.
+    QuestionAsked(Box<Question>),
+    /// The question was answered or given up. It may be asked again.
+    QuestionClosed {
+        publisher: Publisher,
+        parent: EngineHash,
+    },
+    /// Replaces what was known of the publisher's recovery.
+    Learning {
+        publisher: Publisher,
+        /// `None` if there is nothing to recover from.
+        learning: Option<Learning>,
+    },
+    /// The publisher has no blocks left in a key space, which is not that of a group.
+    SpaceEnded(SpaceAnnounced),
 }
 
 impl Delta {
@@ -79,6 +94,10 @@ impl Delta {
             | Self::DrainEnded { .. }
             | Self::LeaseRenewed { .. }
             | Self::LeaseEnded { .. } => Rules::THIRD,
+            Self::QuestionAsked(_)
+            | Self::QuestionClosed { .. }
+            | Self::Learning { .. }
+            | Self::SpaceEnded(_) => Rules::FOURTH,
         }
     }
 }

@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::adapters;
+
 /// The section of a picker's status. It is a list of [`EngineGroup`].
 const SECTION: &str = "engines";
 
@@ -67,7 +69,13 @@ struct ListedLocation {
 }
 
 /// A picker's side. Never returns.
-pub(crate) async fn publish_engines(mut descriptions: Descriptions, member: Arc<Member>) {
+pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<Member>) {
+    let of_adapters = adapters::publish(descriptions.clone(), Arc::clone(&member));
+    tokio::join!(publish(descriptions, member), of_adapters);
+    std::future::pending::<()>().await;
+}
+
+async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
     descriptions.mark_changed();
     while descriptions.changed().await.is_ok() {
         let list = encode(&descriptions.borrow_and_update());
@@ -76,19 +84,27 @@ pub(crate) async fn publish_engines(mut descriptions: Descriptions, member: Arc<
         member.set_status(StatusSections::from([(SECTION.to_owned(), list)]));
         sleep(pause.max(INTERVAL)).await;
     }
-    std::future::pending::<()>().await;
 }
 
 /// A scorer's side. Never returns.
 pub fn follow_pickers_engines(scorer: Arc<Scorer>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut known = Vec::new();
+        let mut known_adapters = Vec::new();
         loop {
-            let lists = distinct_lists(scorer.hub());
+            let lists = distinct_lists(scorer.hub(), SECTION);
             if lists != known {
                 let engines = lists.iter().flat_map(|list| decode(list)).collect();
                 scorer.scoring().describe_remote(engines);
                 known = lists;
+            }
+
+            let lists = distinct_lists(scorer.hub(), adapters::SECTION);
+            if lists != known_adapters {
+                scorer
+                    .scoring()
+                    .describe_remote_adapters(adapters::decode(&lists));
+                known_adapters = lists;
             }
             sleep(INTERVAL).await;
         }
@@ -96,7 +112,7 @@ pub fn follow_pickers_engines(scorer: Arc<Scorer>) -> BoxFuture<'static, ()> {
 }
 
 /// Those of present pickers first, in the same order at every scorer.
-fn distinct_lists(hub: &Hub) -> Vec<Bytes> {
+fn distinct_lists(hub: &Hub, section: &str) -> Vec<Bytes> {
     let mut processes = hub.processes();
     processes.retain(|process| {
         process
@@ -108,7 +124,7 @@ fn distinct_lists(hub: &Hub) -> Vec<Bytes> {
     let mut lists = Vec::new();
     for list in processes
         .iter()
-        .filter_map(|process| process.status.get(SECTION))
+        .filter_map(|process| process.status.get(section))
     {
         if !lists.contains(list) {
             lists.push(list.clone());

@@ -14,18 +14,22 @@ use crate::simulation::network::{Machine, Network};
 /// An engine that is heard this long after a connection was made has been heard since then.
 const SETTLING_TIME: Duration = Duration::from_secs(13);
 
-/// I14: whatever is answered as `exact` and `live` was true a lease ago.
+/// I14: whatever is answered as `exact` and `live` was true a lease ago. As `partial`, the engine may
+/// have had more blocks.
 ///
 /// An index without blocks is left out. It promises no hit, and nothing shows an ingestor that an
 /// idle engine without a replay has published before they met.
-pub(super) fn exact_was_true(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
+pub(super) fn answer_was_true(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
     let publisher = publisher(engine.number);
     let content = scorer.known(&publisher).content;
-    if content.is_empty() || !scorer.is_live_and_exact(&publisher) {
-        return Ok(());
-    }
+    let mut recent = held_within(engine, Lease::DURATION);
+    let was_true = match scorer.live_trust(&publisher) {
+        Some(Trust::Exact) => content.is_empty() || recent.any(|held| *held == content),
+        Some(Trust::Partial) => recent.any(|held| held.is_superset(&content)),
+        _ => true,
+    };
 
-    if held_within(engine, Lease::DURATION).any(|held| *held == content) {
+    if was_true {
         return Ok(());
     }
     Err(Violation::UntrueAnswer(engine.number))

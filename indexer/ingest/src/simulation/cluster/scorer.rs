@@ -70,6 +70,11 @@ impl Scorer {
     }
 
     pub(super) fn is_live_and_exact(&self, publisher: &Publisher) -> bool {
+        self.live_trust(publisher) == Some(Trust::Exact)
+    }
+
+    /// `None` unless the publisher is answered as `live`.
+    pub(super) fn live_trust(&self, publisher: &Publisher) -> Option<Trust> {
         let mut hearing = Hearing::default();
         for (lease, renewed_at) in self.leases.values() {
             if let Some(entry) = lease.entry_of(publisher) {
@@ -77,10 +82,9 @@ impl Scorer {
             }
         }
 
-        let cursor = self.known.get(publisher).and_then(|known| known.cursor);
-        self.read_at.elapsed() <= STALE_AFTER
-            && cursor.is_some_and(|cursor| cursor.trust == Trust::Exact)
-            && hearing.unheard_for().is_none()
+        let cursor = self.known.get(publisher)?.cursor?;
+        let is_live = self.read_at.elapsed() <= STALE_AFTER && hearing.unheard_for().is_none();
+        is_live.then_some(cursor.trust)
     }
 
     /// The number of leases that list the publisher as heard.
@@ -128,7 +132,13 @@ impl Scorer {
                 self.leases.insert(term.ingestor, (lease, applied_at));
             }
             Delta::LeaseEnded { ingestor } => drop(self.leases.remove(ingestor)),
-            Delta::HolderEnded { .. } | Delta::DrainBegan(_) | Delta::DrainEnded { .. } => {}
+            Delta::HolderEnded { .. }
+            | Delta::DrainBegan(_)
+            | Delta::DrainEnded { .. }
+            | Delta::QuestionAsked(_)
+            | Delta::QuestionClosed { .. }
+            | Delta::Learning { .. }
+            | Delta::SpaceEnded(_) => {}
         }
     }
 

@@ -6,7 +6,7 @@ use proto_model::Rules;
 
 use super::checks::has_healed;
 use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
-use crate::simulation::Random;
+use crate::simulation::{Random, WARM_MESSAGES};
 
 /// The engines of [`KEPT`] that keep all their messages, a few, and none.
 const WHOLE_REPLAY: usize = 0;
@@ -49,16 +49,20 @@ impl Cluster {
     /// Some ingestors run and have divided the engines, which hold blocks and are idle now.
     async fn settled(seed: u64, rules: Rules, ingestors: usize) -> Self {
         let mut cluster = Self::new(seed, rules).await;
+        cluster.settle(ingestors).await;
+        cluster
+    }
+
+    async fn settle(&mut self, ingestors: usize) {
         for ingestor in 0..ingestors {
-            cluster.take(Step::StartIngestor(ingestor)).await;
+            self.take(Step::StartIngestor(ingestor)).await;
         }
 
-        cluster.wait(6).await;
-        cluster.is_busy.fill(true);
-        cluster.wait(4).await;
-        cluster.is_busy.fill(false);
-        cluster.wait(2).await;
-        cluster
+        self.wait(6).await;
+        self.is_busy.fill(true);
+        self.wait(4).await;
+        self.is_busy.fill(false);
+        self.wait(2).await;
     }
 
     async fn wait(&mut self, count: u64) {
@@ -113,7 +117,14 @@ fn run(seed: u64) -> Result<(), String> {
     let runtime = runtime.enable_time().start_paused(true).build();
 
     runtime.expect("a runtime").block_on(async {
-        let mut cluster = Cluster::settled(seed, Rules::NEWEST, INGESTORS).await;
+        let mut cluster = Cluster::new(seed, Rules::NEWEST).await;
+        if seed % 2 == 1 {
+            for engine in 0..KEPT.len() {
+                cluster.fill(engine, WARM_MESSAGES).await;
+            }
+        }
+        cluster.settle(INGESTORS).await;
+
         let result = cluster.run_schedule(&mut Random(!seed)).await;
         result.map_err(|violation| {
             cluster.note(format!("{violation:?}"));

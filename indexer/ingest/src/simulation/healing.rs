@@ -1,0 +1,270 @@
+//! An index that joins running engines, misses events, and heals. One seed gives one history.
+//!
+//! ```text
+//!  Workload ──▶ Engine ──MessagePack──▶ Ingestor ──▶ Store: State ──▶ Replica
+//!     │                                                ▲                 │
+//!     └──────────────── prompts ──▶ Scorer ── answers ─┘                 │
+//!                                     ▲───────────── questions ──────────┘
+//! ```
+//!
+//! Real are the decoder, the translator, the sequencer, the state with its images, and the search for
+//! a question's parent in a prompt. `scenario` lists what goes wrong, and `checks` what must hold.
+
+mod cache;
+mod checks;
+mod engine;
+mod hashes;
+mod ingestor;
+mod replica;
+mod scenario;
+mod scorer;
+mod store;
+mod tests;
+mod wire;
+mod workload;
+
+use std::rc::Rc;
+
+use proto_model::{Command, Publisher};
+
+use self::checks::Checks;
+use self::engine::Engine;
+use self::ingestor::Ingestor;
+use self::scenario::{Design, EngineSetup, Incident, Scenario};
+use self::scorer::Scorer;
+use self::store::{AMPLE_BLOCKS, Store};
+use self::workload::{Request, Workload};
+use super::{Random, publisher};
+
+/// The limit of a full store, which is less than any engine's cache.
+const FEW_BLOCKS: u64 = 50;
+
+struct Fleet<'a> {
+    scenario: &'a Scenario,
+    random: Random,
+    members: Vec<Member>,
+    store: Store,
+    scorer: Scorer,
+}
+
+/// An engine, and everything that exists once for each.
+struct Member {
+    publisher: Publisher,
+    workload: Workload,
+    engine: Engine,
+    ingestor: Ingestor,
+    checks: Checks,
+    /// The latest message that no replay may return.
+    lost: Option<usize>,
+}
+
+/// Returns what the checks have found for each engine.
+fn run(scenario: &Scenario) -> Vec<Checks> {
+    let mut fleet = Fleet::new(scenario);
+    for incident in &scenario.incidents {
+        fleet.suffer(*incident);
+    }
+
+    let has_seen_enough = |member: &Member| member.checks.has_seen_enough(&member.engine);
+    while !fleet.members.iter().all(has_seen_enough) {
+        fleet.step(0);
+    }
+
+    for member in &mut fleet.members {
+        member.checks.finish(&member.engine);
+    }
+    fleet
+        .members
+        .into_iter()
+        .map(|member| member.checks)
+        .collect()
+}
+
+impl<'a> Fleet<'a> {
+    fn new(scenario: &'a Scenario) -> Self {
+        let mut random = Random(scenario.seed);
+        let setups = scenario.engines.iter().enumerate();
+        Self {
+            scenario,
+            members: setups
+                .map(|(number, setup)| Member::new(number, *setup, &mut random))
+                .collect(),
+            store: Store::new(scenario),
+            scorer: Scorer::new(scenario.has_unreliable_answers, random.fork()),
+            random,
+        }
+    }
+
+    fn suffer(&mut self, incident: Incident) {
+        match incident {
+            Incident::Calm { steps } => return self.run_for(steps, 0),
+            Incident::MessagesLost { percent, steps } => return self.run_for(steps, percent),
+            Incident::Outage { steps } => {
+                for member in &mut self.members {
+                    member.ingestor.feed.disconnect();
+                }
+                self.run_for(steps, 0);
+                for member in &mut self.members {
+                    member.ingestor.feed.connect();
+                }
+            }
+            Incident::IngestorRestarts => {
+                for member in &mut self.members {
+                    member.ingestor = Ingestor::connected(&member.publisher, member.engine.setup);
+                }
+            }
+            Incident::StoreFull { steps } => {
+                self.store.limit_blocks(FEW_BLOCKS);
+                for _ in 0..steps {
+                    self.note_loss();
+                    self.step(0);
+                }
+                self.store.limit_blocks(AMPLE_BLOCKS);
+            }
+            Incident::StoreLost => {
+                self.store = Store::new(self.scenario);
+                self.verify_store();
+            }
+            Incident::StoreRestored { steps } => {
+                let backup = self.store.backup();
+                self.run_for(steps, 0);
+                self.store.restore(backup);
+                self.verify_store();
+            }
+            Incident::Failover { steps } => {
+                let standby = self.store.backup();
+                self.run_for(steps, 0);
+                self.store.go_back_to(standby);
+                self.verify_store();
+            }
+            Incident::FormatSwitches => {
+                self.store.switch_format();
+                for member in &mut self.members {
+                    member.checks = Checks::default();
+                }
+            }
+        }
+        self.note_loss();
+    }
+
+    fn note_loss(&mut self) {
+        for member in &mut self.members {
+            member.checks.note_loss(&member.engine);
+        }
+    }
+
+    fn verify_store(&mut self) {
+        for member in &mut self.members {
+            member.ingestor.feed.verify_store();
+        }
+    }
+
+    fn run_for(&mut self, steps: usize, lost_percent: usize) {
+        for _ in 0..steps {
+            self.step(lost_percent);
+        }
+    }
+
+    fn step(&mut self, lost_percent: usize) {
+        for at in 0..self.members.len() {
+            let request = self.members[at].next_request(&mut self.random);
+            if let Some(request) = &request {
+                self.score(at, request);
+            }
+
+            // Some requests are scored, and then go to an engine outside the simulation.
+            let request = request.filter(|_| self.random.chance(90));
+            let member = &mut self.members[at];
+            member.serve(request, self.random.chance(lost_percent));
+
+            // Otherwise the ingestor lags, and answers overtake its messages.
+            if member.ingestor.feed.is_connected() && self.random.chance(85) {
+                member.ingestor.catch_up(&member.engine, &mut self.store);
+            }
+        }
+
+        self.exchange_answers();
+        if self.random.chance(3) {
+            self.store.restart();
+        }
+    }
+
+    fn score(&mut self, at: usize, request: &Rc<Request>) {
+        let member = &mut self.members[at];
+        if let Some(known) = self.store.replica.publishers.get(&member.publisher) {
+            member.checks.check_index(&member.engine, known, request);
+        }
+        if !self.random.chance(self.scenario.unseen_percent) {
+            self.scorer.see_prompt(request, &self.store.replica);
+        }
+    }
+
+    fn exchange_answers(&mut self) {
+        for question in std::mem::take(&mut self.store.new_questions) {
+            let member = member_of(&mut self.members, &question.publisher);
+            member.checks.note_question(&member.engine);
+            self.scorer.see_question(&question);
+        }
+
+        for answer in self.scorer.arriving_answers() {
+            let member = member_of(&mut self.members, &answer.publisher);
+            self.store.append(&Command::Answer(answer));
+            if let Some(known) = self.store.replica.publishers.get(&member.publisher) {
+                member
+                    .checks
+                    .check_links(&member.engine, known, &self.store.deltas);
+            }
+        }
+    }
+}
+
+impl Member {
+    fn new(number: usize, setup: EngineSetup, random: &mut Random) -> Self {
+        let publisher = publisher(number);
+        let has_adapter = setup.design != Design::Sglang;
+        let mut member = Self {
+            workload: Workload::new(setup.traffic, has_adapter, random.fork()),
+            engine: Engine::new(setup),
+            ingestor: Ingestor::connected(&publisher, setup),
+            checks: Checks::default(),
+            lost: None,
+            publisher,
+        };
+
+        while setup.is_warm && member.engine.turnovers() < 1.0 {
+            let request = member.next_request(random);
+            member.engine.step(request);
+        }
+        member.checks.note_loss(&member.engine);
+        member
+    }
+
+    fn next_request(&mut self, random: &mut Random) -> Option<Rc<Request>> {
+        let arrives = self.engine.has_room() && random.chance(85);
+        arrives.then(|| Rc::new(self.workload.next_request()))
+    }
+
+    fn serve(&mut self, request: Option<Rc<Request>>, is_message_lost: bool) {
+        let Some(sequence) = self.engine.step(request) else {
+            return;
+        };
+
+        // A replay's buffer always has the newest message, so a lost one leaves it with the next.
+        if let Some(lost) = self.lost.take() {
+            self.engine.wrap_replay(lost + 1);
+        }
+        if is_message_lost {
+            self.lost = Some(sequence);
+            self.checks.note_loss(&self.engine);
+        } else if self.ingestor.feed.is_connected() {
+            self.ingestor.receive(&self.engine, sequence);
+        }
+    }
+}
+
+fn member_of<'a>(members: &'a mut [Member], publisher: &Publisher) -> &'a mut Member {
+    let member = members
+        .iter_mut()
+        .find(|member| member.publisher == *publisher);
+    member.expect("every publisher is a member")
+}

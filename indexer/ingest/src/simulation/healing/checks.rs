@@ -1,0 +1,237 @@
+//! I21: the index converges on an engine's cache, whatever it has missed.
+//!
+//! - At any time: what is listed as `exact` or `partial` was the engine's at the state's cursor. So
+//!   no such link is wrong, and no such prediction is too high once the index has caught up.
+//! - Two turnovers of the cache after the last loss: trust is back, at most 1.02 times the cache is
+//!   listed, and 99 % of the predictions are exact.
+//! - Later, learning ends: the index stays complete for a turnover, without a question.
+//!
+//! An engine whose hashes cannot be computed need not be predicted exactly, or cease to be learnt.
+//! One run has about 50 predictions, so the 99 % hold for the sum of all runs. They also hold for the
+//! GPUs of each design. An offloaded copy whose event was missed stays unknown while its tier keeps it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use proto_model::{BlockKey, Delta, Medium};
+
+use super::engine::Engine;
+use super::replica::Known;
+use super::scenario::Design;
+use super::workload::Request;
+
+/// Turnovers after the last loss.
+const HEALED_AFTER: f64 = 2.0;
+const WATCHED_UNTIL: f64 = 3.5;
+const LEARNT_AFTER: f64 = 10.0;
+
+/// How often all listed blocks are looked at. A ghost stays for longer than that.
+const MESSAGES_PER_FULL_CHECK: usize = 5;
+
+/// The least share of exact predictions in a single run.
+const EXACT_PERCENT_OF_A_RUN: usize = 90;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Violation {
+    TrustedWrongLink,
+    TrustedGhost,
+    TooHigh,
+    StillSuspect,
+    TooManyListed,
+    Inexact,
+    NeverLearnt,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tally {
+    pub(super) questions: usize,
+    pub(super) answers: usize,
+    /// Blocks that answers have added to the index: ancestors, markers and their orphans.
+    pub(super) links: usize,
+    pub(super) wrong_links: usize,
+    pub(super) trusted_wrong_links: usize,
+    /// The remaining fields begin two turnovers after the last loss.
+    pub(super) predictions: usize,
+    pub(super) exact: usize,
+    /// Predictions that are right for the GPU, and lack copies in the CPU tier. No store proves those.
+    pub(super) short_off_gpu: usize,
+    /// The most blocks that were listed, for one that a tier can hold.
+    pub(super) listed_ratio: f64,
+}
+
+/// Compares the index of one engine with its cache.
+#[derive(Default)]
+pub(super) struct Checks {
+    pub(super) tally: Tally,
+    pub(super) violations: BTreeSet<Violation>,
+    /// The engine's turnovers at the last loss, and when it was last being learnt.
+    lost_at: f64,
+    learning_at: f64,
+}
+
+impl Checks {
+    pub(super) fn note_loss(&mut self, engine: &Engine) {
+        self.lost_at = engine.turnovers();
+    }
+
+    pub(super) fn note_question(&mut self, engine: &Engine) {
+        self.tally.questions += 1;
+        self.learning_at = engine.turnovers();
+    }
+
+    /// `deltas` are those of one answer.
+    pub(super) fn check_links(&mut self, engine: &Engine, known: &Known, deltas: &[Delta]) {
+        self.tally.answers += 1;
+        for delta in deltas {
+            let Delta::Stored { medium, keys, .. } = delta else {
+                continue;
+            };
+            let sequence = known.next_sequence();
+            let wrong = keys
+                .iter()
+                .filter(|key| !engine.held_before(sequence, *medium, **key))
+                .count();
+
+            self.tally.links += keys.len();
+            self.tally.wrong_links += wrong;
+            if known.is_trusted() {
+                self.tally.trusted_wrong_links += wrong;
+                self.require(wrong == 0, Violation::TrustedWrongLink);
+            }
+        }
+    }
+
+    /// Checks the index as a request finds it, unless messages are still on their way.
+    pub(super) fn check_index(&mut self, engine: &Engine, known: &Known, request: &Request) {
+        if !known.is_complete() || !known.questions.is_empty() {
+            self.learning_at = engine.turnovers();
+        }
+        if known.next_sequence() != engine.next_sequence() {
+            return;
+        }
+
+        let predicted = known.predict(request);
+        let hit = engine.hit(request);
+        self.require(predicted <= hit || !known.is_trusted(), Violation::TooHigh);
+
+        let must_be_healed = engine.turnovers() >= self.lost_at + HEALED_AFTER;
+        if must_be_healed {
+            self.tally.predictions += 1;
+            self.tally.exact += usize::from(predicted == hit);
+            if predicted < hit && engine.setup.design == Design::CpuTier {
+                let on_gpu = request.hit(None, |_, key| engine.holds(Medium::Gpu, key));
+                self.tally.short_off_gpu += usize::from(predicted >= on_gpu);
+            }
+            self.require(known.is_trusted(), Violation::StillSuspect);
+        }
+
+        if engine
+            .next_sequence()
+            .is_multiple_of(MESSAGES_PER_FULL_CHECK)
+        {
+            let exists = |(key, medium): &(BlockKey, Medium)| engine.holds(*medium, *key);
+            self.require(
+                !known.is_trusted() || known.listed.iter().all(exists),
+                Violation::TrustedGhost,
+            );
+            if must_be_healed {
+                self.check_size(engine, known);
+            }
+        }
+    }
+
+    pub(super) fn has_seen_enough(&self, engine: &Engine) -> bool {
+        let awaits_learning = engine.setup.design.is_linkable() && !self.is_learnt(engine);
+        let turnovers = if awaits_learning {
+            LEARNT_AFTER
+        } else {
+            WATCHED_UNTIL
+        };
+        engine.turnovers() >= self.lost_at + turnovers
+    }
+
+    pub(super) fn finish(&mut self, engine: &Engine) {
+        assert!(self.tally.predictions > 0, "the index never catches up");
+        if engine.setup.design.is_linkable() {
+            self.require(
+                self.tally.is_exact_on_gpu(EXACT_PERCENT_OF_A_RUN),
+                Violation::Inexact,
+            );
+            self.require(self.is_learnt(engine), Violation::NeverLearnt);
+        }
+    }
+
+    fn check_size(&mut self, engine: &Engine, known: &Known) {
+        let on_gpu = known
+            .listed
+            .iter()
+            .filter(|(_, medium)| *medium == Medium::Gpu)
+            .count();
+        for (medium, listed) in [
+            (Medium::Gpu, on_gpu),
+            (Medium::Cpu, known.listed.len() - on_gpu),
+        ] {
+            let ratio = listed as f64 / engine.cache(medium).capacity.max(1) as f64;
+            self.tally.listed_ratio = self.tally.listed_ratio.max(ratio);
+            self.require(ratio <= 1.02, Violation::TooManyListed);
+        }
+    }
+
+    fn is_learnt(&self, engine: &Engine) -> bool {
+        engine.turnovers() >= self.learning_at + 1.0
+    }
+
+    fn require(&mut self, holds: bool, otherwise: Violation) {
+        if !holds {
+            self.violations.insert(otherwise);
+        }
+    }
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.questions += other.questions;
+        self.answers += other.answers;
+        self.links += other.links;
+        self.wrong_links += other.wrong_links;
+        self.trusted_wrong_links += other.trusted_wrong_links;
+        self.predictions += other.predictions;
+        self.exact += other.exact;
+        self.short_off_gpu += other.short_off_gpu;
+        self.listed_ratio = self.listed_ratio.max(other.listed_ratio);
+    }
+
+    pub(super) fn is_exact(&self, percent: usize) -> bool {
+        100 * self.exact >= percent * self.predictions
+    }
+
+    pub(super) fn is_exact_on_gpu(&self, percent: usize) -> bool {
+        100 * (self.exact + self.short_off_gpu) >= percent * self.predictions
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} questions, {} answers; ",
+            self.questions, self.answers
+        )?;
+        write!(
+            f,
+            "{} blocks linked, {} wrongly, {} of them as exact or partial; ",
+            self.links, self.wrong_links, self.trusted_wrong_links
+        )?;
+
+        let percent = 100.0 * self.exact as f64 / self.predictions as f64;
+        write!(
+            f,
+            "{percent:.2} % of {} predictions exact; ",
+            self.predictions
+        )?;
+        if self.short_off_gpu > 0 {
+            write!(f, "{} lack only offloaded copies; ", self.short_off_gpu)?;
+        }
+        write!(f, "at most {:.2} of a cache listed", self.listed_ratio)
+    }
+}

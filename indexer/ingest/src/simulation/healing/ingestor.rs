@@ -1,0 +1,89 @@
+//! One engine at the ingestor: the real decoder and translator before a [`Feed`].
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use proto_model::Publisher;
+
+use super::engine::Engine;
+use super::scenario::{Design, EngineSetup};
+use super::store::Store;
+use crate::decode::Limits;
+use crate::metrics::IngestMetrics;
+use crate::pending::PendingMessage;
+use crate::simulation::feed::{Delivery, Feed};
+use crate::translate::models::Models;
+use crate::translate::{
+    OffloadedLimits, PayloadReader, PayloadSettings, SettingsProbe, TranslateContext, Translator,
+};
+use crate::{Findings, MediumLifetimes, ModelSettings};
+
+pub(super) struct Ingestor {
+    pub(super) feed: Feed,
+    translation: Translation,
+}
+
+struct Translation {
+    reader: PayloadReader,
+    translator: Translator,
+    context: TranslateContext,
+}
+
+impl Ingestor {
+    pub(super) fn connected(publisher: &Publisher, setup: EngineSetup) -> Self {
+        let mut feed = Feed::new(publisher.clone(), setup.kept > 0);
+        feed.connect();
+        Self {
+            feed,
+            translation: Translation::new(publisher, setup),
+        }
+    }
+
+    pub(super) fn receive(&mut self, engine: &Engine, sequence: usize) {
+        self.feed.send(self.translation.read(engine, sequence));
+        self.feed.receive(usize::MAX);
+    }
+
+    /// Appends and replays until nothing is left to do.
+    pub(super) fn catch_up(&mut self, engine: &Engine, store: &mut Store) {
+        for _ in 0..1_000 {
+            self.feed
+                .append(Delivery::Acknowledged, |command| store.append(command));
+            let read = |sequence| self.translation.read(engine, sequence);
+            self.feed.replay(engine.replayable(), usize::MAX, read);
+            if self.feed.is_idle() {
+                return;
+            }
+        }
+        panic!("the ingestor never comes to rest");
+    }
+}
+
+impl Translation {
+    fn new(publisher: &Publisher, setup: EngineSetup) -> Self {
+        let mut model = ModelSettings::new("m");
+        model.reports_reuse = setup.design == Design::ReportsReuse;
+        let model = Models::new(&[model]).resolve("m");
+
+        let metrics = IngestMetrics::register(&mut Registry::default());
+        let findings = Findings::new(10, metrics.findings.clone());
+        let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
+        Self {
+            reader: PayloadReader::new(PayloadSettings {
+                limits: Limits::DEFAULT,
+                keep_originals: false,
+            }),
+            translator: Translator::new(Arc::new(publisher.clone()), model),
+            context: TranslateContext::new(findings, metrics, SettingsProbe::default(), offloaded),
+        }
+    }
+
+    fn read(&mut self, engine: &Engine, sequence: usize) -> PendingMessage {
+        let received = self
+            .reader
+            .read(sequence as u64, None, &engine.payload(sequence));
+        let pending = self.translator.translate(received, &self.context);
+        assert_eq!(self.translator.unreadable(), 0, "message {sequence}");
+        pending
+    }
+}

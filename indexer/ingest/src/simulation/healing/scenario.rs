@@ -1,0 +1,190 @@
+//! What a seed draws: the engines, their traffic, and everything that goes wrong.
+
+use proto_model::{CacheGroup, GroupNeeds, Rules};
+
+use super::workload::Traffic;
+use crate::simulation::Random;
+
+#[derive(Debug, Clone)]
+pub(super) struct Scenario {
+    pub(super) seed: u64,
+    pub(super) rules: Rules,
+    pub(super) engines: Vec<EngineSetup>,
+    /// One after the other. The index has time to heal after the last one.
+    pub(super) incidents: Vec<Incident>,
+    /// Prompts that no scorer sees.
+    pub(super) unseen_percent: usize,
+    /// Whether answers are delayed, lost and repeated.
+    pub(super) has_unreliable_answers: bool,
+    /// A small limit on the parked copies of all engines.
+    pub(super) parked_max: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EngineSetup {
+    pub(super) design: Design,
+    pub(super) traffic: Traffic,
+    /// Whether the engine has replaced its cache before anybody listens.
+    pub(super) is_warm: bool,
+    /// Messages kept for replays; 0 without a replay socket.
+    pub(super) kept: usize,
+}
+
+/// All but `Sglang` are vLLM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Design {
+    Vllm,
+    Sglang,
+    /// No scorer can compute its hashes.
+    RandomSeed,
+    /// Keeps a sliding window's blocks only at a prompt's end and where prompts part, as vLLM does
+    /// by default.
+    SparseWindow,
+    /// Keeps all blocks of a sliding window.
+    DenseWindow,
+    /// Keeps states where `SparseWindow` keeps windows.
+    Mamba,
+    CpuTier,
+    /// Some requests announce their hits again.
+    ReportsReuse,
+}
+
+/// Durations are in steps of the engines. A cache is replaced in about 40 steps.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Incident {
+    Calm {
+        steps: usize,
+    },
+    /// No replay returns these messages.
+    MessagesLost {
+        percent: usize,
+        steps: usize,
+    },
+    Outage {
+        steps: usize,
+    },
+    IngestorRestarts,
+    StoreFull {
+        steps: usize,
+    },
+    StoreLost,
+    /// From a backup of this age.
+    StoreRestored {
+        steps: usize,
+    },
+    /// The store loses its last batches without knowing it, as Redis may.
+    Failover {
+        steps: usize,
+    },
+    FormatSwitches,
+}
+
+impl Scenario {
+    /// One engine, and nothing goes wrong.
+    pub(super) fn calm(rules: Rules, engine: EngineSetup) -> Self {
+        Self {
+            seed: 0,
+            rules,
+            engines: vec![engine],
+            incidents: Vec::new(),
+            unseen_percent: 0,
+            has_unreliable_answers: false,
+            parked_max: None,
+        }
+    }
+
+    pub(super) fn draw(seed: u64) -> Self {
+        let random = &mut Random(!seed);
+
+        // Consecutive seeds cover all designs.
+        let design = Design::ALL[seed as usize % Design::ALL.len()];
+        let mut engines = vec![EngineSetup::draw(design, random)];
+        if random.chance(15) {
+            engines.push(EngineSetup::draw(random.pick(&Design::ALL), random));
+        }
+
+        let mut incidents = Vec::new();
+        for _ in 0..random.below(4) {
+            let steps = 2 + random.below(30);
+            incidents.extend([Incident::Calm { steps }, Incident::draw(random)]);
+        }
+
+        let mut rules = Rules::NEWEST;
+        if random.chance(10) {
+            rules = Rules::THIRD;
+            incidents.push(Incident::FormatSwitches);
+        }
+
+        Self {
+            seed,
+            rules,
+            engines,
+            incidents,
+            unseen_percent: random.pick(&[0, 10]),
+            has_unreliable_answers: random.chance(50),
+            parked_max: random.chance(20).then_some(32),
+        }
+    }
+}
+
+impl EngineSetup {
+    fn draw(design: Design, random: &mut Random) -> Self {
+        Self {
+            design,
+            traffic: random.pick(&[
+                Traffic::Chats,
+                Traffic::Agents,
+                Traffic::Documents,
+                Traffic::ShortQuestions,
+            ]),
+            is_warm: random.chance(70),
+            kept: random.pick(&[0, 8]),
+        }
+    }
+}
+
+impl Design {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Vllm,
+        Self::Sglang,
+        Self::RandomSeed,
+        Self::SparseWindow,
+        Self::DenseWindow,
+        Self::Mamba,
+        Self::CpuTier,
+        Self::ReportsReuse,
+    ];
+
+    pub(super) fn is_linkable(self) -> bool {
+        self != Self::RandomSeed
+    }
+
+    /// The KV-cache group beside that of full attention.
+    pub(super) fn group(self) -> Option<CacheGroup> {
+        let needs = match self {
+            Self::SparseWindow | Self::DenseWindow => GroupNeeds::Window(8),
+            Self::Mamba => GroupNeeds::State,
+            _ => return None,
+        };
+        Some(CacheGroup { number: 1, needs })
+    }
+}
+
+impl Incident {
+    fn draw(random: &mut Random) -> Self {
+        let steps = 1 + random.below(40);
+        match random.below(10) {
+            0..2 => Self::MessagesLost {
+                percent: 1,
+                steps: 80,
+            },
+            2 => Self::MessagesLost { percent: 10, steps },
+            3..5 => Self::Outage { steps: 2 * steps },
+            5 => Self::IngestorRestarts,
+            6 => Self::StoreFull { steps },
+            7 => Self::StoreLost,
+            8 => Self::StoreRestored { steps },
+            _ => Self::Failover { steps },
+        }
+    }
+}

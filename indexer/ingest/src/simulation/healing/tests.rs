@@ -1,0 +1,155 @@
+//! Random scenarios, and fixed ones which show that the checks fail under rules without healing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use proto_model::Rules;
+
+use super::checks::{Checks, Tally, Violation};
+use super::run;
+use super::scenario::{Design, EngineSetup, Incident, Scenario};
+use super::workload::Traffic;
+
+#[derive(Default)]
+struct Totals {
+    by_design: BTreeMap<Design, Tally>,
+    linkable: Tally,
+    failures: Vec<String>,
+}
+
+fn run_seeds(seeds: Range<u64>) -> Totals {
+    let mut totals = Totals::default();
+    for seed in seeds {
+        let scenario = Scenario::draw(seed);
+        let Ok(found) = std::panic::catch_unwind(|| run(&scenario)) else {
+            totals
+                .failures
+                .push(format!("seed {seed} panics\n  {scenario:?}"));
+            continue;
+        };
+
+        for (setup, checks) in scenario.engines.iter().zip(found) {
+            let design = setup.design;
+            let Checks {
+                tally, violations, ..
+            } = checks;
+            totals.by_design.entry(design).or_default().add(&tally);
+            if design.is_linkable() {
+                totals.linkable.add(&tally);
+            }
+            if !violations.is_empty() {
+                totals.failures.push(format!(
+                    "seed {seed}, {design:?}: {violations:?}\n  {tally}\n  {scenario:?}"
+                ));
+            }
+        }
+    }
+    totals
+}
+
+#[test]
+fn a_few_seeds_of_each_design_heal() {
+    let totals = run_seeds(0..3 * Design::ALL.len() as u64);
+
+    assert!(totals.failures.is_empty(), "{}", totals.failures.join("\n"));
+    assert!(totals.linkable.is_exact(99), "{}", totals.linkable);
+    assert!(totals.linkable.links > 300, "too little is checked");
+}
+
+/// `KVATLAS_SEEDS` is one seed or a range, by default `0..5000`.
+#[test]
+#[ignore = "takes minutes; a command of its own"]
+#[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
+#[expect(clippy::print_stdout, reason = "the result of a command")]
+fn many_fleets_heal() {
+    let text = std::env::var("KVATLAS_SEEDS").unwrap_or_else(|_| "0..5000".to_owned());
+    let number = |text: &str| {
+        text.parse::<u64>()
+            .expect("KVATLAS_SEEDS is like 17 or 0..5000")
+    };
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => number(first)..number(end),
+        None => number(&text)..number(&text) + 1,
+    };
+
+    let totals = run_seeds(seeds.clone());
+    for failure in &totals.failures {
+        println!("{failure}");
+    }
+    for (design, tally) in &totals.by_design {
+        println!("{design:?}: {tally}");
+    }
+    println!("all linkable engines: {}", totals.linkable);
+    println!("seeds {seeds:?}: {} failures", totals.failures.len());
+
+    assert!(totals.failures.is_empty());
+    assert!(totals.linkable.is_exact(99));
+    for (design, tally) in &totals.by_design {
+        assert!(
+            !design.is_linkable() || tally.is_exact_on_gpu(99),
+            "{design:?}"
+        );
+    }
+}
+
+fn cold_engine(design: Design) -> EngineSetup {
+    EngineSetup {
+        design,
+        traffic: Traffic::Chats,
+        is_warm: false,
+        kept: 8,
+    }
+}
+
+#[test]
+fn an_index_that_misses_nothing_is_exact_and_asks_nothing() {
+    for design in Design::ALL {
+        let found = run(&Scenario::calm(Rules::NEWEST, cold_engine(design))).remove(0);
+
+        assert_eq!(found.violations, BTreeSet::new(), "{design:?}");
+        assert!(found.tally.is_exact(100), "{design:?}: {}", found.tally);
+        assert_eq!(found.tally.questions, 0, "{design:?}");
+    }
+}
+
+#[test]
+fn only_healing_learns_a_system_prompt_that_is_older_than_the_replay() {
+    for (design, kept) in [(Design::Vllm, 8), (Design::Sglang, 0)] {
+        let engine = EngineSetup {
+            design,
+            traffic: Traffic::Documents,
+            is_warm: true,
+            kept,
+        };
+
+        let blind = run(&Scenario::calm(Rules::THIRD, engine)).remove(0);
+        assert!(blind.violations.contains(&Violation::Inexact));
+        assert_eq!(blind.tally.exact, 0);
+
+        let healed = run(&Scenario::calm(Rules::FOURTH, engine)).remove(0);
+        assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
+        assert!(healed.tally.is_exact(100), "{}", healed.tally);
+    }
+}
+
+#[test]
+fn only_healing_drops_the_blocks_whose_removal_was_missed() {
+    let three_outages = |rules, design| {
+        let mut scenario = Scenario::calm(rules, cold_engine(design));
+        scenario.engines[0].traffic = Traffic::Documents;
+        scenario.incidents =
+            [Incident::Calm { steps: 40 }, Incident::Outage { steps: 40 }].repeat(3);
+        run(&scenario).remove(0)
+    };
+
+    let stale = three_outages(Rules::THIRD, Design::Vllm);
+    assert!(stale.violations.contains(&Violation::TooManyListed));
+    assert!(stale.violations.contains(&Violation::StillSuspect));
+    assert!(stale.tally.listed_ratio > 3.0, "{}", stale.tally);
+
+    for design in [Design::Vllm, Design::RandomSeed] {
+        let healed = three_outages(Rules::FOURTH, design);
+        assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
+        assert!(healed.tally.is_exact(100), "{}", healed.tally);
+    }
+}

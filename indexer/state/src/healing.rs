@@ -1,0 +1,120 @@
+//! Recovery from missed events: missing blocks are added, and *ghosts*, whose removal was missed, go.
+//!
+//! An engine never announces a block again while it uses it. But every store names its parent, and
+//! the engine then held all that a hit at this parent needs. Scorers see the prompts, and can tell
+//! which blocks those are.
+//!
+//! ```text
+//!  a prompt, hashed as the engine does     h1  h2  h3  h4  h5
+//!  an event                                       (h3) h4  h5      h3 was never announced
+//!  so the engine holds                     h1  h2  h3              with the keys of this prompt
+//! ```
+//!
+//! A *round* is one turnover of a medium, during which the state checks its entries there.
+//!
+//! | step | module | rule |
+//! |---|---|---|
+//! | begin | `rounds` | A loss of trust begins a round, and so does a store below an unknown parent |
+//! | ask | `questions` | A store below a parent that was not stored in this round opens a question |
+//! | link | `answers` | An answer confirms the parent's ancestors, and adds the missing ones |
+//! | count | `copies` | A count that may be too high becomes one. When such a block goes, the state asks again |
+//! | end | `rounds` | A block of the round has been evicted, and enough others have been too |
+//! | sweep | `rounds` | If removals may have been missed, all that is not confirmed goes, and trust rises to `partial` |
+//!
+//! Only stores on the GPU open questions, because other tiers need not evict a chain from its end.
+//! Nothing here applies before [`Rules::FOURTH`](proto_model::Rules::FOURTH).
+
+mod answers;
+mod copies;
+mod questions;
+mod rounds;
+
+use proto_model::{Learning, LearningPhase, Medium, Trust};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::copies::CopyOrigin;
+use self::questions::Questions;
+use self::rounds::Round;
+use crate::limits::StateLimits;
+use crate::parked::Parked;
+use crate::publisher::{ApplyContext, PublisherState};
+
+/// One publisher's recovery, without the doubts of single blocks, which its table has. Images
+/// serialize this struct and its parts, so their fields must never change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Healing {
+    /// At most one for each medium.
+    rounds: Vec<Round>,
+    pub(crate) questions: Questions,
+    has_proven_hashes: bool,
+    /// The largest block on the GPU, in tokens. A smaller one is the tail of a prompt, whose parent
+    /// the engine does not announce.
+    block_size: u32,
+    /// The lowest trust that the message being applied has left. The round begins after the message.
+    #[serde(skip)]
+    loss: Option<Trust>,
+}
+
+impl Healing {
+    pub(crate) fn note_loss(&mut self, trust: Trust) {
+        self.loss = Some(self.loss.map_or(trust, |earlier| earlier.min(trust)));
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        !self.rounds.is_empty() || !self.questions.is_empty()
+    }
+
+    /// What an image stores, if anything. A restored state numbers its parked copies from zero.
+    pub(crate) fn image(&self, parked: &Parked) -> Option<Self> {
+        let mut image = self.clone();
+        for round in &mut image.rounds {
+            round.first_parked = parked.count_before(round.first_parked);
+        }
+        (image != Self::default()).then_some(image)
+    }
+
+    fn round(&self, medium: Medium) -> Option<&Round> {
+        self.rounds.iter().find(|round| round.medium == medium)
+    }
+
+    fn round_mut(&mut self, medium: Medium) -> Option<&mut Round> {
+        self.rounds.iter_mut().find(|round| round.medium == medium)
+    }
+
+    fn sweeps(&self, medium: Medium) -> bool {
+        self.round(medium).is_some_and(Round::sweeps)
+    }
+}
+
+impl PublisherState {
+    /// `None` if there is nothing to recover from, or the rules allow no recovery.
+    pub(crate) fn learning(&self, limits: &StateLimits) -> Option<Learning> {
+        let healing = &self.healing;
+        if !limits.heals() || (self.trust == Trust::Exact && !healing.is_active()) {
+            return None;
+        }
+
+        let has_proven_hashes = healing.has_proven_hashes;
+        let phase = if self.trust < Trust::Partial {
+            let sweeping = healing.rounds.iter().filter(|round| round.sweeps());
+            let slowest = sweeping.map(|round| round.percent(has_proven_hashes)).min();
+            slowest.map(|percent| LearningPhase::Checking { percent })?
+        } else if healing.is_active() {
+            LearningPhase::Linking
+        } else {
+            LearningPhase::Done
+        };
+
+        Some(Learning {
+            phase,
+            has_proven_hashes,
+        })
+    }
+
+    /// The whole cache is known to be empty.
+    pub(crate) fn stop_healing(&mut self, context: &mut ApplyContext<'_>) {
+        self.close_all_questions(context);
+        self.healing.rounds.clear();
+        self.healing.loss = None;
+    }
+}

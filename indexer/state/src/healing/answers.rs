@@ -1,0 +1,277 @@
+//! Applies a scorer's answer: the ancestors of a parent are confirmed, and missing ones are added.
+//!
+//! So are the markers that a hit at the parent needs, unless they have been evicted since. But a store
+//! that continues a running request looks like a hit, though the engine may have kept no window or
+//! Mamba state at its parent. A request continues below a block only once, so a missing marker is
+//! added only after a second store there.
+
+use std::collections::BTreeMap;
+
+use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
+
+use super::CopyOrigin;
+use super::questions::OpenQuestion;
+use crate::changes::Changes;
+use crate::stored::{CopyTarget, DerivedKey};
+use crate::table::{Doubts, SlotId};
+
+const GPU: Medium = Medium::Gpu;
+
+/// The most answered parents that a round remembers. Beyond that, it asks about them again.
+const ANSWERED_MAX: usize = 1024;
+
+/// An open question whose parent an answer has.
+#[derive(Clone, Copy)]
+struct Answered {
+    witness: EngineHash,
+    question: OpenQuestion,
+    /// The number of blocks up to and including the parent.
+    depth: usize,
+}
+
+/// A group with markers, and how many of a prefix's last blocks it must have.
+struct MarkerNeed {
+    target: CopyTarget,
+    blocks: usize,
+}
+
+impl Changes<'_, '_> {
+    pub(crate) fn answer(&mut self, ancestry: &Ancestry) {
+        let answered = self.answered_by(ancestry);
+        let Some(deepest) = answered.last() else {
+            return;
+        };
+
+        if ancestry.hashes.is_empty() {
+            self.confirm_by_keys(ancestry, &answered, deepest);
+        } else if self.agrees_with(ancestry, deepest) {
+            self.state.healing.has_proven_hashes = true;
+            self.link(ancestry, &answered, deepest);
+        } else {
+            return;
+        }
+
+        self.context.counters.answers += 1;
+        for Answered {
+            witness, question, ..
+        } in answered
+        {
+            self.end_question(witness);
+            if let Some(round) = self.state.healing.round_mut(GPU) {
+                if round.answered.len() >= ANSWERED_MAX {
+                    round.answered.clear();
+                }
+                round.answered.insert(question.parent);
+                round.has_answers = true;
+            }
+        }
+    }
+
+    /// The questions about blocks of the answer, the deepest last.
+    fn answered_by(&self, ancestry: &Ancestry) -> Vec<Answered> {
+        let has_hashes = !ancestry.hashes.is_empty();
+        if has_hashes && ancestry.hashes.len() != ancestry.keys.len() {
+            return Vec::new();
+        }
+
+        // A block is named by its hash if the answer has hashes, and otherwise by its key.
+        let mut open = BTreeMap::new();
+        for (witness, question) in self.state.healing.questions.iter() {
+            let known = &self.state.spaces[usize::from(question.space)];
+            let name = if has_hashes {
+                Some(question.parent.0)
+            } else {
+                question.key.map(|key| key.0)
+            };
+            if let Some(name) = name
+                && known.scope == ancestry.scope
+            {
+                open.insert(name, (witness, question));
+            }
+        }
+
+        let mut answered = Vec::new();
+        for (index, key) in ancestry.keys.iter().enumerate() {
+            let name = ancestry.hashes.get(index).map_or(key.0, |hash| hash.0);
+            if let Some((witness, question)) = open.remove(&name) {
+                let depth = index + 1;
+                answered.push(Answered {
+                    witness,
+                    question,
+                    depth,
+                });
+            }
+        }
+        answered
+    }
+
+    /// Whether the answer gives every hash the key that events have given it, or would give it.
+    fn agrees_with(&self, ancestry: &Ancestry, deepest: &Answered) -> bool {
+        let table = &self.state.table;
+        let known = &self.state.spaces[usize::from(deepest.question.space)];
+
+        let mut blocks = ancestry.hashes[..deepest.depth].iter().zip(&ancestry.keys);
+        blocks.all(|(hash, key)| match known.space.profile {
+            Profile::Engine => known.scope.engine_key(*hash) == *key,
+            Profile::Content => table.find(hash.0).is_none_or(|id| table.key(id) == key.0),
+        })
+    }
+
+    /// Counts stay as they are until the sweep, because a hole in this chain could not be repaired.
+    fn confirm_by_keys(&mut self, ancestry: &Ancestry, answered: &[Answered], deepest: &Answered) {
+        if !self.state.healing.sweeps(GPU) {
+            return;
+        }
+
+        let needs = self.marker_needs(deepest.question.space);
+        let table = &mut self.state.table;
+
+        for (index, id) in table.find_old_chain(&ancestry.keys[..deepest.depth]) {
+            let next_parent = answered[answered.partition_point(|one| one.depth <= index)];
+            let block = EngineHash(table.hash(id));
+
+            let needed = needs
+                .iter()
+                .filter(|need| next_parent.depth - index <= need.blocks);
+            let markers = needed.map(|need| marker_hash(need.target.group, block));
+            for hash in markers.chain([block]) {
+                if let Some(id) = table.find(hash.0) {
+                    table.set_doubts(id, GPU, table.doubts(id, GPU).without(Doubts::UNCONFIRMED));
+                }
+            }
+        }
+    }
+
+    fn link(&mut self, ancestry: &Ancestry, answered: &[Answered], deepest: &Answered) {
+        let linked_before = self.context.counters.blocks_linked;
+        let blocks = self.link_blocks(ancestry, deepest);
+
+        // Where events of a chain were missed, so may be those of second copies and of markers.
+        let was_missing = self.context.counters.blocks_linked > linked_before;
+        if was_missing || self.state.healing.sweeps(GPU) {
+            for id in &blocks {
+                self.state.confirm_uncounted(*id);
+            }
+        }
+
+        if was_missing {
+            self.state.trust = self.state.trust.min(Trust::Partial);
+            self.state.ensure_round(self.context);
+        }
+
+        for one in answered {
+            if let Some(parent) = blocks.get(one.depth - 1)
+                && self.state.trust < Trust::Exact
+            {
+                self.link_markers(&ancestry.hashes[..one.depth], *parent, one);
+            }
+        }
+    }
+
+    /// Gives each ancestor a copy in every group of full attention. Returns the leading ancestors
+    /// that are held afterwards.
+    fn link_blocks(&mut self, ancestry: &Ancestry, deepest: &Answered) -> Vec<SlotId> {
+        let groups = self.state.groups.list().iter();
+        let targets: Vec<_> = groups
+            .filter(|group| group.media.contains(GPU))
+            .map(|group| inferred(deepest.question.space, group.id))
+            .collect();
+
+        let mut blocks = Vec::with_capacity(deepest.depth);
+        for (hash, key) in ancestry.hashes[..deepest.depth].iter().zip(&ancestry.keys) {
+            let derived = DerivedKey {
+                key: key.0,
+                parent: blocks.last().copied(),
+            };
+            for target in &targets {
+                if !self.has_copy(*hash, target.group)
+                    && self.add_and_resolve(*hash, derived, *target).is_some()
+                {
+                    self.context.counters.blocks_linked += 1;
+                }
+            }
+
+            // The state may be full, or a parked copy may have given the hash another key.
+            match self.state.table.find(hash.0) {
+                Some(id) if self.state.table.key(id) == key.0 => blocks.push(id),
+                _ => break,
+            }
+        }
+        blocks
+    }
+
+    /// Adds and confirms the markers that a hit at the last of these blocks needs.
+    fn link_markers(&mut self, blocks: &[EngineHash], parent: SlotId, answered: &Answered) {
+        let question = &answered.question;
+        let is_uncounted = self
+            .state
+            .table
+            .doubts(parent, GPU)
+            .contains(Doubts::UNCOUNTED);
+        let evicted = self.state.healing.questions.markers_evicted_since(question);
+
+        let mut needs_next_store = false;
+        for need in self.marker_needs(question.space) {
+            for block in &blocks[blocks.len().saturating_sub(need.blocks)..] {
+                let marker = marker_hash(need.target.group, *block);
+                let is_missing = !self.has_copy(marker, need.target.group);
+                let may_be_evicted = evicted.as_ref().is_none_or(|all| all.contains(&marker));
+                if may_be_evicted || (is_missing && !question.is_branch) {
+                    needs_next_store = true;
+                    continue;
+                }
+
+                if is_missing {
+                    self.add_marker(*block, need.target);
+                }
+                if (is_missing || is_uncounted)
+                    && let Some(id) = self.state.table.find(marker.0)
+                {
+                    self.state.confirm_uncounted(id);
+                }
+            }
+        }
+
+        if needs_next_store {
+            let questions = &mut self.state.healing.questions;
+            questions.await_branch(question.parent, answered.witness);
+        }
+    }
+
+    fn marker_needs(&self, space: u16) -> Vec<MarkerNeed> {
+        let of_blocks = &self.state.spaces[usize::from(space)].space;
+
+        let mut needs = Vec::new();
+        for (index, known) in (0..).zip(&self.state.spaces) {
+            if let Some(group) = known.space.group()
+                && known.space.model == of_blocks.model
+                && known.space.block_size == of_blocks.block_size
+                && let Some(blocks) = group.needs.blocks(of_blocks.block_size)
+            {
+                needs.push(MarkerNeed {
+                    target: inferred(index, group.number),
+                    blocks: blocks as usize,
+                });
+            }
+        }
+        needs
+    }
+
+    fn has_copy(&self, hash: EngineHash, group: u16) -> bool {
+        let state = &self.state;
+        state.table.find(hash.0).is_some_and(|id| {
+            let column = state.column(id, group);
+            column.is_some_and(|column| state.table.copies(id, column, GPU) > 0)
+        })
+    }
+}
+
+fn inferred(space: u16, group: u16) -> CopyTarget {
+    CopyTarget {
+        space,
+        medium: GPU,
+        group,
+        decides_alone: false,
+        origin: CopyOrigin::Answer,
+    }
+}

@@ -1,0 +1,336 @@
+//! The parents whose ancestors the state asks for.
+//!
+//! The newest block that was stored right below a parent is the question's *witness*. An engine
+//! evicts a chain from its end, so it holds the ancestors as long as it holds the witness. A question
+//! ends with the witness's eviction, whether or not the state had room for that block.
+//!
+//! A gap during a sweeping round leaves the questions open. Their answers may then add ghosts, but
+//! the publisher stays `suspect` until a further round has swept them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use proto_model::{
+    BlockKey, Delta, EngineHash, Medium, Profile, Publisher, Question, StoredBlock, Trust,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::changes::Changes;
+use crate::publisher::{ApplyContext, PublisherState};
+use crate::stored::CopyTarget;
+
+/// The most evictions of markers that are remembered. An older question gets no markers.
+const EVICTED_MARKERS_MAX: usize = 4096;
+
+/// The most parents that wait for a second store. Beyond that, all of them wait for two.
+const LONE_WITNESSES_MAX: usize = 1024;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Questions {
+    by_witness: BTreeMap<EngineHash, OpenQuestion>,
+    /// How many witnesses there have been.
+    witnesses: u64,
+    /// The last markers that were evicted while a question was open, oldest first.
+    evicted_markers: VecDeque<EngineHash>,
+    /// How many such markers there have been.
+    marker_evictions: u64,
+    /// The witnesses of answered parents whose markers wait for a second store, by parent.
+    lone_witnesses: BTreeMap<EngineHash, EngineHash>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OpenQuestion {
+    pub(super) parent: EngineHash,
+    pub(super) key: Option<BlockKey>,
+    /// Index into the publisher's key spaces.
+    pub(super) space: u16,
+    /// [`Questions::witnesses`] when the witness was stored.
+    number: u64,
+    /// [`Questions::marker_evictions`] at that time. `None` if the witness did not begin its store,
+    /// and so shows no hit at the parent.
+    markers_since: Option<u64>,
+    /// Whether different blocks have been stored below the parent.
+    pub(super) is_branch: bool,
+}
+
+impl Questions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_witness.is_empty()
+    }
+
+    /// Each question with its witness.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (EngineHash, OpenQuestion)> {
+        self.by_witness
+            .iter()
+            .map(|(witness, open)| (*witness, *open))
+    }
+
+    pub(crate) fn spaces_mut(&mut self) -> impl Iterator<Item = &mut u16> {
+        self.by_witness.values_mut().map(|open| &mut open.space)
+    }
+
+    /// The markers that were evicted since the hit that the witness shows. `None` if that is unknown.
+    pub(super) fn markers_evicted_since(
+        &self,
+        open: &OpenQuestion,
+    ) -> Option<BTreeSet<EngineHash>> {
+        let count = self.marker_evictions.checked_sub(open.markers_since?)?;
+        let start = self.evicted_markers.len().checked_sub(count as usize)?;
+        Some(self.evicted_markers.range(start..).copied().collect())
+    }
+
+    /// The next store below the parent opens its question again.
+    pub(super) fn await_branch(&mut self, parent: EngineHash, witness: EngineHash) {
+        if self.lone_witnesses.len() >= LONE_WITNESSES_MAX {
+            self.lone_witnesses.clear();
+        }
+        self.lone_witnesses.insert(parent, witness);
+    }
+
+    fn witness_of(&self, parent: EngineHash) -> Option<EngineHash> {
+        let (witness, _) = self.iter().find(|(_, open)| open.parent == parent)?;
+        Some(witness)
+    }
+
+    fn note_evicted_markers(&mut self, markers: &[EngineHash]) {
+        for marker in markers {
+            if self.evicted_markers.len() >= EVICTED_MARKERS_MAX {
+                self.evicted_markers.pop_front();
+            }
+            self.evicted_markers.push_back(*marker);
+            self.marker_evictions += 1;
+        }
+    }
+}
+
+impl Changes<'_, '_> {
+    /// Asks about the parent of a store, unless its ancestors are known.
+    #[inline]
+    pub(crate) fn check_parent(
+        &mut self,
+        parent: Option<EngineHash>,
+        blocks: &[StoredBlock],
+        target: CopyTarget,
+    ) {
+        // A single block may be a tail, for which an engine must not lose the trust `exact`.
+        if blocks.len() > 1 || self.state.trust < Trust::Exact {
+            self.note_block_size(target);
+        }
+
+        if self.proves_ancestors(target)
+            && let Some(witness) = blocks.first().map(|block| block.hash)
+            && let Some(parent) = parent
+            && self.needs_question(parent, target.group)
+        {
+            let markers_since = self.state.healing.questions.marker_evictions;
+            self.ask(parent, witness, target.space, Some(markers_since));
+        }
+    }
+
+    /// Asks about the parent of a block if that parent has just been dropped from the parked copies.
+    pub(crate) fn check_dropped_parent(
+        &mut self,
+        parent: EngineHash,
+        witness: EngineHash,
+        target: CopyTarget,
+    ) {
+        if self.proves_ancestors(target)
+            && !self.is_known(parent, target.group)
+            && self.state.healing.questions.witness_of(parent).is_none()
+        {
+            self.ask(parent, witness, target.space, None);
+        }
+    }
+
+    /// The size of a store's blocks, if it is one that may open a question.
+    #[inline]
+    fn gpu_block_size(&self, target: CopyTarget) -> Option<u32> {
+        let known = &self.state.spaces[usize::from(target.space)];
+        let may_ask =
+            target.medium == Medium::Gpu && !known.is_group && self.context.limits.heals();
+        may_ask.then_some(known.space.block_size)
+    }
+
+    #[inline]
+    fn proves_ancestors(&self, target: CopyTarget) -> bool {
+        self.gpu_block_size(target) == Some(self.state.healing.block_size)
+    }
+
+    /// A larger block shows that the earlier ones were tails, whose ancestors the engine does not list.
+    #[inline]
+    fn note_block_size(&mut self, target: CopyTarget) {
+        if let Some(size) = self.gpu_block_size(target)
+            && size > self.state.healing.block_size
+        {
+            self.state.healing.block_size = size;
+            self.state.close_all_questions(self.context);
+            self.state.drop_uncounted_blocks(self.context);
+        }
+    }
+
+    #[inline]
+    fn needs_question(&self, parent: EngineHash, group: u16) -> bool {
+        if !self.is_known(parent, group) {
+            // A full state could not add what an answer names.
+            return !self.is_full();
+        }
+
+        let healing = &self.state.healing;
+        healing.questions.lone_witnesses.contains_key(&parent)
+            || healing.round(Medium::Gpu).is_some_and(|round| {
+                !self.state.is_stored_in(round, parent, group) && !round.answered.contains(&parent)
+            })
+    }
+
+    /// An engine of which nothing was missed may load a parent from another tier without an event.
+    #[inline]
+    fn is_known(&self, parent: EngineHash, group: u16) -> bool {
+        let state = &self.state;
+        let held = match state.trust {
+            Trust::Exact => state.table.find(parent.0),
+            _ => state.table.find_on(parent.0, Medium::Gpu),
+        };
+        held.is_some()
+            || state
+                .parked
+                .oldest_copy(parent, group, Medium::Gpu)
+                .is_some()
+    }
+
+    #[inline(never)]
+    fn ask(
+        &mut self,
+        parent: EngineHash,
+        witness: EngineHash,
+        space: u16,
+        markers_since: Option<u64>,
+    ) {
+        self.state.ensure_round(self.context);
+
+        let questions = &mut self.state.healing.questions;
+        questions.witnesses += 1;
+        let number = questions.witnesses;
+        let earlier_witness = questions.witness_of(parent);
+        let earlier = earlier_witness.and_then(|witness| questions.by_witness.remove(&witness));
+        let sibling = questions.lone_witnesses.remove(&parent).or(earlier_witness);
+        let is_branch = sibling.is_some_and(|sibling| sibling != witness);
+
+        self.make_room_for(witness);
+        let open = match earlier {
+            Some(earlier) => OpenQuestion {
+                number,
+                markers_since,
+                is_branch: is_branch || earlier.is_branch,
+                ..earlier
+            },
+            None => OpenQuestion {
+                parent,
+                key: self.known_key(parent, space),
+                space,
+                number,
+                markers_since,
+                is_branch,
+            },
+        };
+        self.state
+            .healing
+            .questions
+            .by_witness
+            .insert(witness, open);
+
+        if earlier.is_none() {
+            let asked = self.state.question_asked(&open, self.context.publisher);
+            self.context.deltas.push(asked);
+        }
+    }
+
+    fn make_room_for(&mut self, witness: EngineHash) {
+        // A block has one parent, so only a broken engine makes it the witness of two.
+        self.end_question(witness);
+
+        let questions = &self.state.healing.questions;
+        if questions.by_witness.len() >= Question::PER_PUBLISHER_MAX
+            && let Some((oldest, _)) = questions.iter().min_by_key(|(_, open)| open.number)
+        {
+            self.end_question(oldest);
+        }
+    }
+
+    fn known_key(&self, hash: EngineHash, space: u16) -> Option<BlockKey> {
+        let known = &self.state.spaces[usize::from(space)];
+        if known.space.profile == Profile::Engine {
+            return Some(known.scope.engine_key(hash));
+        }
+
+        let id = self.state.table.find(hash.0)?;
+        Some(BlockKey(self.state.table.key(id)))
+    }
+
+    /// Ends the questions whose witnesses the GPU evicts, and remembers the markers that it evicts.
+    pub(crate) fn follow_witnesses(&mut self, evicted: &[EngineHash], medium: Medium, group: u16) {
+        if medium != Medium::Gpu || self.state.healing.questions.is_empty() {
+            return;
+        }
+        if self.state.groups.index(group).is_none() {
+            return self.state.healing.questions.note_evicted_markers(evicted);
+        }
+
+        for hash in evicted {
+            self.end_question(*hash);
+        }
+    }
+
+    /// Closes a question, and drops the chains that still wait for its parent. The next store below
+    /// one of their blocks then has an unknown parent, and opens a question of its own.
+    pub(super) fn end_question(&mut self, witness: EngineHash) {
+        let Some(open) = self.state.close_question(witness, self.context) else {
+            return;
+        };
+
+        // An engine of which nothing was missed may yet announce the parent.
+        if self.state.trust < Trust::Exact {
+            *self.context.parked_total -= self.state.parked.drop_below(open.parent, Medium::Gpu);
+        }
+    }
+}
+
+impl PublisherState {
+    /// The open questions, as readers get them.
+    pub(crate) fn open_questions(&self, publisher: &Publisher) -> impl Iterator<Item = Delta> {
+        let questions = self.healing.questions.by_witness.values();
+        questions.map(|open| self.question_asked(open, publisher))
+    }
+
+    fn question_asked(&self, open: &OpenQuestion, publisher: &Publisher) -> Delta {
+        Delta::QuestionAsked(Box::new(Question {
+            publisher: publisher.clone(),
+            parent: open.parent,
+            space: self.spaces[usize::from(open.space)].space.clone(),
+            key: open.key,
+        }))
+    }
+
+    pub(crate) fn close_all_questions(&mut self, context: &mut ApplyContext<'_>) {
+        while let Some((witness, _)) = self.healing.questions.by_witness.first_key_value() {
+            self.close_question(*witness, context);
+        }
+        self.healing.questions.lone_witnesses.clear();
+    }
+
+    fn close_question(
+        &mut self,
+        witness: EngineHash,
+        context: &mut ApplyContext<'_>,
+    ) -> Option<OpenQuestion> {
+        let questions = &mut self.healing.questions;
+        let open = questions.by_witness.remove(&witness)?;
+        if questions.is_empty() {
+            questions.evicted_markers = VecDeque::new();
+        }
+
+        context.deltas.push(Delta::QuestionClosed {
+            publisher: context.publisher.clone(),
+            parent: open.parent,
+        });
+        Some(open)
+    }
+}

@@ -1,0 +1,64 @@
+//! What the state asks scorers about blocks whose events it has missed, and what they answer.
+//! `indexer/state/src/healing.rs` has the rules.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{BlockKey, EngineHash, KeySpace, Publisher, Scope};
+
+/// An engine has stored blocks below `parent`, so it holds all of that block's ancestors on its GPU.
+/// The state asks which blocks those are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    pub publisher: Publisher,
+    /// Names the question among those of its publisher.
+    pub parent: EngineHash,
+    pub space: KeySpace,
+    /// The parent's key, if the state knew it when it asked.
+    pub key: Option<BlockKey>,
+}
+
+impl Question {
+    /// The most open questions of one publisher. Another number needs other [`Rules`](crate::Rules).
+    pub const PER_PUBLISHER_MAX: usize = 256;
+}
+
+/// The blocks of a prompt, from its first one up to a parent that a [`Question`] names.
+///
+/// It answers every open question about one of these blocks. It says nothing of what the engine
+/// holds, so it does no harm if it comes late or twice.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ancestry {
+    pub publisher: Publisher,
+    /// The scope of the question's key space.
+    pub scope: Scope,
+    pub keys: Vec<BlockKey>,
+    /// The engine's hash for each key. It is empty if the scorer cannot compute them. The answer then
+    /// confirms listed blocks, and adds none.
+    pub hashes: Vec<EngineHash>,
+}
+
+impl Ancestry {
+    /// The most blocks of one answer, which then takes 2 MiB.
+    pub const BLOCKS_MAX: usize = 1 << 17;
+}
+
+/// How far the state has recovered from the events of a publisher that it has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Learning {
+    pub phase: LearningPhase,
+    /// Whether a scorer has reproduced one of the engine's hashes, and so can add missing blocks.
+    pub has_proven_hashes: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LearningPhase {
+    /// Blocks may be missing, and listed ones may be gone.
+    Checking {
+        /// How many of the evictions that the check waits for have come: 0 to 99.
+        percent: u8,
+    },
+    /// Listed blocks exist, and others may be missing.
+    Linking,
+    /// The engine has replaced its cache, and every block that it has used meanwhile is listed.
+    Done,
+}
