@@ -148,7 +148,8 @@ impl Changes<'_, '_> {
 
         // Where events of a chain were missed, so may be those of second copies and of markers.
         let was_missing = self.context.counters.blocks_linked > linked_before;
-        if was_missing || self.state.healing.sweeps(GPU) {
+        let is_uncounted = was_missing || self.state.healing.sweeps(GPU);
+        if is_uncounted {
             for id in &blocks {
                 self.state.confirm_uncounted(*id);
             }
@@ -160,10 +161,8 @@ impl Changes<'_, '_> {
         }
 
         for one in answered {
-            if let Some(parent) = blocks.get(one.depth - 1)
-                && self.state.trust < Trust::Exact
-            {
-                self.link_markers(&ancestry.hashes[..one.depth], *parent, one);
+            if one.depth <= blocks.len() && self.state.trust < Trust::Exact {
+                self.link_markers(&ancestry.hashes[..one.depth], one, is_uncounted);
             }
         }
     }
@@ -201,13 +200,8 @@ impl Changes<'_, '_> {
     }
 
     /// Adds and confirms the markers that a hit at the last of these blocks needs.
-    fn link_markers(&mut self, blocks: &[EngineHash], parent: SlotId, answered: &Answered) {
+    fn link_markers(&mut self, blocks: &[EngineHash], answered: &Answered, is_uncounted: bool) {
         let question = &answered.question;
-        let is_uncounted = self
-            .state
-            .table
-            .doubts(parent, GPU)
-            .contains(Doubts::UNCOUNTED);
         let evicted = self.state.healing.questions.markers_evicted_since(question);
 
         let mut needs_next_store = false;
@@ -234,7 +228,7 @@ impl Changes<'_, '_> {
 
         if needs_next_store {
             let questions = &mut self.state.healing.questions;
-            questions.await_branch(question.parent, answered.witness);
+            questions.await_branch(question, answered.witness);
         }
     }
 

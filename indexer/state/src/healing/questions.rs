@@ -33,8 +33,9 @@ pub(crate) struct Questions {
     evicted_markers: VecDeque<EngineHash>,
     /// How many such markers there have been.
     marker_evictions: u64,
-    /// The witnesses of answered parents whose markers wait for a second store, by parent.
-    lone_witnesses: BTreeMap<EngineHash, EngineHash>,
+    /// The witnesses of answered parents whose markers wait for a second store, by parent. `None` if
+    /// they wait for two more.
+    lone_witnesses: BTreeMap<EngineHash, Option<EngineHash>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +47,7 @@ pub(super) struct OpenQuestion {
     /// [`Questions::witnesses`] when the witness was stored.
     number: u64,
     /// [`Questions::marker_evictions`] at that time. `None` if the witness did not begin its store,
-    /// and so shows no hit at the parent.
+    /// and so shows no hit at the parent, or if the parent has been stored since.
     markers_since: Option<u64>,
     /// Whether different blocks have been stored below the parent.
     pub(super) is_branch: bool,
@@ -79,11 +80,27 @@ impl Questions {
     }
 
     /// The next store below the parent opens its question again.
-    pub(super) fn await_branch(&mut self, parent: EngineHash, witness: EngineHash) {
+    pub(super) fn await_branch(&mut self, open: &OpenQuestion, witness: EngineHash) {
         if self.lone_witnesses.len() >= LONE_WITNESSES_MAX {
             self.lone_witnesses.clear();
         }
-        self.lone_witnesses.insert(parent, witness);
+        self.lone_witnesses
+            .insert(open.parent, open.markers_since.and(Some(witness)));
+    }
+
+    /// A request has computed this block, so the next store below it may be no hit.
+    fn forget_hits_at(&mut self, block: EngineHash) {
+        if let Some(witness) = self.lone_witnesses.get_mut(&block) {
+            *witness = None;
+        }
+        if let Some(open) = self
+            .by_witness
+            .values_mut()
+            .find(|open| open.parent == block)
+        {
+            open.markers_since = None;
+            open.is_branch = false;
+        }
     }
 
     fn witness_of(&self, parent: EngineHash) -> Option<EngineHash> {
@@ -123,6 +140,13 @@ impl Changes<'_, '_> {
         {
             let markers_since = self.state.healing.questions.marker_evictions;
             self.ask(parent, witness, target.space, Some(markers_since));
+        }
+
+        if self.state.trust < Trust::Exact
+            && self.proves_ancestors(target)
+            && let Some(last) = blocks.last()
+        {
+            self.state.healing.questions.forget_hits_at(last.hash);
         }
     }
 
@@ -204,14 +228,19 @@ impl Changes<'_, '_> {
         space: u16,
         markers_since: Option<u64>,
     ) {
-        self.state.ensure_round(self.context);
+        // A question that is only about markers needs no round.
+        let lone_witness = self.state.healing.questions.lone_witnesses.remove(&parent);
+        if lone_witness.is_none() {
+            self.state.ensure_round(self.context);
+        }
 
         let questions = &mut self.state.healing.questions;
         questions.witnesses += 1;
         let number = questions.witnesses;
         let earlier_witness = questions.witness_of(parent);
         let earlier = earlier_witness.and_then(|witness| questions.by_witness.remove(&witness));
-        let sibling = questions.lone_witnesses.remove(&parent).or(earlier_witness);
+        let earlier_hit = earlier.and_then(|open| open.markers_since.and(earlier_witness));
+        let sibling = lone_witness.unwrap_or(earlier_hit);
         let is_branch = sibling.is_some_and(|sibling| sibling != witness);
 
         self.make_room_for(witness);
