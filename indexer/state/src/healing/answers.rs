@@ -11,6 +11,7 @@ use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
 
 use super::CopyOrigin;
 use super::questions::OpenQuestion;
+use super::rounds::Round;
 use crate::changes::Changes;
 use crate::stored::{CopyTarget, DerivedKey};
 use crate::table::{Doubts, SlotId};
@@ -148,9 +149,14 @@ impl Changes<'_, '_> {
 
         // Where events of a chain were missed, so may be those of second copies and of markers.
         let was_missing = self.context.counters.blocks_linked > linked_before;
-        let is_uncounted = was_missing || self.state.healing.sweeps(GPU);
-        if is_uncounted {
-            for id in &blocks {
+        let round = self.state.healing.round(GPU);
+        let is_uncounted = was_missing || round.is_some_and(Round::doubts_counts);
+
+        // A block above an uncounted one may have lost its doubt in a hole that a store has filled.
+        let table = &self.state.table;
+        let has_doubt = |id: &SlotId| table.doubts(*id, GPU).contains(Doubts::UNCOUNTED);
+        if let Some(last) = blocks.iter().rposition(|id| is_uncounted || has_doubt(id)) {
+            for id in &blocks[..=last] {
                 self.state.confirm_uncounted(*id);
             }
         }

@@ -4,6 +4,9 @@
 //! for ever. So whatever confirms a block in a sweeping round sets its count to one. That count may be
 //! too low, as may that of a block from an answer. The eviction of a second copy then leaves a hole in
 //! a chain that is in use, and no orphan shows it. So the state asks again when such a block goes.
+//!
+//! A store soon after a loss may be the second copy of a block whose first was missed. So one more
+//! round follows, whose answers show which of those blocks are in use.
 
 use proto_model::{EngineHash, Medium, marker_hash};
 
@@ -138,7 +141,7 @@ impl PublisherState {
     #[cold]
     fn ask_again(&mut self, evicted: EngineHash, context: &mut ApplyContext<'_>) {
         self.drop_uncounted_markers(evicted, context);
-        self.require_round(Medium::Gpu, RoundKind::Linking, context);
+        self.require_round(Medium::Gpu, RoundKind::Mending, context);
     }
 
     /// No event would remove a marker that an answer has added by mistake.

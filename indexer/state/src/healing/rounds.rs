@@ -20,7 +20,11 @@ use crate::table::Doubts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum RoundKind {
-    /// Blocks may be missing.
+    /// A chain may have a hole.
+    Mending,
+    /// A block that was stored in the last round may have an older copy that was never announced.
+    Recounting,
+    /// Stores have been missed.
     Linking,
     /// Listed blocks may be gone, too.
     Sweeping,
@@ -60,6 +64,16 @@ impl Round {
         } else {
             percent
         }
+    }
+
+    /// Whether an answer's blocks may have more copies than are counted, even if none is missing.
+    pub(super) fn doubts_counts(&self) -> bool {
+        self.kind > RoundKind::Mending
+    }
+
+    fn successor(&self) -> Option<RoundKind> {
+        let recounts = self.medium == Medium::Gpu && self.kind > RoundKind::Recounting;
+        self.next.max(recounts.then_some(RoundKind::Recounting))
     }
 
     fn evictions_needed(&self, has_proven_hashes: bool) -> u64 {
@@ -162,14 +176,15 @@ impl PublisherState {
     /// Begins a round on the GPU, unless one is running.
     pub(super) fn ensure_round(&mut self, context: &mut ApplyContext<'_>) {
         if self.healing.round(Medium::Gpu).is_none() {
-            self.begin_round(Medium::Gpu, RoundKind::Linking, context);
+            self.begin_round(Medium::Gpu, RoundKind::Mending, context);
         }
     }
 
     fn begin_round(&mut self, medium: Medium, kind: RoundKind, context: &mut ApplyContext<'_>) {
-        let (added, removed) = match kind {
-            RoundKind::Linking => (Doubts::OLD, Doubts::NONE),
-            RoundKind::Sweeping => (Doubts::OLD | Doubts::UNCONFIRMED, Doubts::UNCOUNTED),
+        let (added, removed) = if kind == RoundKind::Sweeping {
+            (Doubts::OLD | Doubts::UNCONFIRMED, Doubts::UNCOUNTED)
+        } else {
+            (Doubts::OLD, Doubts::NONE)
         };
         self.table.change_all_doubts(medium, added, removed);
 
@@ -265,7 +280,7 @@ impl PublisherState {
 
         self.table
             .change_all_doubts(medium, Doubts::NONE, Doubts::OLD);
-        if let Some(kind) = round.next {
+        if let Some(kind) = round.successor() {
             self.begin_round(medium, kind, context);
         }
         if round.sweeps() {

@@ -203,8 +203,44 @@ fn an_answer_adds_the_ancestors_and_what_waits_for_them() {
     assert_eq!(bench.phase(), Some(LearningPhase::Linking));
 
     bench.turn_over(1);
+    bench.turn_over(3);
     assert_eq!(bench.phase(), Some(LearningPhase::Done));
     assert_eq!(bench.trust(), Trust::Partial);
+}
+
+#[test]
+fn a_second_copy_of_a_missed_block_leaves_no_hole() {
+    let mut bench = Bench::warm();
+    bench.send([chain(Some(1), &[2, 3])]);
+    bench.answer(&[1]);
+    bench.turn_over(1);
+
+    bench.send([chain(Some(3), &[4])]);
+    bench.answer(&[1, 2, 3]);
+    bench.turn_over(2);
+    assert_eq!(bench.phase(), Some(LearningPhase::Done));
+
+    bench.send([removed(&[2]), chain(Some(3), &[5])]);
+    bench.answer(&[1, 2, 3]);
+    assert_eq!(bench.matched(&[1, 2, 3, 5]), 4);
+}
+
+#[test]
+fn a_hole_that_a_second_copy_fills_is_found_again() {
+    let mut bench = Bench::warm();
+    bench.send([chain(Some(3), &[4])]);
+    bench.answer(&[1, 2, 3]);
+    bench.turn_over(1);
+    bench.turn_over(2);
+
+    bench.send([removed(&[2]), chain(Some(3), &[5]), chain(Some(1), &[2])]);
+    bench.answer(&[1, 2, 3]);
+    bench.turn_over(2);
+    assert_eq!(bench.phase(), Some(LearningPhase::Done));
+
+    bench.send([removed(&[2]), chain(Some(3), &[6])]);
+    bench.answer(&[1, 2, 3]);
+    assert_eq!(bench.matched(&[1, 2, 3, 6]), 4);
 }
 
 #[test]

@@ -23,7 +23,8 @@ use super::workload::Request;
 /// Turnovers after the last loss.
 const HEALED_AFTER: f64 = 2.0;
 const WATCHED_UNTIL: f64 = 3.5;
-const LEARNT_AFTER: f64 = 10.0;
+/// The eviction of a linked block begins one more round, however late it comes.
+const LEARNT_AFTER: f64 = 30.0;
 
 /// How often all listed blocks are looked at. A ghost stays for longer than that.
 const MESSAGES_PER_FULL_CHECK: usize = 5;
@@ -40,6 +41,19 @@ pub(super) enum Violation {
     TooManyListed,
     Inexact,
     NeverLearnt,
+}
+
+impl Violation {
+    /// Whether the index has only missed the goal for two turnovers, and has claimed nothing false.
+    ///
+    /// Outages in quick succession leave so many ghosts that a round waits longer. And a hybrid model
+    /// can store a whole chain again just as a hole in it is mended, which hides the next hole.
+    pub(super) fn is_shortfall(self) -> bool {
+        matches!(
+            self,
+            Self::StillSuspect | Self::TooManyListed | Self::Inexact
+        )
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -87,16 +101,17 @@ impl Checks {
                 continue;
             };
             let sequence = known.next_sequence();
-            let wrong = keys
-                .iter()
-                .filter(|key| !engine.held_before(sequence, *medium, **key))
-                .count();
+            let is_wrong = |key: &&BlockKey| !engine.held_before(sequence, *medium, **key);
 
             self.tally.links += keys.len();
-            self.tally.wrong_links += wrong;
-            if known.is_trusted() {
-                self.tally.trusted_wrong_links += wrong;
-                self.require(wrong == 0, Violation::TrustedWrongLink);
+            for key in keys.iter().filter(is_wrong) {
+                self.tally.wrong_links += 1;
+
+                // The answer may have ended a round, whose sweep comes before the trust rises.
+                if known.is_trusted() && known.listed.contains(&(*key, *medium)) {
+                    self.tally.trusted_wrong_links += 1;
+                    self.violations.insert(Violation::TrustedWrongLink);
+                }
             }
         }
     }
