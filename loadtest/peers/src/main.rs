@@ -1,5 +1,5 @@
 //! Our prefix index beside published ones: the same events and the same questions, each
-//! structure in a process of its own. `docs/benchmarks/README.md` has the figures and how to read them.
+//! structure in a process of its own. `docs/benchmarks/performance.md#index` has the figures.
 
 #![expect(clippy::print_stdout, reason = "the table is the output")]
 
