@@ -24,7 +24,7 @@ modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
   # Annotate the pods, so that a scale-down removes the one with the least valuable cache. This lets
-  # KVAtlas patch the namespace's pods (docs/reference/autoscaling.md#pod-deletion-cost).
+  # KVAtlas patch the namespace's pods (docs/guides/deploy/autoscaling.md#pod-deletion-cost).
   deletionCost: false
   # replayPort and eventPort are for vLLM before 0.31, which does not report its KV event sockets.
   # The port of the engines' replay_endpoint. If set, every engine must serve it.
@@ -36,7 +36,7 @@ modelServers:
 # How engines are discovered.
 # pods: the ready pods with the labels above, from the Kubernetes API. Needs no CRD.
 # kubernetes: the pods of the InferencePool, and the pool's models and objectives
-# (docs/reference/endpoint-picker.md#manifests).
+# (docs/guides/deploy/envoy.md#manifests).
 # dns: the same pods through a headless Service. Needs no RBAC, but sees changes up to 35 s late.
 # Empty: kubernetes for a picker, pods for a gateway.
 discovery: ""

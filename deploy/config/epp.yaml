@@ -5,7 +5,7 @@
 # Every key is in docs/reference/configuration.md; `kvatlas config check --role epp` checks.
 epp:
   # Files, or folders of them: InferencePool, InferenceTrafficPolicy, InferenceModel,
-  # and the endpoints (docs/reference/endpoint-picker.md). Read again when they change.
+  # and the endpoints (docs/guides/deploy/envoy.md). Read again when they change.
   manifests: [/etc/kvatlas/manifests]
   # A name stands for every address that it leads to.
   scorers: [kvatlas-scorer:50051]

@@ -17,7 +17,7 @@
 //!
 //! The first entry draws the cluster's number and the first revision. A node that needs entries which
 //! a snapshot has replaced gets the leader's current state, and drops its own log only when that
-//! state is on its disk. `docs/reference/store.md` says what operators can rely on.
+//! state is on its disk. `docs/guides/operate/store.md` says what operators can rely on.
 
 mod admin;
 mod bootstrap;

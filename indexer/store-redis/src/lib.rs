@@ -9,7 +9,7 @@
 //! The stream is the total order. Every watching process applies it to its own state, so nothing is
 //! looked up in Redis and the result equals that of every other store. Each publisher's header,
 //! which is all that the order rules need, is stored next to the stream, so that an append is
-//! checked and committed in one step. `stored` describes keys and formats, `docs/reference/store.md`
+//! checked and committed in one step. `stored` describes keys and formats, `docs/guides/operate/store.md`
 //! failures.
 
 mod checkpoint;

@@ -28,7 +28,7 @@ pub enum Backend {
 #[serde(default, deny_unknown_fields)]
 pub struct StoreSource {
     /// The cluster name under which this store's endpoints are listed. It is required if the scorer
-    /// [follows several stores](multi-cluster.md). `scorer.stores` replaces the `store` section.
+    /// [follows several stores](../guides/deploy/multi-cluster.md). `scorer.stores` replaces the `store` section.
     pub cluster: Option<String>,
     /// This store's backend, `raft` or `redis`. Required.
     pub backend: Backend,

@@ -37,12 +37,12 @@ pub struct PickerSettings {
     /// If unset, such a process serves the API only over HTTP.
     pub pick_grpc: Option<ListenAddress>,
     /// The scorers to use, as `host:port`, or `https://host:port` for TLS. All addresses of a host
-    /// name are used. Every role also [reports its status](../concepts/replication.md) to these
+    /// name are used. Every role also [reports its status](processes.md#cluster-wide-status) to these
     /// scorers. `kvatlas standalone` uses its own scorer. Without any scorer, requests are routed
-    /// by load.
+    /// by load and the picker's prompt memory.
     #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
-    /// [Manifest files](endpoint-picker.md#manifests), directories of manifests, or files with one
+    /// [Manifest files](../guides/deploy/envoy.md#manifests), directories of manifests, or files with one
     /// endpoint per line. Reloaded on change.
     pub manifests: Vec<PathBuf>,
     /// [Engines to route to](../guides/engines/manage.md#add-engines), in addition to those in
@@ -66,24 +66,25 @@ pub struct PickerSettings {
     /// Discover the pool and its endpoints through the Kubernetes API. This is implied if a pool is
     /// named and neither manifests nor endpoints are given.
     pub kubernetes: bool,
-    /// The [routing mode](routing.md#routing-modes): `tracking`, `estimated` or `load`. A traffic
+    /// The [routing mode](../concepts/routing.md#routing-modes): `tracking`, `estimated` or `load`. A traffic
     /// policy or the pool's annotation takes precedence.
     pub strategy: StrategyKind,
     pub pool: PoolSettings,
-    /// [Additional InferencePools](endpoint-picker.md#multiple-pools) to serve, each with its own
+    /// [Additional InferencePools](../guides/deploy/envoy.md#multiple-pools) to serve, each with its own
     /// ext_proc listen address: `{llama: 9012, gemma: 9013}`.
     pub pools: BTreeMap<String, ListenAddress>,
     /// The cluster name under which the index lists this pool's endpoints. It is needed only if the
     /// scorers follow several clusters with overlapping addresses.
     pub cluster: Option<String>,
-    /// The [region](multi-cluster.md) of this cluster. If unset, the cluster's engines get no
+    /// The [region](../guides/deploy/multi-cluster.md) of this cluster. If unset, the cluster's engines get no
     /// requests that are restricted to regions.
     pub region: Option<String>,
     pub peers: Vec<PeerSettings>,
     /// The number of endpoints that the picker returns to Envoy, counting the first choice and its
     /// fallbacks. Only gateways with `override_host` can use more than one.
     pub choices: usize,
-    /// How long the picker waits for a scorer before it routes the request by load.
+    /// How long the picker waits for a scorer before it routes the request by load and its prompt
+    /// memory.
     /// `epp.serve.decision_timeout` caps this time.
     #[serde(with = "human_duration")]
     pub scorer_timeout: Duration,
@@ -118,7 +119,7 @@ pub struct PickerSettings {
     /// Reject requests with a field that makes an engine connect to another host, such as
     /// `kv_transfer_params`.
     pub refuse_connecting_fields: bool,
-    /// Send each request's [priority](../concepts/flow-control.md#priority-and-load-shedding) to
+    /// Send each request's [priority](../guides/deploy/multi-tenancy.md#priority-and-load-shedding) to
     /// vLLM and SGLang, replacing any priority that the client set. The engines must run with
     /// priority scheduling.
     pub pass_priority: bool,
@@ -177,7 +178,7 @@ pub struct PoolSettings {
     pub selector: BTreeMap<String, String>,
     /// The ports on which the pods that `selector` matches serve requests. Default: `[8000]`.
     pub ports: Vec<u16>,
-    /// Set a [deletion cost](autoscaling.md#pod-deletion-cost) on the engines' pods, so that a
+    /// Set a [deletion cost](../guides/deploy/autoscaling.md#pod-deletion-cost) on the engines' pods, so that a
     /// scale-down removes the pod with the least valuable cache. It needs the RBAC verb `patch` on
     /// pods.
     pub deletion_cost: bool,

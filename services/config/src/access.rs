@@ -27,8 +27,8 @@ pub struct AccessSection {
     /// The certificate authority (CA) that verifies the certificates of scorers and clients.
     /// Default: system CAs.
     pub ca: Option<PathBuf>,
-    /// A file that lists clients and their permissions. If unset, every caller has all permissions.
-    /// Reloaded on change.
+    /// A file that lists clients and their permissions. If unset, callers are not authenticated,
+    /// and only `access.private` and `epp.operator_networks` restrict them. Reloaded on change.
     pub clients: Option<PathBuf>,
     /// A file with the bearer token that this process sends to scorers. Reloaded on change.
     pub token_file: Option<PathBuf>,

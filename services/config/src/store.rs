@@ -39,7 +39,7 @@ pub struct StoreSection {
     /// The memory for recent changes, from which a scorer catches up after it reconnects.
     pub history: ByteSize,
     /// The maximum number of blocks in the index, summed over all engines. The
-    /// [highest value applies](store.md) if store nodes, or processes that share a Redis store,
+    /// [highest value applies](../guides/operate/store.md#limits) if store nodes, or processes that share a Redis store,
     /// disagree. An embedded store allows more if they fit into a quarter of its memory, counting 48
     /// bytes for each. Default:
     /// 134,217,728.

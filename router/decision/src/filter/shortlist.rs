@@ -8,6 +8,15 @@
 //!  were sent the prefix ────┼─▶ named to the scorer ─▶ with its best holders ─▶ Eligible
 //!  were sent the adapter ───┘
 //! ```
+//!
+//! A request still costs a pass over every engine in these cases:
+//!
+//! - Its subset of engines has not been used since the pool last changed.
+//! - Its API key has `models`, and it names no model or several.
+//! - Its prompt may not fit the shortest context length in the pool.
+//! - The engines with the longest prefixes belong to other pools.
+//! - Flow control is on, and the pool barely has room for the waiting requests.
+//! - Admission by cache is on, and the conversation is new or evicted.
 
 use std::sync::Arc;
 

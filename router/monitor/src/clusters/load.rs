@@ -69,6 +69,7 @@ pub struct LoadNotes {
     /// By the cluster's own limits.
     #[serde(skip_serializing_if = "is_default")]
     pub saturated: bool,
+    /// Admission by cache is holding a conversation back, so peers treat the cluster as full.
     #[serde(skip_serializing_if = "is_default")]
     pub holds_newcomers: bool,
     /// Engines without metrics. Their in-flight requests count as running.
