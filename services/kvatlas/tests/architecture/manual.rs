@@ -43,7 +43,7 @@ const TERMS: &[(&str, &str)] = &[
     ("KServe", "get-started/kubernetes.md"),
     ("LeaderWorkerSet", "get-started/kubernetes.md"),
     ("OpenAI-compatible", "reference/api/gateway.md"),
-    ("multimodal", "reference/engines/prompts.md"),
+    ("multimodal", "guides/engines/tokenizers.md"),
 ];
 
 /// Files under `deploy/`, and the page under `docs/` that shows each without its first comment.
