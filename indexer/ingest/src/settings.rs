@@ -213,7 +213,7 @@ impl IngestSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct MediumLifetimes {
     /// How long a block in the CPU tier stays in the index if its engine [never reports
-    /// evictions](engines/kv-events.md#known-gaps). Each event that stores the block restarts the
+    /// evictions](../guides/engines/kv-events.md#known-gaps). Each event that stores the block restarts the
     /// timer. `0s` keeps the block until the engine restarts.
     #[serde(with = "human_duration")]
     pub cpu: Duration,

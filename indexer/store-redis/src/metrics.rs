@@ -1,4 +1,4 @@
-//! Counters and gauges. `docs/reference/metrics.md` has those that operators watch.
+//! Counters and gauges. `docs/guides/operate/monitoring.md#metrics` has those that operators watch.
 
 use std::sync::atomic::AtomicU64;
 

@@ -13,7 +13,7 @@ pub struct Policy {
     /// The default is between Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as
     /// published benchmarks have them.
     pub prefill_rate: u32,
-    /// The speed of a [P2P KV transfer](engines/kv-transfer.md#p2p-fetching) in tokens per second.
+    /// The speed of a [P2P KV transfer](../guides/engines/kv-offloading.md#fetch-from-another-engine-p2p) in tokens per second.
     /// Divide the network's bytes per second by the KV cache's bytes per token.
     ///
     /// The default is for 100 Gbit/s and the 256 KiB of Qwen3-32B.

@@ -126,7 +126,7 @@ pub struct PickerSettings {
     pub fetch: FetchSettings,
     pub flow_control: FlowControlSettings,
     pub policy: Policy,
-    /// The [kind of all engines](engines/support.md#support-matrix), for engines that KVAtlas
+    /// The [kind of all engines](engines.md#support-matrix), for engines that KVAtlas
     /// cannot identify. If unset, each engine's kind is detected.
     pub engine_kind: Option<EngineKind>,
     pub scrape: MonitorSettings,

@@ -65,7 +65,7 @@ pub struct Config {
     pub cluster: String,
     /// How long a process that is shutting down waits for in-flight requests.
     pub drain_timeout: HumanDuration,
-    /// Serve the [dashboard](dashboard.md) at `/` on the HTTP port.
+    /// Serve the [dashboard](../guides/operate/monitoring.md#dashboard) at `/` on the HTTP port.
     pub dashboard: bool,
     pub telemetry: TelemetrySettings,
     pub access: AccessSection,

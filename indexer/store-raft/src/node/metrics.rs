@@ -1,4 +1,4 @@
-//! Metrics of a node. `docs/reference/metrics.md` has those that operators watch.
+//! Metrics of a node. `docs/guides/operate/monitoring.md#metrics` has those that operators watch.
 
 use std::fmt;
 use std::sync::atomic::AtomicU64;

@@ -1,4 +1,4 @@
-//! Metrics of client and server. `docs/reference/metrics.md` has those that operators watch.
+//! Metrics of client and server. `docs/guides/operate/monitoring.md#metrics` has those that operators watch.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
