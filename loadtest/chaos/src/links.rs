@@ -46,7 +46,19 @@ pub(crate) struct Links {
 struct Inner {
     /// By process id.
     running: HashMap<u32, Who>,
-    qualities: HashMap<(Who, Who), watch::Sender<Quality>>,
+    /// By target, and then by source. Every other link is open.
+    qualities: HashMap<Who, HashMap<Who, Quality>>,
+    connections: Vec<Connection>,
+}
+
+/// A connection through a proxy.
+struct Connection {
+    client_port: u16,
+    proxy_port: u16,
+    /// Looking this up is slow, so it waits until a link to the target has a fault.
+    from: Option<Who>,
+    to: Who,
+    quality: watch::Sender<Quality>,
 }
 
 impl Links {
@@ -60,7 +72,9 @@ impl Links {
 
     /// Sets the quality of connections that `from` makes to `to`.
     pub(crate) fn set(&self, from: Who, to: Who, quality: Quality) {
-        self.inner.lock().link(from, to).send_replace(quality);
+        let mut inner = self.inner.lock();
+        inner.qualities.entry(to).or_default().insert(from, quality);
+        inner.update_connections();
     }
 
     /// Each of two nodes connects to the other, so there are two links.
@@ -70,8 +84,10 @@ impl Links {
     }
 
     pub(crate) fn heal(&self) {
-        for quality in self.inner.lock().qualities.values() {
-            quality.send_replace(Quality::Open);
+        let mut inner = self.inner.lock();
+        inner.qualities.clear();
+        for connection in &inner.connections {
+            connection.quality.send_replace(Quality::Open);
         }
     }
 
@@ -79,26 +95,44 @@ impl Links {
     pub(crate) async fn proxy(&self, port: u16, target: u16, to: Who) -> Result<Proxy> {
         let links = self.clone();
         let target = loopback(target);
-        Proxy::start(port, target, move |peer| {
-            let from = links.identify(peer, port);
-            links.inner.lock().link(from, to).subscribe()
+        Proxy::start(port, target, move |client_port| {
+            let (quality, receiver) = watch::channel(Quality::Open);
+            let mut inner = links.inner.lock();
+            inner.connections.push(Connection {
+                client_port,
+                proxy_port: port,
+                from: None,
+                to,
+                quality,
+            });
+            inner.update_connections();
+            receiver
         })
         .await
-    }
-
-    /// The process that connected from port `peer` to port `local`.
-    fn identify(&self, peer: u16, local: u16) -> Who {
-        let running = self.inner.lock().running.clone();
-        process_behind(peer, local, running.keys().copied())
-            .and_then(|process| running.get(&process).copied())
-            .unwrap_or(Who::Suite)
     }
 }
 
 impl Inner {
-    fn link(&mut self, from: Who, to: Who) -> &watch::Sender<Quality> {
-        let link = self.qualities.entry((from, to));
-        link.or_insert_with(|| watch::channel(Quality::Open).0)
+    fn update_connections(&mut self) {
+        self.connections.retain(|known| !known.quality.is_closed());
+
+        for connection in &mut self.connections {
+            if let Some(by_source) = self.qualities.get(&connection.to)
+                && let Some(quality) = by_source.get(&connection.source(&self.running))
+            {
+                connection.quality.send_replace(*quality);
+            }
+        }
+    }
+}
+
+impl Connection {
+    fn source(&mut self, running: &HashMap<u32, Who>) -> Who {
+        *self.from.get_or_insert_with(|| {
+            let process =
+                process_behind(self.client_port, self.proxy_port, running.keys().copied());
+            process.map_or(Who::Suite, |process| running[&process])
+        })
     }
 }
 
@@ -123,7 +157,8 @@ fn holds(process: u32, socket: &str) -> bool {
 /// Rows: number, local address, remote address, state, ..., inode as the tenth.
 fn inode_in(table: &str, from: u16, to: u16) -> Option<u64> {
     let (from, to) = (format!(":{from:04X}"), format!(":{to:04X}"));
-    table.lines().skip(1).find_map(|line| {
+    let mut rows = table.lines().filter(|line| line.contains(&from));
+    rows.find_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let ours = fields.get(1)?.ends_with(&from) && fields.get(2)?.ends_with(&to);
         let inode = fields.get(9)?.parse().ok()?;
