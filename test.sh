@@ -17,13 +17,14 @@ target="$(mkdir -p "${CARGO_TARGET_DIR:-target}" && cd "${CARGO_TARGET_DIR:-targ
 peers="$target/peers"
 linters="$target/linters"
 tools="$target/tools"
+linting_compiler="$PWD/lint/compile-with-clippy.sh"
 PATH="$PATH:$tools/bin"
 
 export KVATLAS_PYTHON="$peers/bin/python"
 # The program of this build, for the tests that would build one of their own.
 export KVATLAS_BINARY="${KVATLAS_BINARY:-$target/debug/kvatlas}"
-# Tests of whole clusters mostly wait, so one more test than cores keeps the cores busy.
-export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 1))}"
+# Tests of whole clusters mostly wait, so it takes two more tests than cores to keep the cores busy.
+export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 2))}"
 # Property tests try the same cases everywhere. Another number tries others.
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
@@ -241,7 +242,9 @@ lint_scripts() {
 
 lint_rust() {
   cargo fmt --all --check
-  cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+  if [ "${RUSTC_WORKSPACE_WRAPPER:-}" != "$linting_compiler" ]; then
+    cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+  fi
 }
 
 lint_all() {
@@ -275,12 +278,14 @@ command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or
 
 case "$*" in
   "")
-    # Without a developer's build to reuse, as in CI, incremental compilation only takes time and disk.
-    compgen -G "$target/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+    # Without a developer's build to reuse, as in CI, one pass compiles and lints each crate.
+    if ! compgen -G "$target/debug/incremental/*" >/dev/null; then
+      export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" RUSTC_WORKSPACE_WRAPPER="$linting_compiler"
+    fi
     prepare_programs
     prepare_nextest
     start_background prepare_tools
-    build_tests
+    build_tests --examples
     finish_background
     test_and_lint default lint_all
     ;;
