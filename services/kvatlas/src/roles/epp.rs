@@ -24,7 +24,7 @@ use super::warm_up::once_warm;
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let pool = Pool::open(config).await?;
     if config.epp.scorers.is_empty() {
-        tracing::warn!("no scorer is configured: requests are routed by load");
+        tracing::warn!("no scorer is configured: requests are routed by load and prompt memory");
     }
     let scorers = Scorers::start(picker_settings(config));
     let epp = EppRole::build(config, pool, scorers, process).await?;

@@ -64,7 +64,7 @@ export function sourceNote({ source, index, total, has_pool: hasPool }) {
 function enginesPanel(overview, model) {
   const present = enginesOf(overview, model);
   const noteOfModel = present.all ? '' : 'for an adapter or alias, see its base model';
-  const noteOfFleet = overview.index ? `${short(overview.index.blocks)} blocks cached` : '';
+  const noteOfFleet = overview.index ? `${short(overview.index.blocks)} blocks indexed` : '';
 
   return {
     name: overview.has_pool ? 'Engines up' : 'Engines in the index',
