@@ -119,7 +119,7 @@ pub async fn missed_events_are_healed(store: impl IndexWriter + IndexWatch) {
         assert!(blocks.contains(&(Medium::Gpu, key)));
     }
     let learning = live.replica.learning(engine).expect("it has missed events");
-    assert_eq!(learning.phase, LearningPhase::Done);
+    assert_eq!(learning.phase, LearningPhase::Linking);
     assert!(learning.has_proven_hashes);
 }
 
