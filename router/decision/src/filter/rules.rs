@@ -106,7 +106,8 @@ fn keep_serving_model(
         None => engine.health_tier() < HealthTier::LastResort,
     };
     if engines.iter().any(is_likely) {
-        engines.retain(|engine| !lacks(engine, model));
+        // That engine may have unloaded the model since.
+        keep_best(engines, |engine| lacks(engine, model));
     } else if monitor.away(model) == Some(true) {
         // Some kinds of engine would answer with another model.
         return Err(model_away(model));
