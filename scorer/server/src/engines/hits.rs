@@ -5,7 +5,8 @@
 //! counts only once the index has the engine's events from the time of the request.
 //!
 //! These are no differences: a shorter hit at an engine with several ranks, a hit that is a single
-//! block short, and any hit at an engine whose index was incomplete already.
+//! block short, and any hit at an engine whose index was incomplete already. Neither is a longer hit
+//! without a new block, at an engine whose events were missed. Only a new block could link its prompt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,6 +137,15 @@ impl Hit {
         let is_doubted = agreement.is_doubted(&target.model, rules, APIS[api]);
         let has_events = !decision.learning && (prediction.exact || is_doubted);
 
+        let is_conclusive = match verdict {
+            Verdict::Same => true,
+            Verdict::Shorter => is_undisturbed,
+            Verdict::Longer(_) => {
+                let new_tokens = result.prompt_tokens.unwrap_or(0).saturating_sub(reported);
+                new_tokens >= prediction.block_size.into() || !was_learnt(&view, &chosen.address)
+            }
+        };
+
         Some(Self {
             model: target.model,
             rules,
@@ -147,7 +157,7 @@ impl Hit {
             },
             verdict,
             decided_at_us: decision.decided_at_ms.saturating_mul(1000),
-            is_conclusive: has_events && (is_undisturbed || !matches!(verdict, Verdict::Shorter)),
+            is_conclusive: has_events && is_conclusive,
         })
     }
 
@@ -175,4 +185,11 @@ impl Hit {
             .iter()
             .any(|content| content.has_confirmed(key))
     }
+}
+
+fn was_learnt(view: &View, engine: &str) -> bool {
+    view.directories()
+        .iter()
+        .flat_map(|directory| directory.at_address(engine))
+        .any(|known| known.learning.is_some())
 }

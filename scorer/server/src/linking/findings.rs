@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_model::linking::HashScheme;
-use proto_model::{Lora, Medium};
+use proto_model::{KeySpace, Lora, Medium};
 
 use crate::replica::{Content, KnownPublisher, Unlinked};
 use crate::scoring::Scoring;
@@ -29,6 +29,8 @@ const LISTED_MAX: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum UnlinkedCause {
     HashSettings,
+    ConfiguredSeed,
+    AdapterHashes,
     AdapterPath,
     AdapterId,
     NoTokens,
@@ -100,18 +102,31 @@ fn cause_of(
         return None;
     }
     if unlinked.has_mismatch {
-        return Some(UnlinkedCause::HashSettings);
+        return Some(cause_of_other_hashes(scoring, &unlinked.space));
     }
 
     let listed = content.index().held_by(known.holder?)[Medium::Gpu as usize];
     if known.status.as_ref()?.parked <= listed {
         None
     } else if attempts.prompts_hashed >= TRIES_MIN {
-        Some(UnlinkedCause::HashSettings)
+        Some(cause_of_other_hashes(scoring, &unlinked.space))
     } else if attempts.prompts_hashed == 0 && attempts.prompts_without_tokens >= TRIES_MIN {
         Some(UnlinkedCause::NoTokens)
     } else {
         None
+    }
+}
+
+fn cause_of_other_hashes(scoring: &Scoring, space: &KeySpace) -> UnlinkedCause {
+    let settings = scoring.catalog().find(&space.model);
+    let hasher = settings.and_then(|(model, _)| model.hasher.as_ref());
+
+    if space.lora.is_some() {
+        UnlinkedCause::AdapterHashes
+    } else if hasher.is_some_and(|hasher| hasher.rules().seed.is_some()) {
+        UnlinkedCause::ConfiguredSeed
+    } else {
+        UnlinkedCause::HashSettings
     }
 }
 
@@ -134,6 +149,18 @@ impl UnlinkedCause {
                  their algorithm into models[].engine.algorithm. Without it, vLLM before 0.29 and the \
                  xxhash algorithms use a random seed: restart them with PYTHONHASHSEED=0. Prompts that \
                  bypass KVAtlas or begin with an image cannot be linked with any seed",
+            ),
+            Self::ConfiguredSeed => (
+                "hash seed",
+                "the configured hash seed does not give the parents' hashes",
+                "compare models[].engine.hash_seed with these engines' PYTHONHASHSEED",
+            ),
+            Self::AdapterHashes => (
+                "hashes of adapters",
+                "the adapter's path and the known hash settings do not give the parents' hashes",
+                "compare models[].adapters[].path, if it is set, with the adapter's `root` in the \
+                 engine's /v1/models. If the path is right, the engines need a PYTHONHASHSEED that is \
+                 0 or equals models[].engine.hash_seed",
             ),
             Self::AdapterPath => (
                 "adapters",

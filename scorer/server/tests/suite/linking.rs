@@ -401,8 +401,15 @@ async fn findings_name_the_cause() {
     later().await;
     assert_eq!(findings(), ["adapters"]);
 
-    let paths = AdapterPaths::from([("a".to_owned(), ["/a".to_owned()].into())]);
-    world.scorer.scoring().describe_remote_adapters(paths);
+    let set_path = |path: &str| {
+        let paths = AdapterPaths::from([("a".to_owned(), [path.to_owned()].into())]);
+        world.scorer.scoring().describe_remote_adapters(paths);
+    };
+    set_path("/wrong");
+    later().await;
+    assert_eq!(findings(), ["hashes of adapters"]);
+
+    set_path("/a");
     engine.predicted(&chat(1)).await;
     later().await;
     assert_eq!(engine.predicted(&chat(1)).await, 28);

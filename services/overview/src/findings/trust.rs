@@ -14,7 +14,8 @@ use crate::names::{NAMES_MAX, publisher_name, some_names};
 
 const NO_GAP: &str = "no gap that the replay socket cannot fill";
 
-const TRUST_RETURNS: &str = "trust returns by itself when the engine has replaced its cache";
+const TRUST_RETURNS: &str =
+    "trust returns by itself when the engine has replaced its cache in every tier";
 
 const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, such as tcp://*:5558. If \
     the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery, v1};
-use proto_model::Medium;
+use proto_model::{Command, Medium};
 use scorer_server::EngineSettings;
 
 use super::described::{difference, until};
@@ -103,6 +103,26 @@ async fn races_evictions_and_missed_events_are_no_difference() {
         world.scorer.report(vec![decision.clone(); 20]);
         tokio::time::sleep(Duration::from_millis(1500)).await;
         assert_eq!(!difference(&world).is_empty(), differs, "{decision:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_that_no_block_could_link_is_no_difference() {
+    let (world, _) = world().await;
+    let late_start = Command::Gap {
+        publisher: publisher(ENGINE, 1),
+        incarnation: None,
+        next: 5,
+    };
+    world.append(late_start).await;
+
+    for (prompt_tokens, differs) in [(821, false), (840, true)] {
+        let mut longer = decision(0, 816, 7);
+        longer.result.as_mut().unwrap().prompt_tokens = Some(prompt_tokens);
+
+        world.scorer.report(vec![longer; 20]);
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        assert_eq!(!difference(&world).is_empty(), differs);
     }
 }
 
