@@ -130,6 +130,12 @@ async fn find_kvatlas(path: &Path) -> Result<PathBuf> {
         .with_context(|| format!("cannot run {shown}"))?;
 
     ensure!(
+        output.status.success(),
+        "{shown} is not a kvatlas binary that runs here: --version has failed ({}): {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    ensure!(
         output.stdout.starts_with(b"kvatlas "),
         "{shown} is not a kvatlas binary: its --version does not begin with \"kvatlas\""
     );

@@ -34,6 +34,7 @@ const SLICE_REQUESTS: u64 = 4;
 /// The share of the next turns' tokens that must be cached, and be predicted as cached. The turns
 /// repeat 96%, but a turn can overtake the KV events of the previous one.
 const HIT_RATE_MIN: f64 = 0.8;
+const JUDGED_REQUESTS_MIN: u64 = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Traffic {
@@ -93,6 +94,29 @@ impl Chats {
             requests: 0,
         })
     }
+
+    /// A new gateway may not predict its first hits, so a short run goes on until they weigh little.
+    async fn verify_hits(&mut self) -> Result<()> {
+        loop {
+            let metrics = Metrics::read(self.gateway.http).await?;
+            let growth = |name| metrics.sum(name, &[]) - self.metrics_before.sum(name, &[]);
+
+            let tokens = growth("kvatlas_epp_prompt_tokens_total");
+            let cached = growth("kvatlas_epp_prompt_cached_tokens_total");
+            let predicted = growth("kvatlas_epp_predicted_cached_tokens_total");
+            let expected = HIT_RATE_MIN * tokens;
+            if cached.min(predicted) > expected {
+                return Ok(());
+            }
+
+            ensure!(
+                self.requests < JUDGED_REQUESTS_MIN,
+                "of {tokens} prompt tokens, {cached} were cached and {predicted} were predicted, \
+                 expected more than {expected:.0}"
+            );
+            self.run_slice().await?;
+        }
+    }
 }
 
 impl Subject for Chats {
@@ -128,13 +152,7 @@ impl Subject for Chats {
         ensure!(not_up == 0.0, "{not_up} engines are not up");
 
         if self.traffic == Traffic::NextTurns {
-            let tokens = growth("kvatlas_epp_prompt_tokens_total", &[]);
-            let cached = growth("kvatlas_epp_prompt_cached_tokens_total", &[]);
-            let predicted = growth("kvatlas_epp_predicted_cached_tokens_total", &[]);
-            ensure!(
-                cached.min(predicted) > HIT_RATE_MIN * tokens,
-                "of {tokens} prompt tokens, {cached} were cached and {predicted} were predicted"
-            );
+            self.verify_hits().await?;
         }
         Ok(())
     }

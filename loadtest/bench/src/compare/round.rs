@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::usage::{Usage, processor_seconds};
 
@@ -136,6 +136,11 @@ impl Meter {
 
     fn cost(&self) -> Result<ProcessCost> {
         let cpu_seconds = processor_seconds(self.process)? - self.cpu_seconds_before;
+        ensure!(
+            cpu_seconds > 0.0,
+            "the process has used no CPU time; a script must start kvatlas with `exec`"
+        );
+
         Ok(ProcessCost {
             cpu_seconds_per_operation: cpu_seconds / self.operations as f64,
             resident_bytes: self.resident_bytes_sum as f64 / self.slices as f64,
