@@ -1,5 +1,6 @@
 //! The simulated network: the quality of every link, by source and target process.
 
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::fs;
 use std::sync::Arc;
@@ -50,6 +51,9 @@ struct Inner {
     qualities: HashMap<Who, HashMap<Who, Quality>>,
     connections: Vec<Connection>,
 }
+
+/// The kernel's table of TCP sockets, which is read only if it is needed.
+type SocketTable = LazyCell<String>;
 
 /// A connection through a proxy.
 struct Connection {
@@ -115,10 +119,11 @@ impl Links {
 impl Inner {
     fn update_connections(&mut self) {
         self.connections.retain(|known| !known.quality.is_closed());
+        let sockets = SocketTable::new(read_sockets);
 
         for connection in &mut self.connections {
             if let Some(by_source) = self.qualities.get(&connection.to)
-                && let Some(quality) = by_source.get(&connection.source(&self.running))
+                && let Some(quality) = by_source.get(&connection.source(&sockets, &self.running))
             {
                 connection.quality.send_replace(*quality);
             }
@@ -127,20 +132,32 @@ impl Inner {
 }
 
 impl Connection {
-    fn source(&mut self, running: &HashMap<u32, Who>) -> Who {
+    fn source(&mut self, sockets: &SocketTable, running: &HashMap<u32, Who>) -> Who {
         *self.from.get_or_insert_with(|| {
-            let process =
-                process_behind(self.client_port, self.proxy_port, running.keys().copied());
+            let process = process_behind(
+                sockets,
+                self.client_port,
+                self.proxy_port,
+                running.keys().copied(),
+            );
             process.map_or(Who::Suite, |process| running[&process])
         })
     }
 }
 
+fn read_sockets() -> String {
+    fs::read_to_string("/proc/net/tcp").unwrap_or_default()
+}
+
 /// The candidate that owns the client socket of the connection from port `peer` to port `local`.
 /// All processes have the address 127.0.0.1, so only the kernel's socket table tells them apart.
-fn process_behind(peer: u16, local: u16, candidates: impl Iterator<Item = u32>) -> Option<u32> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = format!("socket:[{}]", inode_in(&table, peer, local)?);
+fn process_behind(
+    table: &str,
+    peer: u16,
+    local: u16,
+    candidates: impl Iterator<Item = u32>,
+) -> Option<u32> {
+    let socket = format!("socket:[{}]", inode_in(table, peer, local)?);
     candidates.into_iter().find(|id| holds(*id, &socket))
 }
 
@@ -179,11 +196,12 @@ mod tests {
         let client = TcpStream::connect(("127.0.0.1", local)).unwrap();
         let peer = client.local_addr().unwrap().port();
         let ours = std::process::id();
+        let table = read_sockets();
         assert_eq!(
-            process_behind(peer, local, [1, ours].into_iter()),
+            process_behind(&table, peer, local, [1, ours].into_iter()),
             Some(ours)
         );
-        assert_eq!(process_behind(peer, local, [].into_iter()), None);
-        assert_eq!(process_behind(peer, 1, [ours].into_iter()), None);
+        assert_eq!(process_behind(&table, peer, local, [].into_iter()), None);
+        assert_eq!(process_behind(&table, peer, 1, [ours].into_iter()), None);
     }
 }
