@@ -50,6 +50,7 @@ section() {
 # Runs at the exit, so a failed run has its times too.
 print_times() {
   end_section
+  [ -n "$section_times" ] || return 0
   printf '\n=== Times\n%s%6d s  in all\n' "$section_times" "$SECONDS" >&2
 }
 trap 'stop_background; print_times' EXIT
@@ -312,6 +313,9 @@ case "$*" in
       section "$package"
       cargo check --quiet --locked --package "$package"
     done
+    ;;
+  --help | -h)
+    sed -n '2,/^set /s/^# \{0,1\}//p' test.sh
     ;;
   *)
     fail "unknown arguments: $*; expected none, or one of --quick, --prepare, --scripts and --alone"
