@@ -142,7 +142,8 @@ impl Hit {
             Verdict::Shorter => is_undisturbed,
             Verdict::Longer(_) => {
                 let new_tokens = result.prompt_tokens.unwrap_or(0).saturating_sub(reported);
-                new_tokens >= prediction.block_size.into() || !was_learnt(&view, &chosen.address)
+                new_tokens >= prediction.block_size.into()
+                    || !has_missed_events(&view, &chosen.address)
             }
         };
 
@@ -187,7 +188,7 @@ impl Hit {
     }
 }
 
-fn was_learnt(view: &View, engine: &str) -> bool {
+fn has_missed_events(view: &View, engine: &str) -> bool {
     view.directories()
         .iter()
         .flat_map(|directory| directory.at_address(engine))

@@ -10,6 +10,8 @@ use super::run;
 use super::scenario::{Design, EngineSetup, Incident, Scenario};
 use super::workload::Traffic;
 
+const SEEDS_PER_SHORTFALL: usize = 200;
+
 #[derive(Default)]
 struct Totals {
     by_design: BTreeMap<Design, Tally>,
@@ -85,8 +87,12 @@ fn many_fleets_heal() {
     println!("all linkable engines: {}", totals.linkable);
     println!("seeds {seeds:?}: {} shortfalls", totals.shortfalls);
 
-    assert_eq!(totals.failures.len(), totals.shortfalls, "some are worse");
-    assert!(totals.shortfalls <= seeds.count() / 200);
+    assert_eq!(
+        totals.failures.len(),
+        totals.shortfalls,
+        "a run above has a violation that is no shortfall"
+    );
+    assert!(totals.shortfalls <= seeds.count() / SEEDS_PER_SHORTFALL);
     assert!(totals.linkable.is_exact(99));
     for (design, tally) in &totals.by_design {
         assert!(
