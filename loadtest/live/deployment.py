@@ -1,4 +1,4 @@
-"""The nine processes of the guide to high availability, on three loopback addresses, or a single gateway."""
+"""The nine processes of the guide to high availability, on three loopback addresses."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -37,10 +37,6 @@ class Deployment:
             **settings,
         }
 
-    def single(self) -> Server:
-        flags = ["--private", f"--listen={GATEWAYS[0]}", f"--data={self._folder}/gateway-1/data"]
-        return self.server("gateway", 1, PICKERS[0], flags, cluster={})
-
     def replicated(self) -> list[Server]:
         """None becomes ready before all store nodes are started."""
         servers = []
@@ -56,13 +52,11 @@ class Deployment:
             ]
         return servers
 
-    def server(
-        self, role: str, number: int, http: str, flags: Sequence[str], cluster: Mapping[str, object] = REPLICATED
-    ) -> Server:
+    def server(self, role: str, number: int, http: str, flags: Sequence[str]) -> Server:
         name = f"{role}-{number}"
         files = self._folder / name
         files.mkdir(parents=True)
 
-        settings = [f"--set={key}={json.dumps(value)}" for key, value in {**cluster, **self._settings}.items()]
+        settings = [f"--set={key}={json.dumps(value)}" for key, value in {**REPLICATED, **self._settings}.items()]
         command = [str(self._kvatlas), role, f"--http={http}", *flags, *settings]
         return Server(name, self._folder, http, "/readyz", command, {**self._environment, "TMPDIR": str(files)})

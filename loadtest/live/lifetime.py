@@ -67,8 +67,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--engines", type=int, default=10_000, help="engines that come and go")
     parser.add_argument("--alive", type=int, default=80, help="how many of them run at a time")
     parser.add_argument("--adapters", type=int, default=100_000, help="names, for half of the conversations")
-    parser.add_argument("--rate", type=float, default=2_000, help="the most requests a second")
-    parser.add_argument("--single", action="store_true", help="one gateway with its index on disk, for less CPU time")
+    parser.add_argument("--rate", type=float, default=380, help="requests a second; the machine must keep up")
     return parser.parse_args()
 
 
@@ -78,7 +77,7 @@ class Soak:
         self._list = folder / "engines.txt"
         settings = {**SETTINGS, "epp.manifests": [str(self._list)]}
         deployment = Deployment(args.kvatlas.resolve(), folder, settings, {"HF_HUB_OFFLINE": "1"})
-        self.servers = [deployment.single()] if args.single else deployment.replicated()
+        self.servers = deployment.replicated()
 
         self._engines: deque[LightEngine] = deque()
         self._started = 0
@@ -92,8 +91,7 @@ class Soak:
         await self._replace_engines()
         await asyncio.to_thread(start_all, self.servers)
 
-        gateways = 1 if self._args.single else len(GATEWAYS)
-        clients = [self._send(GATEWAYS[number % gateways], random.Random(number)) for number in range(CLIENTS)]
+        clients = [self._send(GATEWAYS[number % len(GATEWAYS)], random.Random(number)) for number in range(CLIENTS)]
         await asyncio.gather(self._churn(), self._sample(), *clients)
         for engine in self._engines:
             self._heard += engine.was_heard
