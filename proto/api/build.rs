@@ -51,7 +51,7 @@ const ANSWERS: [&str; 22] = [
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
-const ANSWER_FIELDS: [(&str, &[&str]); 11] = [
+const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
     (
         "skip",
         &[
@@ -62,6 +62,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 11] = [
             "ScoreResponse.trace",
             "Space.lookahead",
             "Space.group",
+            "Space.anchor",
             "StatsResponse.left_out",
             "StatsResponse.trouble",
             "StoreStats.trouble",
@@ -98,6 +99,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 11] = [
             "EndpointInfo.unheard_ms",
             "EndpointScore.learning",
             "EndpointInfo.learning",
+            "EndpointScore.trust_reason",
+            "EndpointInfo.trust_reason",
         ],
     ),
     ("flatten", &["StoreStats.standing"]),
@@ -116,6 +119,10 @@ const ANSWER_FIELDS: [(&str, &[&str]); 11] = [
     (
         r#"serialize_with = "crate::json::trust""#,
         &["EndpointScore.trust", "EndpointInfo.trust"],
+    ),
+    (
+        r#"serialize_with = "crate::json::trust_reason""#,
+        &["EndpointScore.trust_reason", "EndpointInfo.trust_reason"],
     ),
     (
         r#"serialize_with = "crate::json::phase""#,
@@ -200,6 +207,8 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .field_attribute(".kvatlas.v1.Decision.several_samples", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.trace", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.held_prefix_removed", "#[serde(skip)]")
+        .field_attribute(".kvatlas.v1.Decision.holders_ended", "#[serde(skip)]")
+        .field_attribute(".kvatlas.v1.Decision.upper_bound", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.marks", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.token_seconds", "#[serde(skip)]")

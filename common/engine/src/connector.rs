@@ -1,5 +1,5 @@
 //! Whether a vLLM's KV connector takes the `kv_transfer_params` that KVAtlas sends for disaggregated
-//! prefill. The rules follow the sources of vLLM 0.32 and 0.35.
+//! prefill. The rules follow the sources of vLLM 0.32 to 0.36.
 //!
 //! A connector is incompatible only on evidence. One that merely returns no parameters may still pass
 //! the prompt's blocks on through a shared store.
@@ -19,7 +19,7 @@ const CONFIG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum KvConnector {
-    /// NIXL, alone or in a `MultiConnector`.
+    /// NIXL in its pull or push mode, alone or in a `MultiConnector`.
     Nixl,
     /// A connector that needs other parameters, by its name in vLLM.
     Incompatible(&'static str),
@@ -29,7 +29,7 @@ pub enum KvConnector {
 }
 
 impl KvConnector {
-    /// Needs a `transfer_id`, and hands nothing over without one.
+    /// Needs the prefill engine's bootstrap address, which that engine's answer does not give.
     const MOONCAKE: Self = Self::Incompatible("MooncakeConnector");
     /// In its write mode, a request without `remote_host` ends the engine.
     const MORI_IO: Self = Self::Incompatible("MoRIIOConnector");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::{EngineKind, EngineLocation, EventSource};
+use crate::{EngineKind, EngineLocation, EngineRevision, EventSource};
 
 /// A model with a longer name is left out. Requests cannot name it.
 const NAME_BYTES_MAX: usize = 512;
@@ -22,8 +22,7 @@ pub struct EngineDescription {
     /// The pool's name for the engine.
     pub name: String,
     pub location: EngineLocation,
-    pub kind: EngineKind,
-    pub version: Option<String>,
+    pub revision: EngineRevision,
     /// `None` until the engine has listed its models.
     pub models: Option<Arc<ModelList>>,
     /// The data-parallel ranks that its metrics name, in order.

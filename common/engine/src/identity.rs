@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::hybrid_cache::has_hybrid_cache;
 use crate::{CallError, EngineClient, EngineKind};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,6 +26,8 @@ pub struct Identity {
     pub role: Option<TransferRole>,
     /// The port at which SGLang meets decode engines while its role is prefill.
     pub bootstrap_port: Option<u16>,
+    /// `None`: the engine does not say.
+    pub has_hybrid_cache: Option<bool>,
 }
 
 /// The part of a request that an engine was started for.
@@ -70,6 +73,7 @@ impl EngineClient {
                 event_sources: self.event_sources(candidate, &server_info).await?,
                 role: self.role(&server_info).await?,
                 bootstrap_port: bootstrap_port(&server_info),
+                has_hybrid_cache: has_hybrid_cache(&server_info),
             });
         }
 

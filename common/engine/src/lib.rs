@@ -5,6 +5,7 @@ mod action;
 mod client;
 mod connector;
 mod description;
+mod hybrid_cache;
 mod identity;
 mod idle;
 #[cfg(feature = "in-memory")]
@@ -12,11 +13,13 @@ mod in_memory;
 mod kind;
 mod location;
 mod rank_header;
+mod revision;
 
 pub use action::Action;
 pub use client::{Answer, CallError, EngineClient, EngineKey};
 pub use connector::{ConnectorMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};
+pub use hybrid_cache::is_hybrid_cache_metric;
 pub use hyper::body::Bytes;
 pub use identity::{EventSource, Identity, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
@@ -25,3 +28,4 @@ pub use in_memory::connect_in_memory;
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};
 pub use rank_header::{RankHeaderSince, RankRoute, Release};
+pub use revision::{EngineRevision, WeightsRevision};

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_server::audit::Caller;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use proto_api::v1;
@@ -64,6 +65,8 @@ pub struct KnownProcess {
     /// Random, and new at every start of the process.
     pub id: u64,
     pub host: String,
+    /// Who has opened its stream.
+    pub caller: Caller,
     /// The latest [`Member::set_status`](crate::Member::set_status). Empty before the first.
     pub status: StatusSections,
     pub departure: Option<Departure>,
@@ -125,14 +128,24 @@ impl Hub {
         })
     }
 
-    /// Serves one process until it leaves or falls silent, or until `stop`.
+    /// As [`join_from`](Self::join_from), for a stream that has come through no port.
     pub fn join(
         self: &Arc<Self>,
         incoming: impl Stream<Item = Result<v1::ProcessMessage, Status>> + Send + 'static,
         stop: &CancellationToken,
     ) -> ScorerStream {
+        self.join_from(Caller::default(), incoming, stop)
+    }
+
+    /// Serves one process until it leaves or falls silent, or until `stop`.
+    pub fn join_from(
+        self: &Arc<Self>,
+        caller: Caller,
+        incoming: impl Stream<Item = Result<v1::ProcessMessage, Status>> + Send + 'static,
+        stop: &CancellationToken,
+    ) -> ScorerStream {
         let outbox = Arc::new(Outbox::new(stop.child_token()));
-        tokio::spawn(Arc::clone(self).serve(incoming, Arc::clone(&outbox)));
+        tokio::spawn(Arc::clone(self).serve(caller, incoming, Arc::clone(&outbox)));
 
         let greeting = v1::ScorerMessage {
             scorer: self.id,
@@ -163,6 +176,7 @@ impl Hub {
 
     async fn serve(
         self: Arc<Self>,
+        caller: Caller,
         incoming: impl Stream<Item = Result<v1::ProcessMessage, Status>>,
         outbox: Arc<Outbox>,
     ) {
@@ -182,7 +196,7 @@ impl Hub {
 
             is_leaving = message.leaving;
             goes_on_routing = is_leaving && message.drains.is_some();
-            if let Err(refusal) = self.receive(&mut sender, &outbox, message) {
+            if let Err(refusal) = self.receive(&mut sender, &caller, &outbox, message) {
                 outbox.refuse(refusal);
             }
         }
@@ -203,13 +217,14 @@ impl Hub {
     fn receive(
         &self,
         sender: &mut Option<u64>,
+        caller: &Caller,
         outbox: &Arc<Outbox>,
         message: v1::ProcessMessage,
     ) -> Result<(), Status> {
         let mut state = self.state.lock();
         let id = match *sender {
             Some(id) => id,
-            None => *sender.insert(state.admit(message.identity, outbox)?),
+            None => *sender.insert(state.admit(message.identity, caller, outbox)?),
         };
         let Some(entry) = state.entry_of(id, outbox) else {
             return Err(Status::aborted("the process has opened another stream"));
@@ -275,6 +290,7 @@ impl HubState {
     fn admit(
         &mut self,
         identity: Option<v1::ProcessIdentity>,
+        caller: &Caller,
         outbox: &Arc<Outbox>,
     ) -> Result<u64, Status> {
         let Some(v1::ProcessIdentity { id, host }) = identity else {
@@ -299,6 +315,7 @@ impl HubState {
             process: KnownProcess {
                 id,
                 host,
+                caller: caller.clone(),
                 status: StatusSections::new(),
                 departure: None,
             },
@@ -447,6 +464,7 @@ mod tests {
             let mut process = KnownProcess {
                 id,
                 host: String::new(),
+                caller: Caller::default(),
                 status: StatusSections::new(),
                 departure: None,
             };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
-use proto_model::Batch;
+use proto_model::{Batch, Rules};
 
 use crate::metrics::IngestMetrics;
 
@@ -47,12 +47,13 @@ pub(crate) struct StoreHealth {
 /// unknown may be there already, and duplicates are harmless.
 pub(crate) async fn append_until_known(
     writer: Arc<dyn IndexWriter>,
-    batch: Batch,
+    mut batch: Batch,
     backoff: Backoff,
     health: Arc<StoreHealth>,
     metrics: IngestMetrics,
 ) -> Result<Appended, AppendError> {
     let mut failures = 0_u32;
+    let mut needs_newest_format = batch.rules_needed() >= Rules::FOURTH;
     loop {
         match writer.append(&batch).await {
             Err(error) if error.retryable() => {
@@ -65,6 +66,12 @@ pub(crate) async fn append_until_known(
                 }
 
                 tokio::time::sleep(backoff.delay(failures)).await;
+            }
+            // A store with an older format refuses inner markers, and an older store rejects them.
+            Err(AppendError::Refused { .. } | AppendError::Closed { .. })
+                if std::mem::take(&mut needs_newest_format) =>
+            {
+                batch.omit_inner_markers()
             }
             result => {
                 if failures > 0 {

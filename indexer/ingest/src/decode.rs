@@ -17,6 +17,7 @@
 //! Rules for all forms:
 //!
 //! - A sequence frame has 8 bytes, big-endian, or 24 with a stream id.
+//! - An event may be packed into a byte string, as by llm-d's storage backend.
 //! - Hashes are integers of either sign, or bytes, of which the last eight count, big-endian.
 //! - Missing fields mean no parent, no adapter and the GPU. `block_hashes`, `token_ids` and
 //!   `block_size` have no default, but the last two may be nil.
@@ -33,6 +34,7 @@ mod fields;
 mod forms;
 mod frame;
 mod reader;
+mod tier;
 mod topic;
 mod value;
 
@@ -44,6 +46,7 @@ pub use frame::{
     FrameError, LiveFrame, REPLAY_END, ReplayFrame, parse_live, parse_replay, replay_request,
 };
 pub use reader::Spare;
+pub use tier::TierEvent;
 pub use topic::{TOPIC_PREFIX, Topic, TopicError};
 pub(crate) use topic::{unclear_port, with_brackets};
 

@@ -303,7 +303,10 @@ impl Driver {
 
     fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>) {
         let has_renewal = batch.renewal().is_some();
-        let needs_leases = batch.rules_needed() >= Rules::THIRD;
+        let needs_leases = batch
+            .commands
+            .iter()
+            .any(|command| command.rules_needed() == Rules::THIRD);
         if !works.is_empty() {
             self.appends_with_work += 1;
             let messages = message_count(&works) as f64;

@@ -59,12 +59,17 @@ pub enum FindingKind {
     ExpiredEarly,
     /// A message is longer than the ingestor accepts.
     TooLarge,
+    /// Events of an offload tier are left out.
+    OddTier,
 }
 
 impl FindingKind {
     /// Whether the finding is about past messages, which the index recovers from.
     fn is_incident(self) -> bool {
-        matches!(self, Self::Lost | Self::Unreadable | Self::ClockWentBack)
+        matches!(
+            self,
+            Self::Lost | Self::Unreadable | Self::ClockWentBack | Self::OddTier
+        )
     }
 
     /// The name used in metrics.
@@ -87,6 +92,7 @@ impl FindingKind {
             Self::RanksUnheard => "ranks_unheard",
             Self::ExpiredEarly => "expired_early",
             Self::TooLarge => "too_large",
+            Self::OddTier => "odd_tier",
         }
     }
 }

@@ -68,6 +68,7 @@ impl PendingMessage {
     pub(crate) fn bytes(&self) -> usize {
         let changes = self.message.changes.iter().map(|change| match change {
             Change::Stored { blocks, .. } => 32 + 20 * blocks.len(),
+            Change::StoredInGroup(store) => 96 + 10 * store.skipped.len() + 20 * store.blocks.len(),
             Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => {
                 24 + 10 * hashes.len()
             }
@@ -128,18 +129,18 @@ pub(crate) fn events_command(
 /// Replaces the message's own indexes of key spaces by those of the command.
 fn renumber_spaces(message: &mut Message, indexes: &[u16]) {
     for change in &mut message.changes {
-        match change {
-            Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
-                *space = indexes
-                    .get(usize::from(*space))
-                    .copied()
-                    .unwrap_or(u16::MAX);
-            }
+        let space = match change {
+            Change::Stored { space, .. } | Change::StoredByHash { space, .. } => space,
+            Change::StoredInGroup(store) => &mut store.space,
             Change::Removed { .. }
             | Change::Cleared { .. }
             | Change::GroupExcluded { .. }
-            | Change::Unreadable => {}
-        }
+            | Change::Unreadable => continue,
+        };
+        *space = indexes
+            .get(usize::from(*space))
+            .copied()
+            .unwrap_or(u16::MAX);
     }
 }
 

@@ -6,8 +6,8 @@
 //!                                                 key spaces, hash check
 //! ```
 //!
-//! A KV-cache group that does not hold whole prefixes reaches the state only as markers. Blocks on
-//! unknown media, and hashes that are not the engine's own, never reach the state.
+//! A KV-cache group that does not hold whole prefixes reaches the state only as markers. Only the
+//! GPU's stores are translated here, and those of offload tiers in [`tiers`].
 
 mod compat;
 mod early;
@@ -16,14 +16,19 @@ mod groups;
 mod hash_check;
 mod hash_settings;
 mod hashed;
+mod lmcache;
+mod markers;
 pub(crate) mod models;
 mod offloaded;
+mod placement;
 mod report;
+mod tier_findings;
+mod tiers;
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use proto_model::{CacheGroup, Change, EngineHash, Extras, GroupNeeds, Medium, Publisher};
+use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
@@ -89,9 +94,7 @@ pub(crate) struct Translator {
     groups: Groups,
     check: Option<HashCheck>,
     spaces: KeySpaces,
-    /// The size and extras of the latest GPU blocks. Events for other media may omit them.
-    block_size: Option<u32>,
-    extras: Extras,
+    tiers: tiers::Tiers,
     engine: EngineTraits,
     offloaded: OffloadedBlocks,
     early: early::EarlyCopies,
@@ -106,12 +109,12 @@ impl Translator {
         Self {
             subject: publisher.to_string(),
             publisher,
-            block_size: model.block_size,
+
             model,
             groups: Groups::default(),
             check: hasher.map(|hasher| HashCheck::new(hasher, DIGESTS)),
             spaces: KeySpaces::default(),
-            extras: Extras::default(),
+            tiers: tiers::Tiers::default(),
             engine: EngineTraits::default(),
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyCopies::default(),
@@ -144,7 +147,7 @@ impl Translator {
         let mut pending = PendingMessage::new(&received, Arc::clone(&self.model.name));
         let metrics = &context.metrics;
 
-        let message = match received.content {
+        let mut message = match received.content {
             Ok(message) => message,
             Err(problem) => {
                 metrics.decode_errors.add("payload", 1);
@@ -159,9 +162,6 @@ impl Translator {
         metrics
             .decode_errors
             .add("event", message.errors.len() as u64);
-        if let Some(problem) = message.errors.first() {
-            self.report_unreadable(problem, context);
-        }
 
         self.engine.follow(received.sequence, &message);
         if self.engine.unchained {
@@ -170,10 +170,11 @@ impl Translator {
             return pending;
         }
 
+        self.tiers.follow(received.sequence, &message);
         self.early.follow(received.sequence, &message.events);
         let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
-            self.groups.since_start = true;
+            self.groups.note_start();
             self.offloaded = OffloadedBlocks::default();
         }
 
@@ -183,9 +184,11 @@ impl Translator {
             .offloaded
             .expire(received.sequence, now, &context.offloaded);
         pending.message.changes.reserve_exact(message.events.len());
+        markers::move_behind_blocks(&mut message.events);
         for event in message.events {
             self.translate_event(event, &mut pending, context);
         }
+        self.translate_errors(&message.errors, &mut pending, context);
         if context.older_readers {
             self.withhold_from_older_readers(&mut pending, context);
         }
@@ -194,9 +197,6 @@ impl Translator {
             .follow(&pending.message.changes, now, &context.offloaded);
         self.report_early_expiry(was_short, context);
 
-        if !message.errors.is_empty() {
-            pending.message.changes.push(Change::Unreadable);
-        }
         pending.other_engine = self.engine.take_replaced();
         pending
     }
@@ -216,6 +216,9 @@ impl Translator {
             }
             HashedEvent::Removed { medium, events, .. } if ignored(medium) => {
                 metrics.add("dropped_medium", events);
+            }
+            HashedEvent::Stored(store) if store.kind.medium != Medium::Gpu => {
+                self.translate_offloaded(store, pending, context)
             }
             HashedEvent::Stored(store) => self.translate_store(store, pending, context),
             HashedEvent::Removed { group, events, .. } if !self.groups.has_kept(group.number) => {
@@ -298,15 +301,18 @@ impl Translator {
         let mut blocks = match blocks {
             StoredBlocks::Hashed(blocks) => blocks,
             StoredBlocks::ByHash(hashes) => {
-                if kind.block_size == 0 {
-                    let Some(block_size) = self.block_size else {
-                        let outcome = self.early.keep(kind, hashes);
-                        return metrics.add(outcome, events);
-                    };
-                    kind.block_size = block_size;
-                }
+                let named_size = (kind.block_size > 0).then_some(kind.block_size);
+                let assumed = named_size
+                    .or(self.model.block_size)
+                    .map(|size| (size, Extras::default()));
+                let Some(format) = self.gpu_group(kind.group.number).or(assumed) else {
+                    let outcome = self.early.keep(kind, hashes);
+                    return metrics.add(outcome, events);
+                };
+
+                (kind.block_size, kind.extras) = format;
                 metrics.add("stored_by_hash", events);
-                return self.store_by_hash(kind, hashes, pending);
+                return self.push_by_hash(&kind, hashes, pending);
             }
             StoredBlocks::Incomplete(_) => {
                 metrics.add("unclear", events);
@@ -319,15 +325,10 @@ impl Translator {
         {
             self.engine.note_adapter(number, name);
         }
-        if kind.medium == Medium::Gpu {
-            self.note_block_size(kind.block_size, context);
-            self.extras = kind.extras;
+        self.groups.note_format(&kind, blocks.len());
+        if self.groups.block_size() == Some(kind.block_size) {
+            self.compare_block_size(kind.block_size, context);
             self.store_early_copies(&kind, pending);
-        } else if kind.extras == Extras::Hidden && self.block_size == Some(kind.block_size) {
-            // The event has no extra keys, so the copies take their keys from the GPU's blocks.
-            metrics.add("stored_by_hash", events);
-            let hashes = StoredBlocks::Hashed(blocks).into_hashes();
-            return self.store_by_hash(kind, hashes, pending);
         }
 
         metrics.add("stored", events);
@@ -352,50 +353,9 @@ impl Translator {
         });
     }
 
-    /// Stores copies by engine hash, in the key space with the extras of the GPU's blocks.
-    fn store_by_hash(
-        &mut self,
-        mut kind: StoreKind,
-        hashes: Vec<EngineHash>,
-        pending: &mut PendingMessage,
-    ) {
-        kind.extras = self.extras;
-        self.push_by_hash(&kind, hashes, pending);
-    }
-
-    /// Stores markers for the blocks of a group that need not hold every block. If the engine's
-    /// needs are unknown, the change has no markers and only records that the group exists.
-    fn translate_markers(
-        &mut self,
-        store: HashedStore,
-        needs: GroupNeeds,
-        pending: &mut PendingMessage,
-        context: &TranslateContext,
-    ) {
-        let mut kind = store.kind;
-        let block_size = self.block_size.unwrap_or(kind.block_size);
-        let comparable = kind.block_size == 0 || kind.block_size == block_size;
-        let needs = if comparable {
-            needs
-        } else {
-            GroupNeeds::Unknown
-        };
-
-        let (outcome, hashes) = match needs {
-            _ if store.blocks.is_empty() => ("empty", Vec::new()),
-            GroupNeeds::Unknown => ("dropped_group", Vec::new()),
-            _ => ("marked", store.blocks.into_hashes()),
-        };
-        context.metrics.events.add(outcome, store.events);
-
-        kind.block_size = block_size;
-        kind.extras = Extras::Group(CacheGroup {
-            number: kind.group.number,
-            needs,
-        });
-        kind.lora_name = None;
-        kind.lora_id = None;
-        self.push_by_hash(&kind, hashes, pending);
+    /// The block size and extras with which the GPU's events of a group are stored.
+    fn gpu_group(&self, number: u16) -> Option<(u32, Extras)> {
+        self.groups.format(number)
     }
 
     fn push_by_hash(

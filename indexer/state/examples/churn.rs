@@ -314,6 +314,7 @@ fn events_of(change: &Change) -> usize {
     match change {
         Change::Stored { blocks, .. } => blocks.len(),
         Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => hashes.len(),
+        Change::StoredInGroup(store) => store.blocks.len(),
         Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 0,
     }
 }

@@ -3,7 +3,8 @@
 //! - In profile `engine` the hash gives the key. In profile `content` a block is parked until its
 //!   parent is held in the same scope, and a store by hash or a marker until its block is held.
 //! - A held hash keeps its key. Another content under it counts as a copy and as a conflict. Off the
-//!   GPU in a space with hidden extras it is no conflict, because such events omit extra keys.
+//!   GPU in a space with hidden extras it is no conflict, because such events omit extra keys. The
+//!   module `tiers` has the further rules for offload tiers.
 //! - `Removed` takes one copy of the held block, or else the oldest parked copy in that group and
 //!   medium. It finds a marker by the group's number, because engines do not name the kind.
 //! - A group becomes known on a medium with its first store there. Blocks without a copy in it then
@@ -34,7 +35,7 @@ pub(crate) struct Changes<'a, 'c> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Removal {
     pub(crate) medium: Medium,
-    group: u16,
+    pub(crate) group: u16,
     /// False if the next change stores the same copies again.
     pub(crate) is_eviction: bool,
 }
@@ -60,6 +61,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         self.state.position.advance(message);
         self.state.healing.note_message();
         self.are_all_spaces_used = false;
+        self.learn_layout(&message.changes);
 
         for (index, change) in message.changes.iter().enumerate() {
             self.change(change, message.changes.get(index + 1));
@@ -74,6 +76,10 @@ impl<'a, 'c> Changes<'a, 'c> {
     }
 
     fn change(&mut self, change: &Change, next: Option<&Change>) {
+        if let Some(store) = self.as_markers(change) {
+            return self.stored_in_group(&store);
+        }
+
         match change {
             Change::Stored {
                 space,
@@ -101,6 +107,9 @@ impl<'a, 'c> Changes<'a, 'c> {
             Change::Cleared {
                 medium: Some(medium),
             } => self.cleared(*medium),
+            Change::StoredInGroup(store) => self.stored_in_group(store),
+            // An ingestor that takes over cannot know that the group has had markers all along.
+            Change::GroupExcluded { group } if self.has_only_markers(*group) => {}
             Change::GroupExcluded { group } => self.group_excluded(*group),
             Change::Unreadable => self.state.lower_trust(Trust::Suspect),
         }
@@ -122,9 +131,18 @@ impl<'a, 'c> Changes<'a, 'c> {
 
     fn remove_copies(&mut self, evicted: &[EngineHash], removal: Removal) {
         let Removal { medium, group, .. } = removal;
-        let is_followed = removal.is_eviction && self.state.healing.is_active();
+        let is_followed = removal.is_eviction && self.state.healing.follows_evictions();
         if is_followed {
             self.state.count_evictions(evicted, medium, group);
+        }
+
+        // A stretch does not find a tier's private entries.
+        let is_private = |hash: &EngineHash| self.private_entry(medium, *hash).is_some();
+        if self.is_isolated(medium) && evicted.iter().any(is_private) {
+            for hash in evicted {
+                self.remove_copy(*hash, removal);
+            }
+            return;
         }
 
         let mut hashes = evicted;
@@ -150,19 +168,21 @@ impl<'a, 'c> Changes<'a, 'c> {
     #[inline(never)]
     fn remove_copy(&mut self, hash: EngineHash, removal: Removal) {
         let Removal { medium, group, .. } = removal;
-        if let Some(id) = self.state.table.find(hash.0)
+        if let Some(id) = self.entry_on(medium, hash)
             && let Some(column) = self.state.column(id, group)
             && self.state.table.copies(id, column, medium) > 0
         {
             self.state.take_copy(id, column, removal, self.context);
         } else if self.state.parked.take_copy(hash, group, medium) {
             *self.context.parked_total -= 1;
-        } else if !self.state.groups.is_excluded(group) {
+        } else if !self.remove_tail_or_unplaced(hash, removal)
+            && !self.state.groups.is_excluded(group)
+        {
             self.context.counters.removals_unknown += 1;
         }
     }
 
-    fn cleared(&mut self, medium: Medium) {
+    pub(crate) fn cleared(&mut self, medium: Medium) {
         self.drop_parked(|copy| copy.medium == medium);
         self.state.cancel_round(medium, self.context);
         self.context.cache_ended |= medium == MEDIUM;
@@ -182,12 +202,20 @@ impl<'a, 'c> Changes<'a, 'c> {
 
     pub(crate) fn group_excluded(&mut self, group: u16) {
         self.drop_parked(|copy| copy.group == group);
+        let was_on_gpu = self
+            .state
+            .groups
+            .list()
+            .iter()
+            .any(|known| known.id == group && known.media.contains(Medium::Gpu));
         let Some(column) = self.state.groups.exclude(group) else {
             return;
         };
 
         // The eviction of a witness in this group would go unnoticed.
-        self.state.close_all_questions(self.context);
+        if was_on_gpu {
+            self.state.close_all_questions(self.context);
+        }
 
         // The last group takes the excluded one's column.
         let last = self.state.groups.list().len();
@@ -208,7 +236,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         self.state.update_all_members(&mut self.context.deltas);
     }
 
-    fn drop_parked(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) {
+    pub(crate) fn drop_parked(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) {
         *self.context.parked_total -= self.state.parked.drop_where(dropped);
     }
 }
@@ -230,6 +258,10 @@ impl Removal {
                 hashes: stored,
                 ..
             }) => (medium, group) == place && stored == hashes,
+            Some(Change::StoredInGroup(store)) => {
+                (&Medium::Gpu, &store.group.number) == place
+                    && store.blocks.iter().map(|block| &block.hash).eq(hashes)
+            }
             _ => false,
         };
 

@@ -103,6 +103,13 @@ impl Groups {
         GroupEffect::NewOnMedium
     }
 
+    /// No group has copies on the medium, and each becomes known there again with its next store.
+    pub(crate) fn forget_medium(&mut self, medium: Medium) {
+        for group in &mut self.list {
+            group.media = group.media.without(medium);
+        }
+    }
+
     /// Excludes the group and returns its column, if it was known. The last group takes over that
     /// column, so the caller must move the last group's counts there.
     pub(crate) fn exclude(&mut self, id: u16) -> Option<usize> {

@@ -17,6 +17,7 @@
 //! | begin | `rounds` | A loss of trust begins a round, and so does a store below an unknown parent |
 //! | ask | `questions` | A store below a parent that was not stored in this round opens a question |
 //! | link | `answers` | An answer confirms the parent's ancestors, and adds the missing ones |
+//! | mark | `markers` | So it does for the windows and states that a hit at the parent needs |
 //! | count | `copies` | A count that may be too high becomes one. When such a block goes, the state asks again |
 //! | end | `rounds` | A block of the round has been evicted, and enough others have been too |
 //! | sweep | `rounds` | If removals may have been missed, all that is not confirmed goes, and trust rises to `partial` |
@@ -26,6 +27,7 @@
 
 mod answers;
 mod copies;
+mod markers;
 mod questions;
 mod rounds;
 
@@ -33,7 +35,7 @@ use proto_model::{Learning, LearningPhase, Medium, Trust};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::copies::CopyOrigin;
-use self::questions::Questions;
+use self::questions::{Questions, Subject};
 use self::rounds::Round;
 use crate::limits::StateLimits;
 use crate::parked::Parked;
@@ -49,7 +51,7 @@ pub struct Healing {
     has_proven_hashes: bool,
     /// The largest block on the GPU, in tokens. A smaller one is the tail of a prompt, whose parent
     /// the engine does not announce.
-    block_size: u32,
+    pub(crate) block_size: u32,
     /// The lowest trust that the message being applied has left. The round begins after the message.
     #[serde(skip)]
     loss: Option<Trust>,
@@ -60,7 +62,15 @@ impl Healing {
         self.loss = Some(self.loss.map_or(trust, |earlier| earlier.min(trust)));
     }
 
-    pub(crate) fn is_active(&self) -> bool {
+    fn is_active(&self) -> bool {
+        !self.rounds.is_empty()
+            || self
+                .questions
+                .iter()
+                .any(|(_, open)| open.subject != Subject::Position)
+    }
+
+    pub(crate) fn follows_evictions(&self) -> bool {
         !self.rounds.is_empty() || !self.questions.is_empty()
     }
 

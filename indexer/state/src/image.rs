@@ -20,6 +20,7 @@ use self::sorted::sorted_blocks;
 pub use self::sorted::{BlockImage, CopyImage};
 use crate::drains::StoredDrains;
 use crate::healing::Healing;
+use crate::layout::BlockSizes;
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
@@ -39,7 +40,8 @@ const DRAINS_PER_PIECE: usize = 128;
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
 /// 2. `Drains`, `EndedDrains` and each `Lease`, if there are any.
-/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`, `Healing` and `Doubts`.
+/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`, `Healing`, `Doubts`,
+///    `BlockSizes` and `Unplaced`.
 /// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
 /// 5. `End`.
 ///
@@ -79,6 +81,9 @@ pub enum ImagePiece {
     Healing(Box<Healing>),
     /// Ascending by medium and engine hash.
     Doubts(Vec<DoubtImage>),
+    BlockSizes(BlockSizes),
+    /// Oldest first.
+    Unplaced(Vec<ParkedCopy>),
 }
 
 /// What is uncertain about a block's copies on a medium.
@@ -227,6 +232,11 @@ fn publisher_pieces(
         .chain(into_pieces(parked, ImagePiece::Parked))
         .chain(healing.map(ImagePiece::Healing))
         .chain(into_pieces(doubts, ImagePiece::Doubts))
+        .chain(state.sizes.image().map(ImagePiece::BlockSizes))
+        .chain(into_pieces(
+            state.unplaced.iter().copied(),
+            ImagePiece::Unplaced,
+        ))
 }
 
 fn doubts_on(state: &PublisherState, medium: Medium) -> Vec<DoubtImage> {

@@ -21,7 +21,9 @@
 //!  deltas, publisher            what readers receive; everything about one publisher
 //!  shared_publisher             what snapshots share with the live state
 //!  changes, stored, messages    one change, one store, the messages of one command
+//!  tiers                        keeps offload tiers apart
 //!  spaces, parking              which key spaces and parked copies a publisher keeps
+//!  layout                       groups with other block sizes, and tails
 //!  healing                      recovery from missed events
 //!  routes                       what routing decisions say of caches
 //!  drains                       which endpoints operators have drained
@@ -39,6 +41,7 @@ mod drains;
 mod groups;
 mod healing;
 mod image;
+mod layout;
 mod leases;
 mod limits;
 mod messages;
@@ -55,6 +58,7 @@ mod spaces;
 mod state;
 mod stored;
 mod table;
+mod tiers;
 mod view;
 
 pub use deltas::KEYS_PER_DELTA;
@@ -63,6 +67,7 @@ pub use image::{
     BlockImage, CopyImage, DoubtImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
     RunCopiesImage, RunImage,
 };
+pub use layout::BlockSizes;
 pub use leases::StoredLeases;
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedCopy;

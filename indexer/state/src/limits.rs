@@ -25,8 +25,8 @@ pub struct StateLimits {
     /// `blocks_per_publisher`. A block of a long chain takes about 25 bytes, and a lone
     /// one about 35: the default of 134,217,728 bounds tables at about 3 to 5 GiB.
     pub blocks: usize,
-    /// Parked copies per publisher. One more drops the oldest, which is counted and makes the
-    /// publisher `partial`.
+    /// Parked copies per publisher, and from [`Rules::FOURTH`] on per medium. One more drops the
+    /// oldest, which is counted and may make the publisher `partial`.
     pub parked_per_publisher: usize,
     /// Parked copies of all publishers together. `parking.rs` says whom it binds.
     pub parked: usize,

@@ -96,6 +96,7 @@ pub(crate) fn spaces_fit(
             Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
                 usize::from(*space) < named
             }
+            Change::StoredInGroup(store) => usize::from(store.space) < named,
             Change::Removed { .. }
             | Change::Cleared { .. }
             | Change::GroupExcluded { .. }

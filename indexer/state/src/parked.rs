@@ -29,6 +29,8 @@ pub(crate) struct Parked {
     by_needs: BTreeSet<(EngineHash, u64)>,
     by_location: BTreeSet<(EngineHash, u16, Medium, u64)>,
     by_medium: [usize; Medium::ALL.len()],
+    /// For each medium, an id below which it has no copy.
+    searched: [u64; Medium::ALL.len()],
 }
 
 impl Parked {
@@ -38,6 +40,10 @@ impl Parked {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.copies.is_empty()
+    }
+
+    pub(crate) fn len_on(&self, medium: Medium) -> usize {
+        self.by_medium[medium as usize]
     }
 
     pub(crate) fn has_copies_on(&self, medium: Medium) -> bool {
@@ -75,6 +81,15 @@ impl Parked {
 
     pub(crate) fn pop_oldest(&mut self) -> Option<ParkedCopy> {
         let id = *self.copies.first_key_value()?.0;
+        self.remove(id)
+    }
+
+    pub(crate) fn pop_oldest_on(&mut self, medium: Medium) -> Option<ParkedCopy> {
+        let mut copies = self.copies.range(self.searched[medium as usize]..);
+        let oldest = copies.find(|(_, copy)| copy.medium == medium);
+        let id = oldest.map_or(self.next_id, |(id, _)| *id);
+
+        self.searched[medium as usize] = id;
         self.remove(id)
     }
 

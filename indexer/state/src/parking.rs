@@ -2,11 +2,12 @@
 //!
 //! A publisher at a limit loses its own oldest copy. From
 //! [`Rules::FOURTH`](proto_model::Rules::FOURTH) on, the blocks that wait for that copy go with it,
-//! and the limit of all publishers binds only those that have their equal share of it.
+//! and the limit of all publishers binds only those that have their equal share of it. Each
+//! medium then counts apart, so that one tier's orphans never displace those of another.
 
 use std::collections::VecDeque;
 
-use proto_model::{EngineHash, LocalHash, Trust};
+use proto_model::{EngineHash, LocalHash, Medium, Trust};
 
 use crate::changes::Changes;
 use crate::healing::CopyOrigin;
@@ -26,8 +27,8 @@ impl Changes<'_, '_> {
         }
         self.drop_copies_before_gap(hash, target);
 
-        if self.is_parking_full() {
-            if !self.make_room_to_park() {
+        if self.is_parking_full(target.medium) {
+            if !self.make_room_to_park(target.medium) {
                 return self.state.healing.note_forgotten(target.medium);
             }
             if local.is_some() {
@@ -57,9 +58,13 @@ impl Changes<'_, '_> {
         }
     }
 
-    fn is_parking_full(&self) -> bool {
+    fn is_parking_full(&self, medium: Medium) -> bool {
         let limits = self.context.limits;
-        let parked = self.state.parked.len();
+        let parked = if limits.heals() {
+            self.state.parked.len_on(medium)
+        } else {
+            self.state.parked.len()
+        };
         let has_its_share = !limits.heals() || parked >= limits.parked / self.context.publishers;
 
         parked >= limits.parked_per_publisher
@@ -67,13 +72,20 @@ impl Changes<'_, '_> {
     }
 
     /// False if the publisher has no copy to drop, so that the new one is lost.
-    fn make_room_to_park(&mut self) -> bool {
+    fn make_room_to_park(&mut self, medium: Medium) -> bool {
         // No listed block goes, so this needs no round.
-        self.state.trust = self.state.trust.min(Trust::Partial);
+        if !self.is_isolated(medium) {
+            self.state.trust = self.state.trust.min(Trust::Partial);
+        }
 
         loop {
             self.context.counters.parked_dropped += 1;
-            let Some(oldest) = self.state.parked.pop_oldest() else {
+            let oldest = if self.context.limits.heals() {
+                self.state.parked.pop_oldest_on(medium)
+            } else {
+                self.state.parked.pop_oldest()
+            };
+            let Some(oldest) = oldest else {
                 return false;
             };
             *self.context.parked_total -= 1;
@@ -85,7 +97,7 @@ impl Changes<'_, '_> {
             *self.context.parked_total -= below;
             self.context.counters.parked_dropped += below as u64;
             self.state.healing.note_forgotten(oldest.medium);
-            if !self.is_parking_full() {
+            if !self.is_parking_full(medium) {
                 return true;
             }
         }
@@ -112,6 +124,7 @@ impl Changes<'_, '_> {
                 let added = self.add(copy.hash, derived, target);
                 if added.is_some_and(|added| added.is_new) {
                     known.push_back(copy.hash);
+                    self.place_below(copy.hash, copy.needs);
                 }
             }
         }

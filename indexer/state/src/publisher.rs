@@ -27,6 +27,7 @@ use proto_model::{
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::groups::{Groups, MARKERS};
 use crate::healing::Healing;
+use crate::layout::BlockSizes;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::Parked;
@@ -46,7 +47,7 @@ impl KnownSpace {
         Self {
             space: space.clone(),
             scope: space.scope(),
-            is_group: space.group().is_some(),
+            is_group: space.holds_markers(),
         }
     }
 }
@@ -65,6 +66,9 @@ pub(crate) struct PublisherState {
     pub(crate) groups: Groups,
     pub(crate) table: Table,
     pub(crate) parked: Parked,
+    /// Inner markers whose keys are not known; see `layout/unplaced.rs`.
+    pub(crate) unplaced: Parked,
+    pub(crate) sizes: BlockSizes,
     pub(crate) healing: Healing,
     /// Markers that are members, by medium.
     markers: [u64; Medium::ALL.len()],
@@ -106,6 +110,8 @@ impl PublisherState {
             groups: Groups::default(),
             table: Table::default(),
             parked: Parked::default(),
+            unplaced: Parked::default(),
+            sizes: BlockSizes::default(),
             healing: Healing::default(),
             markers: [0; Medium::ALL.len()],
         }
@@ -189,6 +195,7 @@ impl PublisherState {
 
         self.groups = Groups::default();
         self.healing = Healing::default();
+        self.sizes = BlockSizes::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
         self.trust = Trust::Exact;

@@ -155,6 +155,14 @@ impl Restorer {
                 }
                 state.healing = *healing;
             }
+            ImagePiece::BlockSizes(sizes) => {
+                let (_, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
+                state.sizes = sizes;
+            }
+            ImagePiece::Unplaced(copies) => {
+                let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
+                restore_unplaced(image, state, copies)?;
+            }
             ImagePiece::Doubts(blocks) => {
                 let (_, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
                 for block in blocks {
@@ -205,6 +213,8 @@ impl Restorer {
             | ImagePiece::Blocks(_)
             | ImagePiece::Parked(_)
             | ImagePiece::Healing(_)
+            | ImagePiece::BlockSizes(_)
+            | ImagePiece::Unplaced(_)
             | ImagePiece::Doubts(_)
             | ImagePiece::Routes { .. } => is_among_routes.then_some("RouteTable"),
             _ => None,
@@ -429,6 +439,23 @@ fn check_copies(
     )
 }
 
+fn restore_unplaced(
+    image: &PublisherImage,
+    state: &mut PublisherState,
+    copies: Vec<ParkedCopy>,
+) -> Result<(), RestoreError> {
+    for copy in copies {
+        check_index(
+            &image.publisher,
+            "unplaced copy's space",
+            copy.space,
+            image.spaces.len(),
+        )?;
+        state.unplaced.push(copy);
+    }
+    Ok(())
+}
+
 fn restore_parked(
     image: &PublisherImage,
     state: &mut PublisherState,
@@ -522,6 +549,8 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::EndedDrains(_) => "EndedDrains",
         ImagePiece::Lease(_) => "Lease",
         ImagePiece::Healing(_) => "Healing",
+        ImagePiece::BlockSizes(_) => "BlockSizes",
+        ImagePiece::Unplaced(_) => "Unplaced",
         ImagePiece::Doubts(_) => "Doubts",
     }
 }

@@ -139,6 +139,7 @@ impl Demand {
             match change {
                 Change::Stored { blocks, .. } => demand.stored += blocks.len(),
                 Change::StoredByHash { hashes, .. } => demand.stored += hashes.len(),
+                Change::StoredInGroup(store) => demand.stored += store.blocks.len(),
                 Change::Removed { hashes, .. } => demand.removed += hashes.len(),
                 Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => {}
             }

@@ -7,7 +7,7 @@
 use proto_model::{Delta, KeySpace, SpaceAnnounced, Trust};
 
 use crate::changes::Changes;
-use crate::publisher::KnownSpace;
+use crate::publisher::{KnownSpace, PublisherState};
 
 /// Unused spaces are sought when the list's length is a multiple of this, because that reads every run.
 const SEARCH_STEP: usize = 32;
@@ -25,12 +25,16 @@ impl Changes<'_, '_> {
         }
 
         let space = &self.spaces[index_in_command];
-        let index = match self.state.space_index(space) {
-            Some(index) => index,
-            None => self.announce(space)?,
-        };
+        let index = self.intern(space)?;
         self.indexes[index_in_command] = Some(index);
         Some(index)
+    }
+
+    /// As [`Self::space`], for any space.
+    pub(crate) fn intern(&mut self, space: &KeySpace) -> Option<u16> {
+        self.state
+            .space_index(space)
+            .or_else(|| self.announce(space))
     }
 
     fn announce(&mut self, space: &KeySpace) -> Option<u16> {
@@ -65,28 +69,44 @@ impl Changes<'_, '_> {
         let length = self.state.spaces.len();
         let is_due = length >= limit || (length > 0 && length.is_multiple_of(SEARCH_STEP));
         if is_due && !self.are_all_spaces_used {
-            self.end_unused_spaces(&space.model);
+            // The spaces of groups and of the base model stay, because they describe even an empty cache.
+            // A new inner space needs its outer one.
+            let outer = space.anchor().map(|_| space.outer());
+            self.end_unused_spaces(|other| {
+                other.group().is_none()
+                    && outer.as_ref() != Some(other)
+                    && (other.lora.is_some() || other.model != space.model)
+            });
+            self.are_all_spaces_used = self.state.spaces.len() == length;
         }
         self.state.spaces.len() < limit
     }
 
-    /// The spaces of groups and of the base model stay, because they describe even an empty cache.
-    fn end_unused_spaces(&mut self, model: &str) {
+    /// Ends the selected spaces unless something is stored in them.
+    pub(crate) fn end_unused_spaces(&mut self, is_selected: impl Fn(&KeySpace) -> bool) {
         let state = &mut *self.state;
-        let always_stays = |known: &KnownSpace| {
-            known.is_group || (known.space.lora.is_none() && known.space.model == model)
-        };
-
-        let mut is_used: Vec<bool> = state.spaces.iter().map(always_stays).collect();
-        let waiting = state
-            .parked
-            .spaces_mut()
-            .chain(state.healing.questions.spaces_mut());
-        for index in state.table.spaces().chain(waiting.map(|index| *index)) {
+        let mut is_used: Vec<bool> = state
+            .spaces
+            .iter()
+            .map(|known| !is_selected(&known.space))
+            .collect();
+        for index in state.table.spaces() {
             is_used[usize::from(index)] = true;
         }
+        for index in state.waiting_spaces() {
+            is_used[usize::from(*index)] = true;
+        }
+
+        // Readers find inner markers through their outer space.
+        for (index, known) in state.spaces.iter().enumerate() {
+            if is_used[index]
+                && known.space.anchor().is_some()
+                && let Some(outer) = state.space_index(&known.space.outer())
+            {
+                is_used[usize::from(outer)] = true;
+            }
+        }
         if !is_used.contains(&false) {
-            self.are_all_spaces_used = true;
             return;
         }
 
@@ -104,13 +124,17 @@ impl Changes<'_, '_> {
         }
 
         state.table.renumber_spaces(&new_indexes);
-        for index in state
-            .parked
-            .spaces_mut()
-            .chain(state.healing.questions.spaces_mut())
-        {
+        for index in state.waiting_spaces() {
             *index = new_indexes[usize::from(*index)];
         }
         self.indexes.fill(None);
+    }
+}
+
+impl PublisherState {
+    /// The indexes of key spaces that are kept outside the table.
+    fn waiting_spaces(&mut self) -> impl Iterator<Item = &mut u16> {
+        let copies = self.parked.spaces_mut().chain(self.unplaced.spaces_mut());
+        copies.chain(self.healing.questions.spaces_mut())
     }
 }

@@ -81,7 +81,7 @@ impl Changes<'_, '_> {
             following -= blocks.len();
 
             let mut added = 0;
-            if let Some(mut end) = self.chain_after(parent, target.space) {
+            if let Some(mut end) = self.chain_after(parent, target.space, medium) {
                 let keyed = blocks.iter().map(|block| Block {
                     hash: block.hash.0,
                     key: scope.key(end.chain.push(block.local)).0,
@@ -119,6 +119,7 @@ impl Changes<'_, '_> {
         let parked = &self.state.parked;
         let is_awaited = |block: &Block| parked.is_needed(EngineHash(block.hash));
         if !target.decides_alone
+            || self.is_isolated(target.medium)
             || self.free_capacity() < length
             || (!parked.is_empty() && blocks.iter().any(is_awaited))
         {
@@ -156,12 +157,14 @@ impl Changes<'_, '_> {
             let parent = parent.replace(block.hash);
             let end = known_end.take();
 
-            if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
+            if may_be_copy && let Some(id) = self.original_of(block.hash, target) {
                 // The event hides the block's extras, but its key is already known.
                 self.add_copy(id, target);
                 continue;
             }
-            let Some(mut end) = end.or_else(|| self.chain_after(parent, target.space)) else {
+            let Some(mut end) =
+                end.or_else(|| self.chain_after(parent, target.space, target.medium))
+            else {
                 self.add_orphan(*block, parent.unwrap_or(block.hash), target);
                 continue;
             };
@@ -176,10 +179,18 @@ impl Changes<'_, '_> {
         }
     }
 
+    /// The held block that a tier's block copies. A chunk is no copy of the block that it ends with.
+    fn original_of(&self, hash: EngineHash, target: CopyTarget) -> Option<SlotId> {
+        let id = self.entry_on(target.medium, hash)?;
+        let size = self.state.space_of(id).space.block_size;
+        let is_same_size = size == self.space_at(target).space.block_size;
+        (is_same_size || !self.is_isolated(target.medium)).then_some(id)
+    }
+
     /// A block whose parent has no key is parked, unless an earlier store has given it its own.
     fn add_orphan(&mut self, block: StoredBlock, parent: EngineHash, target: CopyTarget) {
         if self.context.limits.heals()
-            && let Some(id) = self.state.table.find(block.hash.0)
+            && let Some(id) = self.entry_on(target.medium, block.hash)
             && self.state.space_of(id).scope == self.space_at(target).scope
         {
             self.add_copy(id, target);
@@ -200,6 +211,20 @@ impl Changes<'_, '_> {
             return self.stored_markers(space, medium, group, hashes);
         }
 
+        // A group of full attention with larger blocks has markers too, which ingestors do not know.
+        if self.is_isolated(medium)
+            && let Some(space) = self.marker_space(group)
+        {
+            let target = CopyTarget {
+                medium,
+                ..CopyTarget::of_marker(space, group)
+            };
+            for hash in hashes {
+                self.add_marker(*hash, target);
+            }
+            return;
+        }
+
         let Some(target) = self.target(space, medium, group, hashes.len()) else {
             return;
         };
@@ -208,7 +233,7 @@ impl Changes<'_, '_> {
         }
 
         for hash in hashes {
-            match self.state.table.find(hash.0) {
+            match self.entry_on(medium, *hash) {
                 Some(id) => self.add_copy(id, target),
                 None => self.park(*hash, *hash, None, target),
             }
@@ -313,6 +338,10 @@ impl Changes<'_, '_> {
         if blocks == 0 {
             return None;
         }
+        if self.is_isolated(medium) && !self.admits_tier(space, group) {
+            self.note_uncounted(blocks, medium);
+            return None;
+        }
         let Some(space) = self.space(space) else {
             self.context.counters.blocks_without_space += blocks as u64;
             self.refuse_blocks(blocks, medium);
@@ -328,8 +357,7 @@ impl Changes<'_, '_> {
             GroupEffect::NewOnMedium => {}
             GroupEffect::Excluded => return None,
             GroupEffect::TooMany => {
-                self.context.counters.copies_uncounted += blocks as u64;
-                self.state.lower_trust(Trust::Suspect);
+                self.note_uncounted(blocks, medium);
                 return None;
             }
         }
@@ -344,12 +372,17 @@ impl Changes<'_, '_> {
         })
     }
 
-    fn space_at(&self, target: CopyTarget) -> &KnownSpace {
+    pub(crate) fn space_at(&self, target: CopyTarget) -> &KnownSpace {
         &self.state.spaces[usize::from(target.space)]
     }
 
     /// The chain that continues after `parent`, if its key is known and belongs to the same scope.
-    fn chain_after(&self, parent: Option<EngineHash>, space: u16) -> Option<ChainEnd> {
+    fn chain_after(
+        &self,
+        parent: Option<EngineHash>,
+        space: u16,
+        medium: Medium,
+    ) -> Option<ChainEnd> {
         let Some(parent) = parent else {
             return Some(ChainEnd {
                 chain: ContentChain::root(),
@@ -357,7 +390,7 @@ impl Changes<'_, '_> {
             });
         };
 
-        let id = self.state.table.find(parent.0)?;
+        let id = self.entry_on(medium, parent)?;
         let scope = self.state.spaces[usize::from(space)].scope;
         if scope != self.state.space_of(id).scope {
             return None;
@@ -393,6 +426,7 @@ impl Changes<'_, '_> {
         derived: DerivedKey,
         target: CopyTarget,
     ) -> Option<AddedBlock> {
+        let (hash, derived) = self.listed_as(hash, derived, target);
         let Some(id) = self.state.table.find(hash.0) else {
             let id = self.add_new(hash, derived, target)?;
             return Some(AddedBlock { id, is_new: true });
@@ -400,6 +434,9 @@ impl Changes<'_, '_> {
 
         if self.state.table.key(id) != derived.key {
             self.context.counters.conflicts += 1;
+            if self.is_isolated(target.medium) {
+                return None;
+            }
             self.state.lower_trust(Trust::Suspect);
         }
         self.add_copy(id, target);
@@ -430,7 +467,7 @@ impl Changes<'_, '_> {
         if got_no_copy { None } else { Some(id) }
     }
 
-    fn add_copy(&mut self, id: SlotId, target: CopyTarget) {
+    pub(crate) fn add_copy(&mut self, id: SlotId, target: CopyTarget) {
         let Some(column) = self.state.column(id, target.group) else {
             return;
         };
@@ -440,8 +477,7 @@ impl Changes<'_, '_> {
         if adds_weight && self.is_full() {
             self.refuse_blocks(1, medium);
         } else if !self.state.count_copy(id, column, medium, target.origin) {
-            self.context.counters.copies_uncounted += 1;
-            self.state.lower_trust(Trust::Suspect);
+            self.note_uncounted(1, medium);
         }
 
         let deltas = &mut self.context.deltas;
@@ -453,12 +489,12 @@ impl Changes<'_, '_> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {
             Some(local) => {
-                let mut end = self.chain_after(Some(copy.needs), copy.space)?;
+                let mut end = self.chain_after(Some(copy.needs), copy.space, copy.medium)?;
                 Some(end.key_of_next(known.scope, local))
             }
             None if known.is_group => self.marker_key(copy.needs, copy.group),
             None => {
-                let id = self.state.table.find(copy.needs.0)?;
+                let id = self.entry_on(copy.medium, copy.needs)?;
                 Some(DerivedKey {
                     key: self.state.table.key(id),
                     parent: None,

@@ -17,9 +17,10 @@ use openraft::{
 };
 use proto_api::v1::RaftHeader;
 use proto_model::{
-    Ancestry, BlockKey, Command, Configuration, DrainChange, DrainId, DrainRecord, DrainedEndpoint,
-    Endpoint, EngineHash, HistoryId, Holder, Incarnation, IngestorId, Lease, LeaseRenewal,
-    LeaseTerm, LeasedPublisher, Medium, Publisher, Rank, Revision, Rules, Scope, Timestamp,
+    Ancestry, BlockKey, CacheGroup, Change, Command, Configuration, DrainChange, DrainId,
+    DrainRecord, DrainedEndpoint, Endpoint, EngineHash, GroupNeeds, GroupStore, HistoryId, Holder,
+    Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium,
+    Placement, Publisher, Rank, Revision, Rules, Scope, StoredBlock, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -288,4 +289,26 @@ fn an_answer_in_a_batch() {
         hashes: vec![EngineHash(9)],
     });
     assert_bytes(&command, b"\x0a\x01c\x01a\x06\x07\x01\x08\x01\x09");
+}
+
+#[test]
+fn a_store_in_a_group() {
+    let change = Change::StoredInGroup(Box::new(GroupStore {
+        space: 1,
+        group: CacheGroup {
+            number: 2,
+            needs: GroupNeeds::Chunk(4),
+        },
+        parent: Some(EngineHash(5)),
+        skipped: vec![LocalHash(6)],
+        blocks: vec![StoredBlock {
+            hash: EngineHash(7),
+            local: LocalHash(8),
+        }],
+        placement: Placement::Inferred { span: 9 },
+    }));
+    assert_bytes(
+        &change,
+        b"\x06\x01\x02\x03\x04\x01\x05\x01\x06\x01\x07\x08\x01\x09",
+    );
 }

@@ -67,6 +67,7 @@ fn events_weight(events: &EventsCommand) -> usize {
 fn change(change: &Change) -> usize {
     let items = match change {
         Change::Stored { blocks, .. } => 2 * blocks.len(),
+        Change::StoredInGroup(store) => 6 + store.skipped.len() + 2 * store.blocks.len(),
         Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => hashes.len(),
         Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 0,
     };

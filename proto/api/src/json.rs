@@ -26,6 +26,11 @@ macro_rules! names {
 
 names!(trust, Trust, Unspecified => "unknown", Estimated => "estimated", Suspect => "suspect",
     Partial => "partial", Exact => "exact");
+names!(trust_reason, TrustReason, Unspecified => "unknown", SharedName => "shared_name", Stale => "stale",
+    Unheard => "unheard", LostEvents => "lost_events", IndexFull => "index_full",
+    OtherTokens => "other_tokens", UnknownGroup => "unknown_group", MissingGroup => "missing_group",
+    MissedEvents => "missed_events", UpperBound => "upper_bound", Learning => "learning",
+    WholeBlocks => "whole_blocks", Learned => "learned");
 names!(phase, LearningPhase, Unspecified => "unknown", Checking => "checking", Linking => "linking",
     Done => "done");
 names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine => "engine",

@@ -78,6 +78,7 @@ impl From<&KeySpace> for v1::Space {
             scope: space.scope().0,
             lookahead: space.lookahead().into(),
             group: space.group().map(Into::into),
+            anchor: space.anchor(),
         }
     }
 }
@@ -88,6 +89,9 @@ impl From<CacheGroup> for v1::CacheGroup {
             GroupNeeds::Unknown => (v1::GroupNeeds::Unspecified, 0),
             GroupNeeds::State => (v1::GroupNeeds::State, 0),
             GroupNeeds::Window(tokens) => (v1::GroupNeeds::Window, tokens),
+            GroupNeeds::Chunk(tokens) => (v1::GroupNeeds::Chunk, tokens),
+            GroupNeeds::Prefix => (v1::GroupNeeds::Prefix, 0),
+            GroupNeeds::Tail => (v1::GroupNeeds::Tail, 0),
         };
         Self {
             number: group.number.into(),
@@ -151,44 +155,48 @@ pub(crate) fn publisher(
     })
 }
 
-/// Combines the last fields of a `Space`. A group's `needs` may have a value that only newer
-/// versions know, which reads as `Unknown`.
-pub(crate) fn extras(
-    hidden: bool,
-    lookahead: u32,
-    group: Option<v1::CacheGroup>,
-) -> Result<Extras, UnknownValue> {
-    let out_of_range = |field, value: u32| {
-        let value = value.cast_signed();
-        UnknownValue { field, value }
-    };
-    let lookahead = u8::try_from(lookahead).map_err(|_| out_of_range("lookahead", lookahead))?;
+/// Combines the last fields of a `Space`.
+pub(crate) fn extras(wire: &v1::Space) -> Result<Extras, UnknownValue> {
+    let lookahead =
+        u8::try_from(wire.lookahead).map_err(|_| out_of_range("lookahead", wire.lookahead))?;
 
-    let Some(group) = group else {
-        if hidden {
-            return Ok(Extras::Hidden);
-        }
-        return Ok(Extras::published(lookahead));
-    };
+    Ok(match (wire.group, wire.anchor) {
+        (Some(group), _) => Extras::Group(cache_group(group)?),
+        (None, Some(anchor)) => Extras::Inner { anchor, lookahead },
+        (None, None) if wire.extras_hidden => Extras::Hidden,
+        (None, None) => Extras::published(lookahead),
+    })
+}
 
+/// `needs` may have a value that only newer versions know, which reads as `Unknown`.
+pub(crate) fn cache_group(group: v1::CacheGroup) -> Result<CacheGroup, UnknownValue> {
     let number = group.number;
-    Ok(Extras::Group(CacheGroup {
+    Ok(CacheGroup {
         number: u16::try_from(number).map_err(|_| out_of_range("group.number", number))?,
         needs: match group.needs() {
             v1::GroupNeeds::Unspecified => GroupNeeds::Unknown,
             v1::GroupNeeds::State => GroupNeeds::State,
             v1::GroupNeeds::Window => GroupNeeds::Window(group.window),
+            v1::GroupNeeds::Chunk => GroupNeeds::Chunk(group.window),
+            v1::GroupNeeds::Prefix => GroupNeeds::Prefix,
+            v1::GroupNeeds::Tail => GroupNeeds::Tail,
         },
-    }))
+    })
+}
+
+fn out_of_range(field: &'static str, value: u32) -> UnknownValue {
+    let value = value.cast_signed();
+    UnknownValue { field, value }
 }
 
 pub(crate) fn space(wire: v1::Space) -> Result<KeySpace, InvalidResponse> {
+    let extras = extras(&wire)?;
     let space = KeySpace {
         profile: profile(wire.profile)?,
         model: wire.model,
         lora: wire.lora,
         block_size: wire.block_size,
-        extras: extras(wire.extras_hidden, wire.lookahead, wire.group)?,
+        extras,
     };
 
     let expected = space.scope().0;

@@ -62,6 +62,14 @@ impl Endpoint {
     pub fn address(&self) -> &str {
         &self.address
     }
+
+    /// Whether this is llm-d's storage backend, whose topics have a medium in place of an address.
+    /// It serves no requests.
+    #[must_use]
+    pub fn is_storage(&self) -> bool {
+        let is_named = |name: &str| self.address().eq_ignore_ascii_case(name);
+        is_named("SHARED_STORAGE") || is_named("OBJECT_STORE")
+    }
 }
 
 /// `None` if the address is not IPv6.

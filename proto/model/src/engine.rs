@@ -1,5 +1,5 @@
 //! The engines' own block hashes, reproduced for profile `engine` and for [linking](crate::linking).
-//! SGLang's are in `sglang`, and all other modules are about vLLM's.
+//! SGLang's are in `sglang`, LMCache's in `lmcache`, and all other modules are about vLLM's.
 //!
 //! vLLM hashes a block as `H((parent, tokens, extra))`: a Python tuple of the parent's hash, the
 //! block's token ids, and `None` or a tuple of extra keys. Algorithms differ only in the tuple's
@@ -31,6 +31,7 @@ mod algorithm;
 mod cbor;
 mod digest;
 mod hasher;
+pub mod lmcache;
 mod pickle;
 mod python;
 mod rules;

@@ -4,6 +4,8 @@
 pub(crate) mod content;
 pub(crate) mod extras;
 pub(crate) mod group;
+pub(crate) mod inner;
+pub(crate) mod layout;
 pub(crate) mod prompt;
 pub(crate) mod space;
 pub(crate) mod text;

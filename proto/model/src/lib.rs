@@ -23,10 +23,12 @@ pub use keys::extras::{
     block_extras, event_extras,
 };
 pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
+pub use keys::inner::{AT_BLOCK_END, InnerPrompt, inner_marker_key};
+pub use keys::layout::{CacheLayout, LayoutGroup};
 pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys};
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
 pub use keys::text::TextSpace;
-pub use medium::{Medium, MediumSet, UnknownMedium};
+pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};
 pub use state::change::{
     Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
     StoredBlock,
@@ -34,6 +36,7 @@ pub use state::change::{
 pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
+pub use state::group_store::{GroupStore, Placement};
 pub use state::healing::{Ancestry, Learning, LearningPhase, Question};
 pub use state::lease::{
     Hearing, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,

@@ -9,9 +9,9 @@ pub use scheme::HashScheme;
 
 use crate::engine::{EngineExtras, EngineHasher, sglang};
 use crate::{
-    Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, ItemForm, KeySpace,
-    LocalHash, Lora, MediaItem, Profile, PromptContext, Publisher, Scope, TokenId, content_keys,
-    engine_keys, opaque_local_hash,
+    Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, InnerPrompt,
+    ItemForm, KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, Publisher, Scope,
+    TokenId, content_keys, engine_keys, opaque_local_hash,
 };
 
 /// A prompt, and the key space in which an engine may have stored it.
@@ -102,7 +102,7 @@ impl LinkPrompt<'_> {
             return Vec::new();
         }
 
-        match scheme {
+        let mut chains = match scheme {
             HashScheme::Sglang => self.sglang_chains(),
             HashScheme::Vllm {
                 algorithm,
@@ -115,7 +115,15 @@ impl LinkPrompt<'_> {
                 let hashers = scheme::vllm_hashers(*algorithm, seed.as_deref(), self.space);
                 self.vllm_chains(&hashers, *hashes_per_block)
             }
+        };
+
+        if self.space.anchor().is_some() {
+            let scope = self.space.scope();
+            for hash in chains.iter_mut().flat_map(|chain| &mut chain.hashes) {
+                *hash = scope.inner_name(*hash);
+            }
         }
+        chains
     }
 
     fn vllm_chains(&self, hashers: &[EngineHasher], hashes_per_block: u32) -> Vec<PromptChain> {
@@ -206,12 +214,29 @@ impl LinkPrompt<'_> {
         if self.space.profile == Profile::Engine {
             let scope = self.space.scope();
             keys.extend(hashes.iter().map(|hash| scope.engine_key(*hash)));
+        } else if self.space.anchor().is_some() {
+            keys = self.inner_keys(form, context);
         } else if self.space.extras == Extras::Hidden {
             keys = self.keys_with_hidden_extras(&hashes, context.lora);
         } else {
             let _ = content_keys(self.space, form, None, self.tokens, context, &mut keys);
         }
         PromptChain::new(keys, hashes)
+    }
+
+    fn inner_keys(&self, form: ItemForm, context: &PromptContext<'_>) -> Vec<BlockKey> {
+        let outer = self.space.outer();
+        let mut block_keys = Vec::new();
+        let _ = content_keys(&outer, form, None, self.tokens, context, &mut block_keys);
+
+        let prompt = InnerPrompt {
+            tokens: self.tokens,
+            context,
+            form,
+            block_scope: outer.scope(),
+            block_keys: &block_keys,
+        };
+        prompt.keys(self.space, 0..Ancestry::BLOCKS_MAX)
     }
 
     /// The ingestor sees only the tokens of such blocks. With hash settings it notices a block whose

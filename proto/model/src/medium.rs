@@ -13,6 +13,13 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::EngineHash;
+use crate::engine::lmcache::reduced_hash;
+
+/// Seed that keeps a tier's private entries apart from blocks and markers.
+const TIER_SEED: u64 = 0x74_6965_7200;
 
 /// A storage tier, fastest first. The order matters: a block held on several media counts for the
 /// fastest of them.
@@ -24,7 +31,7 @@ pub enum Medium {
     Cpu = 1,
     /// Local storage (`STORAGE`, `FS`, `DISK`).
     Disk = 2,
-    /// Object or pooled remote storage (`OBJ`, `REMOTE`).
+    /// Object or pooled remote storage (`OBJ`, `REMOTE`, `SHARED_STORAGE`).
     Remote = 3,
 }
 
@@ -49,6 +56,15 @@ impl fmt::Display for Medium {
     }
 }
 
+/// The stand-in for an engine hash under which a state lists a block that only this tier has
+/// described. A hash and its [reduced hash](reduced_hash) have the same stand-in, because only the
+/// latter is known of some parents.
+#[must_use]
+pub fn tier_hash(medium: Medium, block: EngineHash) -> EngineHash {
+    let bytes = reduced_hash(block).0.to_le_bytes();
+    EngineHash(xxh3_64_with_seed(&bytes, TIER_SEED | medium as u64))
+}
+
 /// A medium name that no engine is known to use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown medium {0:?}; known are GPU/HBM, CPU/DRAM, STORAGE/FS/DISK/SSD, OBJ/REMOTE")]
@@ -57,13 +73,13 @@ pub struct UnknownMedium(pub String);
 impl FromStr for Medium {
     type Err = UnknownMedium;
 
-    /// The names that vLLM, SGLang and Mooncake write, in any case.
+    /// The names that vLLM, SGLang, LMCache, Mooncake and llm-d write, in any case.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.to_ascii_uppercase().as_str() {
             "GPU" | "HBM" => Ok(Self::Gpu),
             "CPU" | "CPU_PINNED" | "CPU_TIER1" | "DRAM" => Ok(Self::Cpu),
             "STORAGE" | "FS" | "DISK" | "SSD" | "CPU_TIER2" => Ok(Self::Disk),
-            "OBJ" | "REMOTE" | "EXTERNAL" => Ok(Self::Remote),
+            "OBJ" | "REMOTE" | "EXTERNAL" | "SHARED_STORAGE" | "OBJECT_STORE" => Ok(Self::Remote),
             _ => Err(UnknownMedium(text.chars().take(64).collect())),
         }
     }
@@ -93,6 +109,11 @@ impl MediumSet {
     #[must_use]
     pub fn with(self, medium: Medium) -> Self {
         Self(self.0 | 1 << medium as u8)
+    }
+
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
     }
 
     #[must_use]

@@ -4,6 +4,7 @@ pub(crate) mod change;
 pub(crate) mod configuration;
 pub(crate) mod delta;
 pub(crate) mod drain;
+pub(crate) mod group_store;
 pub(crate) mod healing;
 pub(crate) mod lease;
 pub(crate) mod route;

@@ -88,6 +88,7 @@ class EndpointScore:
     servable_tokens: int = 0  # With `include_servable`: what other engines can fetch from it.
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
     learning: str | None = None  # After missed events: `checking`, `linking` or `done`.
+    trust_reason: str | None = None  # Why it is `suspect` or `partial`, such as `upper_bound`.
 
 
 @dataclass(frozen=True)
@@ -127,6 +128,7 @@ class Endpoint:
     spaces: list[dict[str, Any]]
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
     learning: dict[str, Any] | None = None  # How far the index has recovered from missed events.
+    trust_reason: str | None = None  # As in `EndpointScore`.
 
 
 def known(kind: type[T], values: Mapping[str, Any]) -> T:

@@ -80,7 +80,11 @@ impl PoolAdmin {
         let cause = monitored.and_then(|engine| listed_cause(engine));
 
         let (kind, version, ranks) = match engine.description() {
-            Some(description) => (description.kind, description.version, description.ranks),
+            Some(description) => (
+                description.revision.kind,
+                description.revision.version,
+                description.ranks,
+            ),
             None => Default::default(),
         };
         let models = match engine.models() {

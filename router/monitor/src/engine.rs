@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
 use arc_swap::ArcSwapOption;
 use common_engine::{
-    EngineClient, EngineDescription, EngineKind, Identity, KvConnector, ModelList,
+    EngineClient, EngineDescription, EngineKind, EngineRevision, Identity, KvConnector, ModelList,
+    WeightsRevision,
 };
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
@@ -86,6 +87,8 @@ pub(crate) struct ProcessInfo {
     pub(crate) identified_at: Option<Instant>,
     /// `None` if the engine does not show its configuration.
     pub(crate) configured_connector: Option<KvConnector>,
+    /// A sample of this run has shown it. The gauges of an idle engine may be 0.
+    pub(crate) has_hybrid_cache: bool,
     pub(crate) alternation: Alternation,
     /// Why this picker's last scrape has failed, where the reason is a special one.
     pub(crate) scrape_trouble: Option<ScrapeTrouble>,
@@ -269,12 +272,25 @@ impl Engine {
         let process = self.process.lock();
         let identity = process.identity.clone()?;
         let ranks = self.last_load().map(|load| load.rank_numbers().collect());
+
+        let models = self.models();
+        let label = self.endpoint.labels.get(WeightsRevision::LABEL).cloned();
+        let revision = EngineRevision {
+            kind: identity.kind,
+            version: identity.version,
+            weights: WeightsRevision::new(models.as_deref(), label),
+            has_hybrid_cache: if process.has_hybrid_cache {
+                Some(true)
+            } else {
+                identity.has_hybrid_cache
+            },
+        };
+
         Some(EngineDescription {
             name: self.endpoint.name.clone(),
             location: self.endpoint.location(),
-            kind: identity.kind,
-            version: identity.version,
-            models: self.models(),
+            revision,
+            models,
             ranks: ranks.unwrap_or_default(),
             event_sources: identity.event_sources,
             run: process.run,
@@ -308,6 +324,7 @@ impl Engine {
             && (was_refused || !self.is_several_engines());
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
         let has_same_ranks = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
+        let shows_hybrid_cache = sample.shows_hybrid_cache;
 
         self.load.store(Some(Arc::new(sample.after(before))));
         self.scrape_failures.store(0, Relaxed);
@@ -322,6 +339,12 @@ impl Engine {
             self.process.lock().identified_at = None;
             self.shared.description_changed();
         }
+
+        if shows_hybrid_cache && !self.process.lock().has_hybrid_cache {
+            self.process.lock().has_hybrid_cache = true;
+            self.shared.description_changed();
+        }
+
         self.process.lock().was_refused = false;
         self.observe(|health, now| health.sampled(has_worked, is_own, now));
     }
@@ -336,6 +359,7 @@ impl Engine {
     fn restarted(&self) {
         let mut process = self.process.lock();
         process.run += 1;
+        process.has_hybrid_cache = false;
         process.identified_at = None;
         drop(process);
         tracing::info!(endpoint = self.endpoint.name, "the engine has restarted");

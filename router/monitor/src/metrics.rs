@@ -40,6 +40,9 @@ pub struct EngineLoad {
     pub connector: KvConnector,
     /// A connector keeps blocks where another engine may find them.
     pub(crate) has_kv_store: bool,
+    /// SGLang uses a pool of Mamba states or windows. False also in a sample that another picker has read.
+    #[serde(skip)]
+    pub(crate) shows_hybrid_cache: bool,
     /// The prompt tokens that connectors have brought since the engine's start, if reported.
     pub(crate) external_hit_tokens: Option<u64>,
     pub(crate) sleeps: bool,
@@ -68,6 +71,7 @@ impl EngineLoad {
             kind: None,
             connector: KvConnector::Unknown,
             has_kv_store: false,
+            shows_hybrid_cache: false,
             external_hit_tokens: None,
             sleeps: false,
             counts_tokens: false,

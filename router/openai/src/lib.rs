@@ -33,4 +33,4 @@ pub use response::model_name::ModelNameRestorer;
 pub use response::sse::Progress;
 pub use response::usage::{Usage, UsageTap};
 pub use text::{truncated, truncated_to};
-pub use transfer_bodies::{Bootstrap, TransferBodies, sglang_refusal_of_path};
+pub use transfer_bodies::{Bootstrap, TransferBodies, TransferId, sglang_refusal_of_path};

@@ -1,4 +1,4 @@
-//! The bodies of KV transfers, as vLLM 0.32 and SGLang 1.0 read them: for disaggregated prefill, and
+//! The bodies of KV transfers, as vLLM 0.36 and SGLang 1.0 read them: for disaggregated prefill, and
 //! for fetching a prefix from a P2P source.
 
 use std::collections::BTreeMap;
@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::{ApiPath, Refused, RefusedKind, plain_path};
 
 const PARAMS: &str = "kv_transfer_params";
+const TRANSFER_ID: &str = "transfer_id";
 
 /// With one of these, vLLM reads the transferred blocks more than once, needs more of the prompt than
 /// its cache, or gives two engines different prompts.
@@ -43,6 +44,21 @@ const VERTEX_OPTIONS: &str = "parameters";
 pub struct TransferBodies {
     members: BTreeMap<String, Box<RawValue>>,
     path: ApiPath,
+}
+
+/// Pairs the two requests of one KV transfer in NIXL's push mode. The pull mode ignores it.
+#[derive(Debug, Clone, Copy)]
+pub struct TransferId(u128);
+
+impl TransferId {
+    #[must_use]
+    pub fn random() -> Self {
+        Self(rand::random())
+    }
+
+    fn to_json(self) -> Value {
+        format!("{:032x}", self.0).into()
+    }
 }
 
 /// Where SGLang's decode engine finds its prefill engine.
@@ -170,7 +186,7 @@ impl TransferBodies {
     /// For vLLM's prefill engine, which generates one token and answers with the parameters of the KV
     /// transfer. With a P2P source, it fetches a prefix first.
     #[must_use]
-    pub fn prefill(&self, source: Option<Value>) -> Bytes {
+    pub fn prefill(&self, source: Option<Value>, id: Option<TransferId>) -> Bytes {
         let mut changes = match self.path {
             ApiPath::Responses => json!({"max_output_tokens": 1, "store": false}),
             ApiPath::Generate => {
@@ -187,15 +203,25 @@ impl TransferBodies {
         if let Some(source) = source {
             changes[PARAMS]["remote_kv_source"] = source;
         }
+        if let Some(id) = id {
+            changes[PARAMS][TRANSFER_ID] = id.to_json();
+        }
         self.with(unstreamed(changes))
     }
 
     /// For vLLM's decode engine. `None` if the prefill engine's answer has no `kv_transfer_params`.
     #[must_use]
-    pub fn decode(&self, prefill_answer: &[u8]) -> Option<Bytes> {
-        let params = Self::read(prefill_answer, self.path)?.value(PARAMS);
+    pub fn decode(&self, prefill_answer: &[u8], id: Option<TransferId>) -> Option<Bytes> {
+        let mut params = Self::read(prefill_answer, self.path)?.value(PARAMS);
         if !params.is_object() {
             return None;
+        }
+
+        // NIXL's answer does not repeat the id. Another connector may answer with its own.
+        if let Some(id) = id
+            && params[TRANSFER_ID].is_null()
+        {
+            params[TRANSFER_ID] = id.to_json();
         }
         Some(self.with(json!({PARAMS: params})))
     }
@@ -351,7 +377,8 @@ mod tests {
             ),
         ] {
             (expected[PARAMS], expected["stream"]) = (asks.clone(), false.into());
-            let sent: Value = serde_json::from_slice(&bodies(path, body).prefill(None)).unwrap();
+            let sent: Value =
+                serde_json::from_slice(&bodies(path, body).prefill(None, None)).unwrap();
             assert_eq!(sent, expected, "{path}");
         }
     }
@@ -360,11 +387,11 @@ mod tests {
     fn the_decode_engine_gets_the_clients_own_bytes_and_the_transfer_params() {
         let members = r#""messages":[{"z":1.50, "a":"\ud800"}],"seed":18446744073709551616"#;
         let bodies = bodies("/v1/chat/completions", &format!("{{{members}}}"));
-        let sent = bodies.decode(br#"{"id":1,"kv_transfer_params":{"new":[[1]]}}"#);
+        let sent = bodies.decode(br#"{"id":1,"kv_transfer_params":{"new":[[1]]}}"#, None);
         let expected = format!(r#"{{"kv_transfer_params":{{"new":[[1]]}},{members}}}"#);
         assert_eq!(sent.unwrap(), expected);
         for answer in ["{}", r#"{"kv_transfer_params":null}"#, "<html>"] {
-            assert_eq!(bodies.decode(answer.as_bytes()), None, "{answer}");
+            assert_eq!(bodies.decode(answer.as_bytes(), None), None, "{answer}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod harmony;
 mod sglang;
+mod sglang_models;
 mod vllm;
 
 use std::sync::Arc;
@@ -10,9 +11,9 @@ use minijinja::Value;
 use minijinja::value::{Enumerator, Object, ObjectExt};
 
 use crate::engine::Engine;
-use crate::model::ServingSettings;
+use crate::model::{ModelFamily, ServingSettings};
 use crate::read::{ChatParts, Content, Message};
-use crate::render::{ContentFormat, from_json, text_value};
+use crate::render::{ContentFormat, EffortStyle, from_json, text_value};
 
 /// What a template is given, and how its output becomes the prompt.
 pub(crate) struct Conversation {
@@ -44,6 +45,8 @@ const TURN_BYTES: usize = 64;
 #[derive(Clone, Copy)]
 pub(crate) struct ChatRules<'a> {
     pub(crate) options: &'a ServingSettings,
+    pub(crate) family: ModelFamily,
+    pub(crate) efforts: EffortStyle,
     pub(crate) format: ContentFormat,
     /// Whether the template mentions the role `developer`.
     pub(crate) knows_developer: bool,
@@ -102,10 +105,18 @@ enum TurnContent {
 
 impl Conversation {
     pub(crate) fn new(parts: ChatParts, rules: ChatRules<'_>) -> Self {
-        match rules.options.engine {
+        let mut conversation = match rules.options.engine {
             Engine::Vllm(_) => vllm::conversation(parts, rules),
             Engine::Sglang(_) => sglang::conversation(parts, rules),
+        };
+
+        // Kimi's tokenizer class does this, in any engine.
+        if rules.family == ModelFamily::Kimi {
+            for tool in conversation.tools.iter_mut().flatten() {
+                tool.sort_all_objects();
+            }
         }
+        conversation
     }
 
     /// Bytes of all messages, with what templates commonly put around each.

@@ -29,7 +29,7 @@ pub use library::{
     ModelSource, Unlisted,
 };
 pub use limits::{RenderLimits, RequestLimits};
-pub use model::{LoadError, Model, ModelFiles, PromptText, ServingSettings};
+pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText, ServingSettings};
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,

@@ -9,6 +9,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,11 +17,11 @@ use parking_lot::Mutex;
 
 use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
-use crate::model::{LoadError, Model, ServingSettings};
+use crate::model::{HybridLayers, LoadError, Model, ServingSettings, read_model_config};
 use crate::with_causes;
 use location::Described;
 pub use progress::{LOAD_MAX, LoadStall};
-use slot::ModelSlot;
+use slot::{Layers, ModelSlot};
 
 #[derive(Clone)]
 pub struct LibrarySettings {
@@ -117,6 +118,8 @@ pub enum LibraryError {
 pub struct ModelLibrary {
     config: LibrarySettings,
     slots: Mutex<Slots>,
+    /// Keeps queries by token ids off the lock of `slots` while all models are plain.
+    has_hybrid_model: AtomicBool,
     described: Mutex<HashMap<String, Described>>,
 }
 
@@ -138,6 +141,7 @@ impl ModelLibrary {
         Self {
             config,
             slots: Mutex::default(),
+            has_hybrid_model: AtomicBool::new(false),
             described: Mutex::default(),
         }
     }
@@ -157,7 +161,7 @@ impl ModelLibrary {
                     tracing::warn!(
                         model = name,
                         reason,
-                        "the model's tokenizer cannot be used: its text cannot be scored"
+                        "the model's tokenizer cannot be used: only an engine can tokenize its text"
                     );
                 }
             }
@@ -240,6 +244,26 @@ impl ModelLibrary {
         Some(self.known(name)?.ok()?.model)
     }
 
+    /// What the model's `config.json` says, once a load has found that file. Never blocks.
+    pub fn hybrid_layers(&self, name: &str) -> HybridLayers {
+        if !self.has_hybrid_model.load(Ordering::Relaxed) {
+            return HybridLayers::None;
+        }
+        self.layers(name).hybrid
+    }
+
+    /// In tokens, for a model with chunked attention. From the same file as
+    /// [`hybrid_layers`](Self::hybrid_layers).
+    pub fn attention_chunk_size(&self, name: &str) -> Option<u32> {
+        self.layers(name).attention_chunk_size
+    }
+
+    fn layers(&self, name: &str) -> Layers {
+        let slots = self.slots.lock();
+        let entry = slots.by_name.get(name);
+        entry.map_or_else(Layers::default, |entry| *entry.slot.layers.lock())
+    }
+
     pub fn is_loading(&self, name: &str) -> bool {
         let slots = self.slots.lock();
         let entry = slots.by_name.get(name);
@@ -283,10 +307,18 @@ impl ModelLibrary {
             }
         };
 
+        if let Some(config) = read_model_config(&directory) {
+            let layers = Layers::of_config(&config);
+            *slot.layers.lock() = layers;
+            if layers.hybrid != HybridLayers::None {
+                self.has_hybrid_model.store(true, Ordering::Relaxed);
+            }
+        }
+
         tracing::info!(model = name, directory = %directory.display(), "loading tokenizer and chat template");
         let model = load_directory(name, &directory, options)?;
         if let Some(reason) = model.chat_error() {
-            tracing::warn!(model = name, %reason, "KVAtlas cannot tokenize chats of this model");
+            tracing::info!(model = name, %reason, "only an engine can tokenize chats of this model");
         }
 
         Ok(LoadedModel {

@@ -1,16 +1,26 @@
 //! A model's tokenizer and templates, loaded and ready.
 
+mod family;
 mod files;
+mod hybrid_layers;
+mod kimi;
 mod lookahead;
 mod prompt_text;
+mod ranks;
+mod tekken;
 mod templates;
 mod tokenizer;
 mod tokenizer_config;
+mod vocabularies;
 
-pub(crate) use files::{CONFIG_FILE, FILES, TOKENIZER_FILE};
+pub(crate) use family::ModelFamily;
+pub(crate) use files::{
+    CONFIG_FILE, OPTIONAL_FILES, TIKTOKEN_FILE, TOKENIZER_FILE, VOCABULARY_FILES, has_vocabulary,
+    read_model_config,
+};
 pub use files::{LoadError, ModelFiles};
+pub use hybrid_layers::HybridLayers;
 pub use prompt_text::PromptText;
-use prompt_text::SegmentCache;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,6 +43,7 @@ use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
+use vocabularies::Vocabularies;
 
 /// How many renderings for other engines a model keeps. The oldest is dropped first.
 const OTHER_RENDERINGS_MAX: usize = 16;
@@ -68,8 +79,7 @@ pub struct ServingSettings {
 pub struct Model {
     name: String,
     tokenizer: Arc<ModelTokenizer>,
-    segments: Arc<SegmentCache>,
-    sources: Arc<TemplateSources>,
+    sources: Arc<ModelSources>,
     templates: Templates,
     /// The model's kind, if the engine renders its chats in code instead of a template.
     own_renderer: Option<String>,
@@ -82,13 +92,21 @@ pub struct Model {
     other_renderings: RwLock<Vec<Arc<Self>>>,
 }
 
-/// What the templates of every rendering are made from.
+/// What every rendering is made from.
 #[derive(Debug)]
-struct TemplateSources {
-    /// Without `tokenizer.json`.
+struct ModelSources {
+    /// Without the vocabularies.
     files: ModelFiles,
     config: TokenizerConfig,
-    special_tokens: Vec<(String, Value)>,
+    vocabularies: Vocabularies,
+    traits: ModelTraits,
+}
+
+/// What a template's input takes from the model.
+#[derive(Debug)]
+pub(crate) struct ModelTraits {
+    pub(crate) special_tokens: Vec<(String, Value)>,
+    pub(crate) family: ModelFamily,
 }
 
 impl Model {
@@ -107,20 +125,23 @@ impl Model {
     ) -> Result<Self, LoadError> {
         let config = files.tokenizer_config()?;
         let special_tokens = SpecialTokens::of(&config, &files)?;
-        let tokenizer = Arc::new(ModelTokenizer::load(&files, &config, &special_tokens)?);
-        files.tokenizer = Vec::new();
+        let family = ModelFamily::of(&files, &config)?;
+        let vocabularies = Vocabularies::load(&mut files, &config, &special_tokens)?;
 
-        let sources = Arc::new(TemplateSources {
+        let sources = Arc::new(ModelSources {
             files,
             config,
-            special_tokens: special_tokens.into_variables(),
+            vocabularies,
+            traits: ModelTraits {
+                special_tokens: special_tokens.into_variables(),
+                family,
+            },
         });
-        let segments = Arc::new(SegmentCache::new());
-        Self::with_templates(name, tokenizer, segments, sources, options)
+        Self::with_templates(name, sources, options)
     }
 
-    /// The model as `engine` renders it. All renderings share the tokenizer and its cache. The first
-    /// call for an engine compiles the templates, and reads no file.
+    /// The model as `engine` renders it. All renderings share the tokenizers and their caches. The
+    /// first call for an engine compiles the templates, and reads no file.
     pub fn rendered_by(self: Arc<Self>, engine: Engine) -> Result<Arc<Self>, LoadError> {
         if engine == self.engine() {
             return Ok(self);
@@ -136,8 +157,6 @@ impl Model {
         }
         let rendering = Arc::new(Self::with_templates(
             &self.name,
-            Arc::clone(&self.tokenizer),
-            Arc::clone(&self.segments),
             Arc::clone(&self.sources),
             ServingSettings {
                 engine,
@@ -155,14 +174,14 @@ impl Model {
 
     fn with_templates(
         name: &str,
-        tokenizer: Arc<ModelTokenizer>,
-        segments: Arc<SegmentCache>,
-        sources: Arc<TemplateSources>,
+        sources: Arc<ModelSources>,
         options: ServingSettings,
     ) -> Result<Self, LoadError> {
         let templates = Templates::load(&sources.files, &sources.config, &options)?;
+        let (tokenizer, is_tekken) = sources.vocabularies.pick(&sources.files, &options);
 
-        let mut own_renderer = templates::own_renderer(&sources.files, options.engine)?;
+        let mut own_renderer =
+            family::own_renderer(&sources.files, &sources.config, options.engine)?;
         // A tokenizer without the format's tokens belongs to another model.
         let is_gpt_oss = own_renderer
             .as_ref()
@@ -173,7 +192,9 @@ impl Model {
         } else {
             None
         };
-        if options.chat_template.is_some() {
+        if is_tekken {
+            own_renderer = Some(family::MISTRAL_FORMAT.to_owned());
+        } else if options.chat_template.is_some() {
             own_renderer = None;
         }
 
@@ -181,7 +202,6 @@ impl Model {
             name: name.to_owned(),
             harmony,
             tokenizer,
-            segments,
             sources,
             templates,
             least_effort: OnceLock::new(),
@@ -206,12 +226,12 @@ impl Model {
 
     /// Converts a body of any interface to a chat, as the model's engine does.
     pub fn read_chat(&self, body: ChatBody) -> Result<ChatRequest, BodyError> {
-        if !self.is_sglang() {
-            return body.into_chat();
-        }
-
-        let template = self.templates.pick(false);
-        body.into_chat_by(template.map(|template| template.sglang_rules(self.engine())))
+        let engine = self.engine();
+        let template = self.templates.pick(false).filter(|_| self.is_sglang());
+        body.into_chat_by(
+            engine,
+            template.map(|template| template.sglang_rules(engine)),
+        )
     }
 
     pub fn chat(&self, request: ChatRequest) -> Result<TokenizedPrompt, PromptError> {
@@ -246,6 +266,11 @@ impl Model {
             {
                 return Ok(PromptText::of_ids(Vec::new()).before_media());
             }
+        } else if let Some(ids) = request.forwarded_ids.take()
+            && self.engine().since(0, 27, 0)
+            && !request.has_media()
+        {
+            return Ok(PromptText::of_ids(ids));
         }
 
         let mut options = request.common.tokenize;
@@ -314,6 +339,14 @@ impl Model {
             template,
             ..
         } = request;
+
+        // An empty list in a chat counts as no tools. vLLM 0.26 to 0.32 refuse such a chat.
+        if parts.interface == ChatInterface::Completions
+            && !self.is_sglang()
+            && self.engine().since(0, 33, 0)
+        {
+            parts.tools.take_if(|tools| tools.is_empty());
+        }
         if parts.thinking_off
             && let Some(effort) = self.effort_without_thinking()
         {
@@ -329,11 +362,7 @@ impl Model {
             && self.is_sglang()
             && self.tokenizer.is_added_token("<|channel|>")
         {
-            return Err(PromptError::OwnRenderer {
-                model: self.name.clone(),
-                kind: "gpt-oss, responses".to_owned(),
-                engine: self.engine(),
-            });
+            return Err(self.rendered_in_code("gpt-oss, responses"));
         }
 
         if !self.is_sglang()
@@ -341,12 +370,20 @@ impl Model {
         {
             let template = self.compile(&source.map_err(PromptError::Body)?)?;
             return template
-                .render_untrusted(parts, &self.sources.special_tokens, &self.options)
+                .render_untrusted(parts, &self.sources.traits, &self.options)
                 .map_err(PromptError::Render);
         }
 
-        self.template(parts.tools.is_some())?
-            .render(parts, &self.sources.special_tokens, &self.options)
+        let template = self.template(parts.tools.is_some())?;
+        let has_tools = parts.tools.as_ref().is_some_and(|tools| !tools.is_empty());
+        if has_tools
+            && template.takes_encoded_tools()
+            && self.sources.traits.family == ModelFamily::Kimi
+        {
+            return Err(self.rendered_in_code("Kimi, with tools"));
+        }
+        template
+            .render(parts, &self.sources.traits, &self.options)
             .map_err(PromptError::Render)
     }
 
@@ -360,11 +397,7 @@ impl Model {
 
     fn template(&self, has_tools: bool) -> Result<&Template, PromptError> {
         if let Some(kind) = &self.own_renderer {
-            return Err(PromptError::OwnRenderer {
-                model: self.name.clone(),
-                kind: kind.clone(),
-                engine: self.options.engine,
-            });
+            return Err(self.rendered_in_code(kind));
         }
 
         self.templates
@@ -373,6 +406,14 @@ impl Model {
                 model: self.name.clone(),
                 tools: has_tools,
             })
+    }
+
+    fn rendered_in_code(&self, kind: &str) -> PromptError {
+        PromptError::OwnRenderer {
+            model: self.name.clone(),
+            kind: kind.to_owned(),
+            engine: self.engine(),
+        }
     }
 
     /// The options with which the engine tokenises a completion. SGLang ignores the request's.

@@ -32,8 +32,7 @@ pub enum PromptError {
     NoTemplate { model: String, tools: bool },
     #[error(
         "model {model:?} ({kind}): {engine} renders the chats of such models by code of its own, not by \
-         their chat template; have scorers ask the engines (scorer.engines.prompts), send the prompt's token ids, \
-         or configure a chat template if the engines have one"
+         their chat template"
     )]
     OwnRenderer {
         model: String,

@@ -123,6 +123,12 @@ pub enum BodyError {
         found: String,
         allowed: &'static str,
     },
+    /// A content part or input item of a type that an engine may know.
+    #[error(
+        "{path}: found {kind:?}, allowed is text, input_text, output_text, refusal, thinking, \
+         tool_reference or a kind of media"
+    )]
+    UnknownPart { path: String, kind: String },
     #[error("{path}: {count} entries exceed the limit of {limit}")]
     TooMany {
         path: String,

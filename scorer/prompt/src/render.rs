@@ -9,6 +9,7 @@ mod long_texts;
 mod methods;
 mod operators;
 mod python;
+mod reasoning;
 mod shape;
 mod source;
 mod tojson;
@@ -17,6 +18,7 @@ pub use content_format::ContentFormat;
 pub use environment::Clock;
 pub use error::{RenderError, TemplateError};
 pub(crate) use long_texts::text_value;
+pub(crate) use reasoning::{EffortStyle, ReasoningStyle, THINK_TAGS};
 
 use std::io;
 use std::sync::OnceLock;
@@ -27,7 +29,7 @@ use serde_json::Value as Json;
 use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, Ending, Media};
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
-use crate::model::ServingSettings;
+use crate::model::{ModelTraits, ServingSettings};
 use crate::read::{ChatInterface, ChatParts, SglangRules};
 
 const NAME: &str = "chat_template";
@@ -50,8 +52,8 @@ pub struct Template {
     mentions_content: bool,
     /// Whether the template mentions the role `developer`.
     knows_developer: bool,
-    reads_reasoning: bool,
-    thinking_switch: &'static str,
+    reasoning: ReasoningStyle,
+    takes_encoded_tools: bool,
     takes_late_system: OnceLock<bool>,
     limits: RenderLimits,
 }
@@ -70,8 +72,8 @@ impl Template {
         })
         .map_err(|reason| TemplateError { line: 0, reason })??;
 
-        // SGLang tests for late system messages in a Jinja that lacks this tag, so its test fails.
-        if matches!(options.engine, Engine::Sglang(_)) && source.contains("endgeneration") {
+        // Engines test for late system messages in a Jinja that lacks this tag, so their test fails.
+        if source.contains("endgeneration") {
             template.takes_late_system = false.into();
         }
         Ok(template)
@@ -97,12 +99,8 @@ impl Template {
             format,
             mentions_content,
             knows_developer,
-            reads_reasoning: source.contains("reasoning_content"),
-            thinking_switch: if source.contains("enable_thinking") {
-                "enable_thinking"
-            } else {
-                "thinking"
-            },
+            reasoning: ReasoningStyle::detect(&source),
+            takes_encoded_tools: source.contains("tools_ts_str"),
             takes_late_system: OnceLock::new(),
             limits,
         })
@@ -112,12 +110,16 @@ impl Template {
         self.format
     }
 
+    /// Whether the template prints tools as the model's Python code has written them.
+    pub(crate) fn takes_encoded_tools(&self) -> bool {
+        self.takes_encoded_tools
+    }
+
     pub(crate) fn sglang_rules(&self, engine: Engine) -> SglangRules {
         SglangRules {
             engine,
             late_system: self.takes_late_system(engine),
-            reads_reasoning: self.reads_reasoning,
-            thinking_switch: self.thinking_switch,
+            reasoning: self.reasoning,
         }
     }
 
@@ -126,10 +128,10 @@ impl Template {
     pub(crate) fn render(
         &self,
         parts: ChatParts,
-        special_tokens: &[(String, Value)],
+        model: &ModelTraits,
         options: &ServingSettings,
     ) -> Result<Rendered, RenderError> {
-        let render = |parts, media| self.render_with(parts, special_tokens, options, media);
+        let render = |parts, media| self.render_with(parts, model, options, media);
 
         // The text ends where it begins to depend on how media parts are passed.
         let until_media = parts.has_media();
@@ -155,12 +157,14 @@ impl Template {
     fn render_with(
         &self,
         parts: ChatParts,
-        special_tokens: &[(String, Value)],
+        model: &ModelTraits,
         options: &ServingSettings,
         media: Media,
     ) -> Result<(String, Option<usize>), RenderError> {
         let rules = ChatRules {
             options,
+            family: model.family,
+            efforts: self.reasoning.efforts,
             format: self.format,
             knows_developer: self.knows_developer,
             media,
@@ -175,7 +179,7 @@ impl Template {
 
         // Of two variables with the same name, the later one counts.
         let converted = |(name, json)| (name, from_json(json));
-        let mut variables: Vec<(String, Value)> = special_tokens.to_vec();
+        let mut variables: Vec<(String, Value)> = model.special_tokens.clone();
         variables.extend(
             options
                 .template_variables
@@ -288,13 +292,11 @@ impl Template {
     pub(crate) fn render_untrusted(
         &self,
         parts: ChatParts,
-        special_tokens: &[(String, Value)],
+        model: &ModelTraits,
         options: &ServingSettings,
     ) -> Result<Rendered, RenderError> {
-        shape::with_stack(shape::RENDER, || {
-            self.render(parts, special_tokens, options)
-        })
-        .map_err(|reason| RenderError::Failed { line: 0, reason })?
+        shape::with_stack(shape::RENDER, || self.render(parts, model, options))
+            .map_err(|reason| RenderError::Failed { line: 0, reason })?
     }
 
     fn failure(&self, error: &minijinja::Error) -> RenderError {

@@ -345,7 +345,7 @@ impl Sample {
     }
 
     fn announce(&mut self, space: &KeySpace) {
-        let is_wanted = space.group().is_none() && self.spaces.len() < SPACES_MAX;
+        let is_wanted = !space.holds_markers() && self.spaces.len() < SPACES_MAX;
         if is_wanted && self.spaces.insert(space.clone()) {
             self.note_spaces_changed();
         }

@@ -10,7 +10,7 @@
 //! | read, render, tokenize | `tokenize`, with `scorer-prompt` |
 //! | key | `scoring/keys` |
 //! | look up | `scoring/lookup`, with `scorer-index` |
-//! | answer | `scoring/answer` |
+//! | answer | `scoring/answer`, with `trust` |
 //!
 //! `replica` keeps the index current from a store. `routes` records where requests went. An answer
 //! waits for the network only if `engines` is set to ask an engine for token ids. `key_sample` is
@@ -26,6 +26,7 @@ mod key_sample;
 mod linking;
 mod listing;
 mod metrics;
+mod missed_hits;
 mod models;
 mod panics;
 mod peer_sync;
@@ -36,8 +37,9 @@ mod scorer;
 mod scoring;
 mod settings;
 mod tokenize;
+mod trust;
 
-pub use engines::{AdapterPaths, Probe, TokenizeError, adapter_paths};
+pub use engines::{AdapterPaths, OTHER_HITS, Probe, TokenizeError, adapter_paths};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;

@@ -11,13 +11,14 @@ use proto_api::v1::{
     ModelRendering, StatsResponse, StoreStats,
 };
 use proto_api::{Candidate, Failure, FailureKind, limits};
-use proto_model::{LearningPhase, Publisher, Trust};
+use proto_model::{LearningPhase, Publisher};
 use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
 use serde::Deserialize;
 
 use crate::engines::Rendering;
-use crate::replica::{Content, Directory, KnownPublisher};
+use crate::replica::{Content, KnownPublisher};
 use crate::scoring::{CandidateSet, Directories, Scoring, View, block_sizes, serves};
+use crate::trust::EngineTrust;
 
 /// Separates the parts of a page token. No name contains it.
 const SEPARATOR: char = '|';
@@ -65,7 +66,10 @@ pub(crate) fn endpoints(
     };
     let endpoints = listed
         .iter()
-        .map(|(store, known)| endpoint_info(&view.contents()[*store], &directories[*store], known))
+        .map(|(store, known)| {
+            let trust = EngineTrust::of_listed(scoring, &view, &directories, *store, known);
+            endpoint_info(&view.contents()[*store], known, trust)
+        })
         .collect();
     drop(directories);
 
@@ -159,14 +163,9 @@ impl ListCursor {
     }
 }
 
-fn endpoint_info(content: &Content, directory: &Directory, known: &KnownPublisher) -> EndpointInfo {
+fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
-    let mut trust = cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
-    let unheard_ms = directory.unheard_ms(known.slot, tokio::time::Instant::now());
-    if content.has_overflowed() || unheard_ms > 0 {
-        trust = trust.min(Trust::Suspect);
-    }
 
     // The markers of a hybrid model's groups are keys, but no blocks.
     let held = known.holder.map(|holder| content.index().held_by(holder));
@@ -184,7 +183,8 @@ fn endpoint_info(content: &Content, directory: &Directory, known: &KnownPublishe
         address: name.endpoint.address().to_owned(),
         rank: name.rank.0,
         model: known.model().to_owned(),
-        trust: v1::Trust::from(trust).into(),
+        trust: trust.level.into(),
+        trust_reason: trust.reason.into(),
         incarnation: cursor.map_or(0, |cursor| cursor.incarnation.0),
         next_sequence: cursor.map_or(0, |cursor| cursor.next),
         last_event_us: cursor.map_or(0, |cursor| cursor.timestamp.0),
@@ -196,7 +196,7 @@ fn endpoint_info(content: &Content, directory: &Directory, known: &KnownPublishe
         }),
         parked: status.map_or(0, |status| status.parked),
         lost: status.map_or(0, |status| status.lost),
-        unheard_ms,
+        unheard_ms: trust.unheard_ms,
         learning: learning_info(content, known),
         spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
     }
@@ -275,7 +275,9 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
     let mut names = directories.models();
     // Before a model's first event, probes can differ and its files can be unusable.
     let has_finding = |name: &&str| {
-        scoring.engines().difference(name).is_some() || has_unusable_files(scoring, name)
+        scoring.engines().difference(name).is_some()
+            || has_unusable_files(scoring, name)
+            || scoring.engines().agreement.failure(name).is_some()
     };
     names.extend(served.bases().map(|(name, _)| name).filter(has_finding));
     names.extend(scoring.catalog().models().map(|model| model.name.as_str()));
@@ -306,17 +308,28 @@ fn model_info(
         Some(Err(error)) => Some(with_causes(error)),
         None => stall.map(|stall| stall.to_string()),
     };
-    // Where engines tokenise instead, only their failure is a problem.
-    if problem.is_some() && engines.asks_about_prompts() {
+    let token_difference = engines.difference(name);
+
+    let lacks_own_tokens = !tokenizer || problem.is_some();
+    let needs_engines = lacks_own_tokens || token_difference.is_some();
+    let engine_error = engines.agreement.failure(name).filter(|_| needs_engines);
+    let tokens_from_engines =
+        needs_engines && engine_error.is_none() && engines.agreement.has_answers(name);
+
+    let is_broken = has_unusable_files(scoring, name);
+    if problem.is_some() && engines.settings.prompts == Some(true) {
+        // The operator has left such models to the engines, so only their failure is a problem.
         tokenizer = true;
-        problem = engines.failure();
+        problem.clone_from(&engine_error);
+    } else if tokens_from_engines && !is_broken {
+        tokenizer = true;
+        problem = None;
     }
 
     let commit = match &loaded {
         Some(Ok(loaded)) => loaded.commit.as_ref(),
         _ => None,
     };
-    let is_broken = has_unusable_files(scoring, name);
     let spaces = directories.spaces(name).into_iter();
     ModelInfo {
         name: name.to_owned(),
@@ -325,7 +338,9 @@ fn model_info(
         tokenizer,
         tokenizer_unneeded: !(tokenizer || has_source || is_broken || scoring.needs_tokenizers()),
         tokenizer_error: problem.unwrap_or_default(),
-        token_difference: engines.difference(name).unwrap_or_default(),
+        token_difference: token_difference.unwrap_or_default(),
+        tokens_from_engines,
+        engine_error: engine_error.unwrap_or_default(),
         commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
         renderings: renderings(scoring, directories, name),
     }
@@ -347,7 +362,8 @@ fn chat_problem(scoring: &Scoring, name: &str, model: &Arc<Model>) -> Option<Str
         Ok(rendering) => rendering.chat_error().map(|error| with_causes(&error)),
         Err(error) => Some(with_causes(&error)),
     };
-    scoring.rules_in_use(name).into_iter().find_map(problem)
+    let renderings = scoring.renderings_in_use(name).into_iter();
+    renderings.map(|id| id.rules).find_map(problem)
 }
 
 fn renderings(scoring: &Scoring, directories: &Directories<'_>, name: &str) -> Vec<ModelRendering> {

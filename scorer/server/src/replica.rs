@@ -15,6 +15,7 @@ mod drains;
 mod follow;
 mod freshness;
 mod hosts;
+mod layouts;
 mod leases;
 mod memory;
 mod observed;
@@ -27,6 +28,7 @@ pub(crate) use content::DeltaObserver;
 pub use content::{Content, RevisionWentBack};
 pub use directory::{Directory, KnownPublisher};
 pub use follow::FollowSettings;
+pub(crate) use layouts::LayoutGap;
 pub(crate) use questions::{AskedSpace, QuestionsVersion, Unlinked};
 pub use replicas::{Replicas, ReplicasError};
 

@@ -15,7 +15,6 @@ use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
-use proto_model::BlockKey;
 use scorer_analytics::{Decisions, Savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -23,15 +22,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
 use crate::compat::ReadingRelay;
-use crate::engines::{self, Engines, Rendering};
+use crate::engines::{self, EngineBudget, EngineQuery, Engines, Rendering, TokenNeed};
 use crate::key_sample::KeySampler;
 use crate::metrics::{LiveViewCollector, Rpc, ScorerMetrics};
+use crate::missed_hits::note_missed_hit;
 use crate::scoring::{Outcome, Row, ScoreError, Scoring, Target, View, merge_renderings};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
-
-/// A picker reports a request's end within this time.
-const REPORT_DELAY: Duration = Duration::from_secs(1);
+use crate::trust::TrustCollector;
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -52,6 +50,7 @@ pub struct Scorer {
     scoring: Arc<Scoring>,
     settings: ScorerSettings,
     in_flight: Semaphore,
+    engine_budget: EngineBudget,
     tokenizing: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     draining: CancellationToken,
@@ -84,6 +83,7 @@ impl Scorer {
             key_sampler: KeySampler::new(scoring.replicas().clone()),
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
+            engine_budget: EngineBudget::new(settings.in_flight),
             tokenizing: Arc::new(Semaphore::new(tokenizing)),
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
@@ -145,6 +145,10 @@ impl Scorer {
         registry.register_collector(Box::new(LiveViewCollector(Arc::clone(&self.hub))));
     }
 
+    pub fn register_trust(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(TrustCollector(Arc::clone(&self.scoring))));
+    }
+
     pub(crate) fn readings(&self) -> &ReadingRelay {
         &self.readings
     }
@@ -167,26 +171,11 @@ impl Scorer {
         }
 
         for decision in &mut decisions {
-            decision.held_prefix_removed = self.was_held_prefix_removed(decision);
+            note_missed_hit(&self.scoring, decision);
         }
 
         let bases = self.base_models(&decisions);
         self.decisions.keep(decisions, &bases);
-    }
-
-    /// An engine may evict a prefix while the request for it waits in its queue.
-    fn was_held_prefix_removed(&self, decision: &Decision) -> bool {
-        let Some(result) = &decision.result else {
-            return false;
-        };
-        let Some(key) = decision.prefix_trace().last_held_key.map(BlockKey) else {
-            return false;
-        };
-
-        let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
-        let now = Instant::now();
-        let mut histories = self.scoring.replicas().block_histories();
-        histories.any(|history| history.was_removed_within(key, period, now))
     }
 
     /// The base model of each name that is known. Adapters are too many to have sums of their own.
@@ -206,8 +195,8 @@ impl Scorer {
         names.into_iter().filter_map(with_base).collect()
     }
 
-    /// Follows the engines of this process's pool, if it has one, and probes each new version among
-    /// all described engines. Returns when that pool is dropped.
+    /// Follows the engines of this process's pool, if it has one, and probes all described engines.
+    /// Returns when that pool is dropped.
     pub fn follow_engines(&self, own_pool: Option<Descriptions>) -> BoxFuture<'_, ()> {
         Box::pin(engines::follow(&self.scoring, own_pool))
     }
@@ -360,8 +349,11 @@ impl Scorer {
         is_compared: bool,
         wants_token_ids: bool,
     ) -> Result<Outcome, ScoreError> {
-        // A text whose tokenizer is loaded needs no second try, and so no copy.
-        if matches!(input, Input::Text(_)) && self.scoring.is_loaded(&query.model) {
+        // A text whose tokenizer is loaded and right needs no second try, and so no copy.
+        if matches!(input, Input::Text(_))
+            && self.scoring.is_loaded(&query.model)
+            && !self.scoring.engines().have_differences()
+        {
             return self.compute(query, rendering, input).await;
         }
 
@@ -379,39 +371,52 @@ impl Scorer {
                 } else {
                     std::mem::take(&mut outcome.answer.token_ids)
                 };
-                Engines::compare(
-                    &self.scoring,
-                    query,
-                    rendering.cloned(),
-                    input.clone(),
-                    outcome,
-                    ids,
-                );
+                Engines::compare(&self.scoring, query, rendering, input.clone(), outcome, ids);
             }
-        }
-        if !self.scoring.engines().may_know(&result) {
-            return result;
         }
 
+        let need = TokenNeed::of(&self.scoring, query, rendering, input.kind(), &result);
+        let Some(need) = need else {
+            return result;
+        };
+
         // Pickers send a hedged request to another scorer after half of their timeout.
-        let engine_timeout = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        match Engines::tokenize(
-            &self.scoring,
-            query,
-            rendering.cloned(),
-            input,
-            engine_timeout,
-        )
-        .await
-        {
-            Some((mut query, tokens)) => {
-                query.include_token_ids = wants_token_ids;
-                self.compute(&Arc::new(query), rendering, tokens)
-                    .await
-                    .or(result)
-            }
-            None => result,
+        let max_wait = (timeout * 2 / 5).saturating_sub(began.elapsed());
+        let by_engine = self.score_by_engine(query, rendering, input, need, max_wait);
+        let Some(mut outcome) = Box::pin(by_engine).await else {
+            return result;
+        };
+        if !wants_token_ids {
+            outcome.answer.token_ids = Vec::new();
         }
+        Ok(outcome)
+    }
+
+    /// `None` if no engine gives the tokens within `max_wait`.
+    async fn score_by_engine(
+        &self,
+        query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
+        input: Input,
+        need: TokenNeed,
+        max_wait: Duration,
+    ) -> Option<Outcome> {
+        let api = input.kind();
+        let is_small = is_small(&input);
+        let engine_query = EngineQuery::new(&self.scoring, query, rendering, &input, need)?;
+        let prompt = engine_query
+            .tokenize(input, &self.engine_budget, max_wait)
+            .await?;
+
+        let scored = self.run(
+            query,
+            rendering,
+            is_small,
+            move |scoring, query, rendering| {
+                scoring.score_engine_tokens(query, rendering, api, prompt)
+            },
+        );
+        scored.await.ok()
     }
 
     /// Waits for the model if `result` failed for lack of its tokenizer. Returns `false` if the
@@ -429,19 +434,35 @@ impl Scorer {
         was_loading
     }
 
-    /// Scores on this thread if the input is small and a permit is free, and otherwise on a blocking
-    /// thread.
     async fn compute(
         &self,
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: Input,
     ) -> Result<Outcome, ScoreError> {
-        let is_small = input
-            .text_bytes()
-            .is_some_and(|bytes| bytes <= INLINE_BYTES);
+        let is_small = is_small(&input);
+        let scored = self.run(query, rendering, is_small, |scoring, query, rendering| {
+            scoring.score_within(query, rendering, input)
+        });
+        scored.await
+    }
+
+    /// Scores on this thread if the input is small and a permit is free, and otherwise on a blocking
+    /// thread.
+    async fn run<F>(
+        &self,
+        query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
+        is_small: bool,
+        score: F,
+    ) -> Result<Outcome, ScoreError>
+    where
+        F: FnOnce(&Scoring, &ScoreQuery, Option<&Rendering>) -> Result<Outcome, ScoreError>
+            + Send
+            + 'static,
+    {
         if is_small && let Ok(_permit) = self.tokenizing.try_acquire() {
-            let score = || self.scoring.score_within(query, rendering, input);
+            let score = || score(&self.scoring, query, rendering);
             return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
                 self.metrics.panicked();
                 Err(ScoreError::WorkerLost)
@@ -460,7 +481,7 @@ impl Scorer {
             // The permit is held until the work ends, even if the caller has left. Otherwise
             // cancelled queries would exceed the limit.
             let _permit = permit;
-            span.in_scope(|| scoring.score_within(&query, rendering.as_ref(), input))
+            span.in_scope(|| score(&scoring, &query, rendering.as_ref()))
         };
 
         tokio::task::spawn_blocking(work).await.map_err(|error| {
@@ -503,6 +524,12 @@ fn with_fallback(
             Ok(outcome)
         }
     }
+}
+
+fn is_small(input: &Input) -> bool {
+    input
+        .text_bytes()
+        .is_some_and(|bytes| bytes <= INLINE_BYTES)
 }
 
 /// Whether scoring the input takes less time than handing it to another thread.

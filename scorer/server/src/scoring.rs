@@ -23,7 +23,7 @@ pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
 pub(crate) use answer::{SharedAddresses, serves};
 pub(crate) use keys::fill_from_keys;
-pub(crate) use mixed_pool::{block_sizes, merge_renderings};
+pub(crate) use mixed_pool::{block_sizes, merge_renderings, model_in_body};
 pub(crate) use resolve::{CandidateSet, Target};
 pub(crate) use view::{Directories, View, Warnings};
 
@@ -32,16 +32,17 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{Holder, PromptExtras, Trust};
+use proto_model::{Holder, PromptExtras};
 use scorer_prompt::{Engine, ModelLibrary};
 
 use crate::EngineSettings;
-use crate::engines::{Engines, Rendering};
+use crate::engines::{Engines, Rendering, RenderingId};
 use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
 use crate::metrics::CacheCollector;
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
+use crate::trust::TrustBasis;
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
 use keys::{KeyPlan, KeySource, RouteKeyLists};
 use lookup::{BestHolders, HolderMatch, IndexQuery, SharedTier, TierLookup, Tracer};
@@ -114,7 +115,7 @@ impl Scoring {
         &self.prompts
     }
 
-    /// Registers the metrics of the key cache and of comparisons with engines.
+    /// Registers the metrics of the key cache and of requests to engines.
     pub fn register(&self, registry: &mut Registry) {
         self.engines.register(registry);
         registry.register_collector(Box::new(CacheCollector(Arc::clone(&self.key_cache))));
@@ -173,6 +174,7 @@ impl Scoring {
         }
 
         let api = input.kind();
+        let is_rendered = input.text_bytes().is_some();
         let mut unread = None;
         let result = self.prepare(input, query, rendering, &mut unread);
         if let Some(input) = unread
@@ -181,13 +183,48 @@ impl Scoring {
             self.inbox.push(SeenPrompt::unread(query, rendering, input));
         }
 
-        let (target, rules, mut prepared) = result?;
-        let mut outcome = self.look_up(query, rendering, &target, &mut prepared)?;
+        let (target, rules, prepared) = result?;
+        let is_doubted = is_rendered && {
+            let template = self.engines.template(&target.model, rendering);
+            let id = RenderingId { rules, template };
+            self.engines
+                .agreement
+                .doubts_own_tokens(&target.model, id, api)
+        };
+        self.score_prepared(query, rendering, target, prepared, is_doubted)
+    }
 
-        if self.engines.agreement.is_doubted(&target.model, rules, api) {
-            for row in &mut outcome.rows {
-                row.cap_trust(Trust::Suspect);
-            }
+    /// Scores the tokens that an engine has made of an input of this `api`.
+    pub(crate) fn score_engine_tokens(
+        &self,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        api: &str,
+        prompt: ReadPrompt,
+    ) -> Result<Outcome, ScoreError> {
+        let id = self.rendering_for(&prompt.model, rendering);
+        let is_doubted = self.engines.agreement.is_doubted(&prompt.model, id, api);
+
+        let target = Target {
+            configured: self.catalog.find(&prompt.model).map(|(model, _)| model),
+            model: prompt.model,
+            lora: prompt.lora,
+        };
+        self.score_prepared(query, rendering, target, prompt.prepared, is_doubted)
+    }
+
+    /// Looks the prompt up, and keeps it for linking.
+    fn score_prepared(
+        &self,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        target: Target<'_>,
+        mut prepared: Prepared,
+        is_doubted: bool,
+    ) -> Result<Outcome, ScoreError> {
+        let mut outcome = self.look_up(query, rendering, &target, &mut prepared, is_doubted)?;
+
+        if is_doubted {
             let text = "engines disagree about such prompts of this model; see kvatlas doctor";
             outcome.answer.warnings.push(text.to_owned());
         }
@@ -281,7 +318,7 @@ impl Scoring {
     }
 
     /// The model and the adapter that the query names, or else its body.
-    fn resolve(
+    pub(crate) fn resolve(
         &self,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
@@ -312,6 +349,7 @@ impl Scoring {
         rendering: Option<&Rendering>,
         target: &Target<'_>,
         prepared: &mut Prepared,
+        has_other_tokens: bool,
     ) -> Result<Outcome, ScoreError> {
         let view = View::of(&self.replicas);
         let mut warnings = Warnings::default();
@@ -373,7 +411,8 @@ impl Scoring {
             &mut warnings,
         );
 
-        let mut listing = Listing::new(&candidates, query, warnings);
+        let trust = TrustBasis::new(self, &target.model, has_other_tokens);
+        let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
         let rows = StoreRows {
             scoring: self,
             query,
@@ -404,6 +443,7 @@ impl Scoring {
             target,
             prepared,
             cache: &self.key_cache,
+            library: self.library(),
         }
     }
 
@@ -525,7 +565,10 @@ impl StoreRows<'_> {
         }
 
         // Endpoints that have stored nothing yet most likely use the block format of all others.
-        let common_format = BlockFormat::of_all(self.plans.iter().map(|plan| &*plan.space));
+        let spaces = self.plans.iter().map(|plan| &plan.space);
+        let gpu_size = keys::gpu_block_size(spaces.clone());
+        let on_gpu = spaces.filter(|space| gpu_size.is_none_or(|size| size == space.block_size));
+        let common_format = BlockFormat::of_all(on_gpu.map(|space| &**space));
         let model = &self.source.target.model;
         listing.add(store.content, &directory, rows, |known| {
             let space = known.spaces.iter().find(|space| space.model == *model);

@@ -196,9 +196,10 @@ impl ScorerSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
     /// [Ask an engine to tokenize](../guides/engines/tokenizers.md#tokenization-by-the-engines) the requests
-    /// that KVAtlas cannot tokenize itself. Prompts and the engines' API key are then sent to the
-    /// addresses that KV events name.
-    pub prompts: bool,
+    /// that KVAtlas cannot tokenize correctly itself. With `true`, prompts and the engines' API key
+    /// are also sent to the addresses that KV events name. With `false`, no engine is asked. Default:
+    /// only the engines of a pool.
+    pub prompts: Option<bool>,
     /// Ask an engine to tokenize multimodal requests (images, audio and video). Each query costs
     /// the engine about as much as preprocessing the request.
     pub media: bool,
@@ -208,24 +209,33 @@ pub struct EngineSettings {
     /// The HTTP port of engines whose KV events give an address without a port.
     pub port: u16,
     /// A file with the API key that engines require (`--api-key`). Reloaded on change. Default:
-    /// `gateway.engine_key`.
+    /// `gateway.engine_key`, or else `epp.scrape.key_file`.
     pub key_file: Option<PathBuf>,
+    /// The cluster in whose network the scorer runs.
+    #[serde(skip)]
+    pub cluster: String,
 }
 
 impl Default for EngineSettings {
     fn default() -> Self {
         Self {
-            prompts: false,
+            prompts: None,
             media: false,
             compared: 0.0,
             port: 8000,
             key_file: None,
+            cluster: "default".to_owned(),
         }
     }
 }
 
 impl EngineSettings {
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.prompts || self.media || self.compared > 0.0
+    pub(crate) fn asks_about_prompts(&self) -> bool {
+        self.prompts != Some(false)
+    }
+
+    /// Whether the operator lets the scorer call addresses that anybody may have named.
+    pub(crate) fn calls_publishers(&self) -> bool {
+        self.prompts == Some(true) || self.media || self.compared > 0.0
     }
 }

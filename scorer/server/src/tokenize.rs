@@ -81,6 +81,18 @@ impl TokenPrompt {
 }
 
 impl Prepared {
+    /// A whole prompt as an engine has tokenised it.
+    pub(crate) fn of_engine(
+        ids: Vec<TokenId>,
+        extras: PromptExtras,
+        bypasses_cache: bool,
+    ) -> Result<Self, PromptsError> {
+        let mut prompt = TokenPrompt::new(PromptText::of_ids(ids), None, extras);
+        prompt.bypasses_cache = bypasses_cache;
+        prompt.tokenize(usize::MAX)?;
+        Ok(Self::Tokens(prompt))
+    }
+
     pub(crate) fn extent(&self) -> PromptExtent {
         match self {
             Self::Tokens(prompt) => prompt.extent,
@@ -381,8 +393,8 @@ fn extent_of(request: &CompletionRequest) -> PromptExtent {
 #[derive(Debug, thiserror::Error)]
 pub enum PromptsError {
     #[error(
-        "no tokenizer for model {model:?}; set models[].source to a directory with tokenizer.json \
-         or to a hub name, or send token ids"
+        "no tokenizer for model {model:?}; set models[].source to its directory or hub name, \
+         add its engines to the pool, or send token ids"
     )]
     NoTokenizer {
         model: String,
@@ -419,7 +431,8 @@ impl PromptsError {
                     | PromptError::Template(_)
                     | PromptError::ContextTooSmall { .. }
             ),
-            Self::Body { .. } | Self::TooManyTokens(_) | Self::NoText(_) => false,
+            Self::Body { error, .. } => matches!(error, BodyError::UnknownPart { .. }),
+            Self::TooManyTokens(_) | Self::NoText(_) => false,
         }
     }
 }

@@ -11,7 +11,7 @@ use common_server::tls::{Certificates, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{EndpointLists, follow_files};
 use router_gateway::Keys;
-use scorer_prompt::{HubError, LibraryError, ModelLibrary, with_causes};
+use scorer_prompt::{HubError, LibraryError, LoadError, ModelLibrary, with_causes};
 use serde_json::{Value, json};
 use services_config::{Config, ConfigArgs, Role};
 
@@ -193,6 +193,17 @@ fn unreadable_key_files(config: &Config) -> Vec<String> {
     notes
 }
 
+/// By default that holds only for a model's folder without a vocabulary that KVAtlas reads. Any other
+/// failure is a mistake in the configuration.
+fn is_left_to_engines(config: &Config, error: &LibraryError) -> bool {
+    config.scorer.engines.prompts.unwrap_or_else(|| {
+        let LibraryError::Load(error) = error else {
+            return false;
+        };
+        matches!(&**error, LoadError::Missing { directory, .. } if directory.join("config.json").exists())
+    })
+}
+
 /// Loads every model's tokenizer and chat template, as a scorer does, but without
 /// the network.
 fn check_models(config: &Config) -> Result<Vec<String>> {
@@ -214,7 +225,7 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
                     "model {name}: not checked; scorers fetch it from the hub"
                 ));
             }
-            Err(error) if config.scorer.engines.prompts => {
+            Err(error) if is_left_to_engines(config, &error) => {
                 let reason = with_causes(&error);
                 notes.push(format!("model {name}: left to its engines: {reason}"));
             }

@@ -14,7 +14,7 @@ use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
     Evidence, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S, Scope,
-    examine, examine_scorer,
+    TrustSummary, examine, examine_scorer,
 };
 
 use crate::cli::{AskArgs, DoctorArgs};
@@ -169,6 +169,7 @@ fn as_text(answer: &FindingsAnswer) -> String {
     }
 
     if let Some(index) = &answer.index {
+        text.extend(index.trust.iter().map(format_trust));
         for model in index.models.iter().filter(|model| !model.commit.is_empty()) {
             let name = escaped(&model.name);
             text += &format!("model {name}: files of commit {}\n", escaped(&model.commit));
@@ -202,6 +203,23 @@ fn count_processes(processes: &[ListedProcess]) -> String {
     roles.join("; ")
 }
 
+fn format_trust(summary: &TrustSummary) -> String {
+    let TrustSummary {
+        trust,
+        trust_reason,
+        meaning,
+        endpoints,
+    } = summary;
+    let noun = if *endpoints == 1 {
+        "endpoint"
+    } else {
+        "endpoints"
+    };
+
+    let line = format!("{endpoints} {noun} {trust} ({trust_reason}): {meaning}");
+    format!("{}\n", escaped(&line))
+}
+
 fn format_learning(learning: &FleetLearning) -> String {
     let mut text = format!("{}\n", escaped(&learning.summary));
     for publisher in learning.publishers.iter().take(LEARNING_LINES_MAX) {
@@ -232,6 +250,7 @@ fn format_finding(diagnosis: &Diagnosis) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proto_api::v1::{Trust, TrustReason};
     use serde_json::json;
 
     use super::*;
@@ -245,6 +264,21 @@ mod tests {
         let text = as_text(&serde_json::from_value(answer).unwrap());
         assert_eq!(text.lines().count(), 6, "{text}");
         assert!(text.contains("and 997 more") && text.ends_with("\n0 findings\n"));
+    }
+
+    #[test]
+    fn each_reason_for_a_lower_trust_takes_one_line() {
+        let mut endpoints = vec![EndpointInfo::default(); 3];
+        for endpoint in &mut endpoints[1..] {
+            endpoint.set_trust(Trust::Suspect);
+            endpoint.set_trust_reason(TrustReason::UpperBound);
+        }
+        let index = IndexSummary::of(&(endpoints, StatsResponse::default()));
+        let answer = json!({"findings": [], "processes": [], "index": index});
+
+        let text = as_text(&serde_json::from_value(answer).unwrap());
+        assert!(text.starts_with("2 endpoints suspect (upper_bound): SGLang"));
+        assert_eq!(text.lines().count(), 2, "{text}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use services_overview::{CacheSizes, learning_progress};
 use crate::cli::AskArgs;
 use crate::client::{index_client, list_endpoints};
 use crate::progress::Progress;
-use crate::table::{Table, ago};
+use crate::table::{Table, ago, reason_cell, reason_heading};
 
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
 pub(crate) async fn run(args: AskArgs) -> Result<()> {
@@ -63,6 +63,7 @@ fn as_table(endpoints: &[EndpointInfo], sizes: &CacheSizes) -> String {
         "next",
         "lost",
         "last event",
+        reason_heading(endpoints.iter().map(EndpointInfo::trust_reason)),
         learning,
     ]);
 
@@ -84,6 +85,7 @@ fn as_table(endpoints: &[EndpointInfo], sizes: &CacheSizes) -> String {
                 0 => "never".to_owned(),
                 time => ago(Duration::from_micros(time)),
             },
+            reason_cell(endpoint.trust_reason()),
             learning_progress(endpoint, sizes).unwrap_or_default(),
         ]);
     }
@@ -103,9 +105,19 @@ fn block_sizes(endpoint: &EndpointInfo) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto_api::v1::{LearningInfo, LearningPhase};
+    use proto_api::v1::{LearningInfo, LearningPhase, TrustReason};
 
     use super::*;
+
+    #[test]
+    fn the_reason_for_a_trust_shifts_no_column_that_scripts_read() {
+        let mut endpoint = EndpointInfo::default();
+        endpoint.set_trust_reason(TrustReason::UpperBound);
+
+        let text = as_table(&[endpoint], &CacheSizes::default());
+        assert!(text.contains("last event  reason\n"), "{text}");
+        assert!(text.ends_with("  upper_bound\n"), "{text}");
+    }
 
     #[test]
     fn learning_is_the_last_column_and_only_where_there_is_any() {

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use proto_api::v1::score_request::Input;
-use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
+use proto_api::v1::{EndpointScore, PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
 use crate::cli::{ScoreArgs, ScoreInput};
 use crate::client::{scorer_client, status_error};
 use crate::progress::Progress;
-use crate::table::{Table, escaped};
+use crate::table::{Table, escaped, reason_cell, reason_heading};
 
 /// The largest request body that is read from a file.
 const BODY_LIMIT: u64 = 64 << 20;
@@ -116,8 +116,9 @@ fn matches_table(answer: &ScoreResponse) -> String {
         return "no endpoint holds any block of this prompt\n".to_owned();
     }
 
+    let reason = reason_heading(answer.endpoints.iter().map(EndpointScore::trust_reason));
     let mut table = Table::new([
-        "endpoint", "rank", "reusable", "gpu", "cpu", "disk", "remote", "score", "trust",
+        "endpoint", "rank", "reusable", "gpu", "cpu", "disk", "remote", "score", "trust", reason,
     ]);
     let own = answer.endpoints.iter().map(|endpoint| {
         (
@@ -142,6 +143,7 @@ fn matches_table(answer: &ScoreResponse) -> String {
             medium.remote.to_string(),
             format!("{:.3}", endpoint.score),
             endpoint.trust().as_str().to_owned(),
+            reason_cell(endpoint.trust_reason()),
         ]);
     }
     table.render()
@@ -155,7 +157,7 @@ mod tests {
     fn a_peer_that_holds_the_prompt_is_listed() {
         let mut answer = ScoreResponse::default();
         assert!(matches_table(&answer).starts_with("no endpoint"));
-        answer.peers.push(proto_api::v1::EndpointScore {
+        answer.peers.push(EndpointScore {
             cluster: "ohio".to_owned(),
             reusable_tokens: 4096,
             ..Default::default()

@@ -3,6 +3,7 @@
 use std::io::stdout;
 use std::time::{Duration, UNIX_EPOCH};
 
+use proto_api::v1::TrustReason;
 use terminal_size::terminal_size_of;
 
 /// Columns are never truncated below this width, so every number fits.
@@ -21,6 +22,22 @@ pub(crate) fn ago(time: Duration) -> String {
 /// A cell for a value that may be missing.
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Empty if no row has a reason for its trust, so that the column is left out.
+pub(crate) fn reason_heading(mut reasons: impl Iterator<Item = TrustReason>) -> &'static str {
+    if reasons.any(|reason| reason != TrustReason::Unspecified) {
+        "reason"
+    } else {
+        ""
+    }
+}
+
+pub(crate) fn reason_cell(reason: TrustReason) -> String {
+    match reason {
+        TrustReason::Unspecified => String::new(),
+        _ => reason.as_str().to_owned(),
+    }
 }
 
 /// Rows of text under a heading. Numeric columns are aligned right, others left. A column without

@@ -148,6 +148,8 @@ paths:
                       type: object
                       properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count,
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
+                        trust_reason: &trustReason {description: Why the trust is suspect or partial,
+                          enum: [shared_name, stale, unheard, lost_events, index_full, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, whole_blocks, learned, unknown]},
                         learning: {type: object, properties: {phase: &learningPhase {enum: [checking, linking, done, unknown]}, checked_percent: *count, open_questions: *count, hashes_proven: {type: boolean}}},
                         blocks: &media {type: object, properties: {gpu: *count, cpu: *count, disk: *count, remote: *count}},
                         spaces: &spaces {type: array, items: {type: object, properties: {profile: &profile {enum: [content, engine, text, unknown]},
@@ -178,7 +180,7 @@ paths:
               schema:
                 type: object
                 properties: {revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count, version: *text,
-                  models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag,
+                  models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag, tokens_from_engines: *flag, engine_error: *text,
                     renderings: {type: array, items: {type: object, properties: {engine: *text, block_sizes: {type: array, items: *count}}}}}}},
                   stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}}}
         default: *error
@@ -305,7 +307,8 @@ paths:
                       type: object
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
                         started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
-                  index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}}}}
+                  index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}},
+                    trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
                   learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
                     properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
                   own_part_only: &ownPartOnly {type: [string, "null"], description: "Set if the response covers only this process. It says why no scorer responded"}
@@ -605,7 +608,7 @@ components:
           items:
             type: object
             properties: {cluster: *text, address: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
-              by_medium: *media, score: *number, trust: *trust, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
+              by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         unlisted_blocks: *count
         revision: *count

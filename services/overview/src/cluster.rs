@@ -6,7 +6,7 @@
 //! | it limits how often the large sections are sent | `pacer` |
 //! | a scorer lists the processes, and those that have gone | `processes` |
 //! | it adds up the pickers' pools and queues | `pools`, `backlog` |
-//! | it learns the kinds, versions and models of the pickers' engines | `engines`, `adapters` |
+//! | it learns the revisions and models of the pools' engines | `engines`, `adapters` |
 //!
 //! A process that reaches no scorer runs the same code over its own status alone.
 
@@ -21,7 +21,7 @@ mod status;
 
 pub use self::backlog::Backlog;
 pub(crate) use self::backlog::RequestFigures;
-pub use self::engines::follow_pickers_engines;
+pub use self::engines::follow_remote_engines;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};
 pub(crate) use self::picker::ListedPools;

@@ -18,8 +18,9 @@ mod overview;
 mod publish;
 mod relay;
 mod store_nodes;
+mod trust;
 
-pub use cluster::{Backlog, Identity, PoolParts, follow_pickers_engines};
+pub use cluster::{Backlog, Identity, PoolParts, follow_remote_engines};
 pub use comparison::{Comparison, Measurement, Pair};
 pub use dashboard::{
     DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, Scope,
@@ -33,6 +34,7 @@ pub use history::HistoryCounter;
 pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};
 pub use names::FIXED_POOL;
 pub use overview::{Overview, OverviewParts};
-pub use publish::publish_status;
+pub use publish::{publish_pool, publish_status};
 pub use relay::{RelayAdmission, add_relay_service};
 pub use store_nodes::StoreNodes;
+pub use trust::TrustSummary;

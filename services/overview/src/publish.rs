@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use common_engine::Descriptions;
 use common_live::Member;
 use common_server::drain::Roles;
 use tokio::time::{MissedTickBehavior, interval};
@@ -30,6 +31,14 @@ pub fn publish_status(overview: Arc<Overview>, tasks: &mut Roles) {
         stop.run_until_cancelled(publishing).await;
         member.leave().await;
     });
+}
+
+/// Keeps the scorers informed of a pool that has no picker in this process. Returns at once in a
+/// process that is no member of the live view.
+pub async fn publish_pool(overview: &Overview, descriptions: Descriptions) {
+    if let Some(member) = &overview.parts.member {
+        publish_engines(descriptions, Arc::clone(member)).await;
+    }
 }
 
 /// Never returns.

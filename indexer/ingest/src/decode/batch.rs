@@ -6,6 +6,7 @@ use rmp::Marker;
 use super::error::Fault;
 use super::forms::{Event, read_event};
 use super::reader::{Reader, Spare, name};
+use super::tier::read_tier;
 use super::{
     BatchError, BlockRemoved, BlockStored, EventError, EventProblem, FieldError, Limits, value,
 };
@@ -246,12 +247,19 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
                 Err(Fault::Payload(error)) => return Err(Fault::Payload(error)),
                 Err(Fault::Event(problem)) => {
                     reader.charge(size_of::<EventError>())?;
-                    let problem = *problem;
-                    self.errors.push(EventError { index, problem });
 
                     // The reader stopped somewhere within the event.
                     reader.rewind(start);
                     reader.skip()?;
+                    let end = reader.position();
+
+                    reader.rewind(start);
+                    self.errors.push(EventError {
+                        index,
+                        problem: *problem,
+                        tier: read_tier(reader),
+                    });
+                    reader.rewind(end);
                 }
             }
             index += 1;

@@ -1,10 +1,12 @@
 //! Each way in which a payload or an event can be wrong.
 //!
 //! A [`BatchError`] loses the whole message, an [`EventError`] only one event. Either makes the
-//! publisher suspect. A retry is useless: the same bytes give the same error. Error texts never
-//! contain salts.
+//! publisher suspect, unless the event is an offload tier's. A retry is useless: the same bytes give
+//! the same error. Error texts never contain salts.
 
 use proto_model::UnknownMedium;
+
+use super::TierEvent;
 
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum BatchError {
@@ -38,6 +40,8 @@ pub struct EventError {
     /// The event's position in the batch as sent, from 0.
     pub index: usize,
     pub problem: EventProblem,
+    /// `None` if the event may be the GPU's.
+    pub tier: Option<TierEvent>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -13,6 +13,7 @@
 //! | SGLang 0.5.6 to 0.5.17 | 7, 3 | |
 //! | 0.5.18 and 0.5.19 | 8 if salted | a map `{cache_salt}` where vLLM has `lora_name` |
 //! | from 0.5.20 | map | `cache_salt`; `lora_name` (0.5.22) |
+//! | llm-d's storage backend 0.22 | 7, 3 | each event packed into a byte string |
 //! | Mooncake, by its documentation | map | `event_type` for `type`, `seq_hashes` for `block_hashes` |
 
 use proto_model::Medium;
@@ -36,7 +37,7 @@ pub(super) enum Event {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tag {
+pub(super) enum Tag {
     Stored,
     Removed,
     Cleared,
@@ -44,7 +45,7 @@ enum Tag {
 
 impl Tag {
     /// The engines' names, and those of Mooncake's `event_type`.
-    fn from_text(text: &str) -> Result<Self, EventProblem> {
+    pub(super) fn from_text(text: &str) -> Result<Self, EventProblem> {
         match text {
             "BlockStored" | "stored" => Ok(Self::Stored),
             "BlockRemoved" | "removed" => Ok(Self::Removed),
@@ -52,6 +53,15 @@ impl Tag {
             other => Err(EventProblem::UnknownTag {
                 tag: other.chars().take(64).collect(),
             }),
+        }
+    }
+
+    /// The leading fields of the array form.
+    pub(super) fn fields(self) -> &'static [&'static [u8]] {
+        match self {
+            Self::Stored => STORED,
+            Self::Removed => REMOVED,
+            Self::Cleared => CLEARED,
         }
     }
 
@@ -73,6 +83,7 @@ pub(super) fn read_event(
     reader: &mut Reader<'_>,
     unknown_fields: &mut u32,
 ) -> Result<Event, Fault> {
+    enter_packed(reader);
     let marker = reader.marker()?;
     if let Some(length) = reader.array_length(marker)? {
         return read_array(reader, length, unknown_fields);
@@ -84,6 +95,31 @@ pub(super) fn read_event(
         }
         .into()),
     }
+}
+
+/// If a byte string comes next that holds exactly one value, moves to that value.
+#[inline]
+pub(super) fn enter_packed(reader: &mut Reader<'_>) {
+    if matches!(
+        reader.peek(),
+        Ok(Marker::Bin8 | Marker::Bin16 | Marker::Bin32)
+    ) {
+        let start = reader.position();
+        let position = packed_position(reader).unwrap_or(start);
+        reader.rewind(position);
+    }
+}
+
+#[cold]
+fn packed_position(reader: &mut Reader<'_>) -> Option<usize> {
+    let marker = reader.marker().ok()?;
+    let length = reader.bytes_length(marker).ok()??;
+    let position = reader.position();
+
+    let bytes = reader.take(length).ok()?;
+    let mut packed = Reader::new(bytes, reader.limits, reader.spare);
+    packed.skip().ok()?;
+    (packed.remaining() == 0).then_some(position)
 }
 
 fn read_map(
@@ -158,11 +194,7 @@ fn read_array(
     }
 
     let tag = Tag::read(reader)?;
-    let names = match tag {
-        Tag::Stored => STORED,
-        Tag::Removed => REMOVED,
-        Tag::Cleared => CLEARED,
-    };
+    let names = tag.fields();
 
     let mut fields = EventFields::default();
     let mut group = GroupCursor::default();

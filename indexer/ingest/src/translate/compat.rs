@@ -3,6 +3,8 @@
 //! That release's stores and scorers cannot read the key spaces of hybrid and draft models. While
 //! `ingest.older_readers` is set, messages with such key spaces are stored as unreadable.
 
+use proto_model::Change;
+
 use super::{TranslateContext, Translator};
 use crate::findings::{Description, FindingKind};
 use crate::pending::PendingMessage;
@@ -14,11 +16,12 @@ impl Translator {
         pending: &mut PendingMessage,
         context: &TranslateContext,
     ) {
-        if !pending
+        let is_in_group = |change: &Change| matches!(change, Change::StoredInGroup(_));
+        let has_new_space = pending
             .spaces
             .iter()
-            .any(|space| space.is_unreadable_by_first_release())
-        {
+            .any(|space| space.is_unreadable_by_first_release());
+        if !has_new_space && !pending.message.changes.iter().any(is_in_group) {
             return;
         }
 

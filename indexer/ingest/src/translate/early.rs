@@ -3,40 +3,66 @@
 //! vLLM announces a fetched block on the CPU first, with neither tokens nor a size. An engine that
 //! replaces a drained one begins with such events. They wait here for its first GPU blocks.
 
-use proto_model::EngineHash;
+use proto_model::{EngineHash, Medium, MediumSet};
 
 use super::Translator;
 use super::hashed::{HashedEvent, StoreKind};
 use crate::pending::PendingMessage;
 
+/// The most hashes that wait on one medium.
 const HASHES_MAX: usize = 1 << 14;
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyCopies {
-    /// The next message, while all before it were seen and removed nothing.
+    /// The next message, while all before it were seen.
     next: u64,
     is_closed: bool,
-    hashes: usize,
+    /// Media that have removed something.
+    closed_media: MediumSet,
+    hashes: [usize; Medium::ALL.len()],
     stores: Vec<(StoreKind, Vec<EngineHash>)>,
 }
 
 impl EarlyCopies {
     /// Gives up at the first sign that a copy may be gone.
     pub(super) fn follow(&mut self, sequence: u64, events: &[HashedEvent]) {
-        let is_store = |event: &HashedEvent| matches!(event, HashedEvent::Stored(_));
-        if self.is_closed || sequence != self.next || !events.iter().all(is_store) {
+        let clears_all =
+            |event: &HashedEvent| matches!(event, HashedEvent::Cleared { medium: None });
+        if self.is_closed || sequence != self.next || events.iter().any(clears_all) {
             self.is_closed = true;
             self.stores = Vec::new();
+            return;
         }
         self.next += 1;
+
+        for event in events {
+            if let HashedEvent::Removed { medium, .. }
+            | HashedEvent::Cleared {
+                medium: Some(medium),
+            } = event
+            {
+                self.close(*medium);
+            }
+        }
+    }
+
+    /// Gives up the copies on one medium.
+    pub(super) fn close(&mut self, medium: Medium) {
+        if !self.closed_media.contains(medium) {
+            self.closed_media = self.closed_media.with(medium);
+            self.stores.retain(|(kind, _)| kind.medium != medium);
+        }
     }
 
     /// Keeps the copies if possible. Returns the outcome for the metric of events.
     pub(super) fn keep(&mut self, kind: StoreKind, hashes: Vec<EngineHash>) -> &'static str {
-        if self.is_closed || self.hashes + hashes.len() > HASHES_MAX {
+        let kept = &mut self.hashes[kind.medium as usize];
+        let is_closed = self.is_closed || self.closed_media.contains(kind.medium);
+        if is_closed || *kept + hashes.len() > HASHES_MAX {
             return "dropped_placeholder";
         }
-        self.hashes += hashes.len();
+
+        *kept += hashes.len();
         self.stores.push((kind, hashes));
         "stored_by_hash"
     }
@@ -50,7 +76,8 @@ impl Translator {
             // Another group may yet turn out not to hold whole prefixes.
             if kind.group.number == gpu.group.number {
                 kind.block_size = gpu.block_size;
-                self.store_by_hash(kind, hashes, pending);
+                kind.extras = gpu.extras;
+                self.push_by_hash(&kind, hashes, pending);
             }
         }
     }

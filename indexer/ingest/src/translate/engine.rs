@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use proto_model::KeySpace;
+use proto_model::{KeySpace, Medium};
 
-use super::hashed::{HashedMessage, StoreKind};
+use super::hashed::{HashedEvent, HashedMessage, StoreKind};
 use super::models::ModelRules;
 
 /// The most adapters that are kept per publisher. A full table is cleared.
@@ -18,6 +18,8 @@ const SPACES: usize = 256;
 pub(super) struct EngineTraits {
     /// False until a message shows that the engine is SGLang.
     pub(super) is_sglang: bool,
+    /// Only vLLM names the kinds of its groups. That outweighs a tier with one of SGLang's names.
+    names_kinds: bool,
     /// Whether a block's hash covers only its own tokens, so that the block's prefix is unknown.
     pub(super) unchained: bool,
     newest: Option<u64>,
@@ -35,7 +37,9 @@ impl EngineTraits {
     }
 
     pub(super) fn follow(&mut self, sequence: u64, message: &HashedMessage) {
-        self.is_sglang |= message.by_sglang;
+        self.names_kinds =
+            (self.names_kinds && sequence > 0) || message.events.iter().any(names_gpu_kind);
+        self.is_sglang = (self.is_sglang || message.by_sglang) && !self.names_kinds;
         self.unchained = message.unchained.unwrap_or(self.unchained);
 
         // An engine whose sequences start over may also renumber its adapters.
@@ -63,6 +67,13 @@ impl EngineTraits {
     pub(super) fn take_replaced(&mut self) -> bool {
         std::mem::take(&mut self.replaced)
     }
+}
+
+fn names_gpu_kind(event: &HashedEvent) -> bool {
+    let HashedEvent::Stored(store) = event else {
+        return false;
+    };
+    store.kind.medium == Medium::Gpu && store.kind.group.kind.is_some()
 }
 
 /// Interns the key spaces of one publisher, so that its messages share them.

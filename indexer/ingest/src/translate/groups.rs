@@ -4,13 +4,17 @@
 //! A group of unknown kind counts as full attention until its hashes and tokens disagree in number.
 //! Its entries are then removed.
 
-use proto_model::GroupNeeds;
+use proto_model::{Extras, GroupNeeds};
 
-use super::hashed::EventGroup;
+use super::hashed::{EventGroup, StoreKind};
 use crate::decode::SpecKind;
 
 /// The most groups that are kept per publisher. No model has more.
 const GROUPS: usize = 64;
+
+/// Events do not say how long a chunk is. This is Llama 4's size, and scorers replace it by the one in
+/// the model's configuration.
+const CHUNK_TOKENS: u32 = 8192;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Coverage {
@@ -33,13 +37,24 @@ pub(super) enum GroupUse {
     Exclude(GroupNeeds),
 }
 
+/// The key space of a group's whole blocks.
+#[derive(Debug)]
+struct GroupFormat {
+    number: u16,
+    block_size: u32,
+    extras: Extras,
+    /// Whether an event had several blocks of this size. A single block may be a tail.
+    is_proven: bool,
+}
+
 /// The groups of one publisher.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     known: Vec<(u16, Coverage)>,
+    formats: Vec<GroupFormat>,
     /// Whether the engine's first message was seen. If not, another ingestor may have indexed
     /// blocks of incomplete groups.
-    pub(super) since_start: bool,
+    since_start: bool,
 }
 
 impl Groups {
@@ -72,6 +87,58 @@ impl Groups {
         }
     }
 
+    /// Records the format of a store with this many blocks. A tail does not change its group's size.
+    pub(super) fn note_format(&mut self, kind: &StoreKind, blocks: usize) {
+        let mut seen = GroupFormat {
+            number: kind.group.number,
+            block_size: kind.block_size,
+            extras: kind.extras,
+            is_proven: blocks > 1,
+        };
+
+        if let Some(known) = self
+            .formats
+            .iter_mut()
+            .find(|known| known.number == seen.number)
+        {
+            seen.is_proven |= known.is_proven && known.block_size == seen.block_size;
+            if seen.is_proven || seen.block_size >= known.block_size {
+                *known = seen;
+            }
+        } else if self.formats.len() < GROUPS {
+            self.formats.push(seen);
+        }
+    }
+
+    /// The block size and extras of the group's whole blocks or markers.
+    pub(super) fn format(&self, group: u16) -> Option<(u32, Extras)> {
+        let known = self.formats.iter().find(|known| known.number == group)?;
+        Some((known.block_size, known.extras))
+    }
+
+    /// The smallest blocks of full attention, of which the index consists.
+    pub(super) fn block_size(&self) -> Option<u32> {
+        self.full_attention().map(|known| known.block_size).min()
+    }
+
+    /// Whether every block of this size surely ends with one of the index's blocks.
+    pub(super) fn ends_with_blocks(&self, size: u32) -> bool {
+        let smallest = self.full_attention().min_by_key(|known| known.block_size);
+        smallest.is_some_and(|known| known.is_proven && size.is_multiple_of(known.block_size))
+    }
+
+    fn full_attention(&self) -> impl Iterator<Item = &GroupFormat> {
+        self.formats
+            .iter()
+            .filter(|known| !matches!(known.extras, Extras::Group(_)))
+    }
+
+    /// The engine has started, perhaps with other block sizes.
+    pub(super) fn note_start(&mut self) {
+        self.since_start = true;
+        self.formats.clear();
+    }
+
     /// Whether the index may have blocks or markers of the group, so that its removals matter.
     pub(super) fn has_kept(&self, group: u16) -> bool {
         let known = self.index(group).map(|index| self.known[index].1);
@@ -90,6 +157,7 @@ fn needs(kind: &SpecKind, window: Option<u32>) -> GroupNeeds {
         (SpecKind::SlidingWindow | SpecKind::SlidingWindowMla, Some(tokens)) => {
             GroupNeeds::Window(tokens)
         }
+        (SpecKind::ChunkedLocalAttention, _) => GroupNeeds::Chunk(CHUNK_TOKENS),
         _ => GroupNeeds::Unknown,
     }
 }
@@ -121,7 +189,7 @@ mod tests {
             stored(2, Some(SpecKind::Mamba)),
             GroupUse::Mark(GroupNeeds::State)
         );
-        let other = SpecKind::ChunkedLocalAttention;
+        let other = SpecKind::CrossAttention;
         assert_eq!(stored(3, Some(other)), GroupUse::Mark(GroupNeeds::Unknown));
         assert_eq!(groups.stored(&group(0, None), false), GroupUse::Index);
         let removed: Vec<_> = (0..5).map(|number| groups.has_kept(number)).collect();

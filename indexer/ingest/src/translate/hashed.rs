@@ -1,14 +1,16 @@
 //! The first half of the translation: a payload's events with their blocks hashed.
 //!
 //! This step runs in the connection's task, so that hashing, which is most of the work, spreads
-//! over the cores. Tokens, salts and item names go no further. Consecutive events that differ only
-//! in their blocks are joined, because vLLM sends an event for each evicted block.
+//! over the cores. Only the events that the second half must hash keep their tokens. Consecutive events
+//! that differ only in their blocks are joined, because vLLM sends an event for each evicted block.
 
 use proto_model::engine::hash_of_tokens;
 use proto_model::{
-    EngineHash, Extras, LocalHash, Medium, StoredBlock, StreamId, Timestamp, TokenId, event_extras,
+    EngineHash, Extras, LocalHash, Medium, MediumSet, StoredBlock, StreamId, Timestamp, TokenId,
+    event_extras,
 };
 
+use super::lmcache;
 use crate::decode::{
     BatchError, BlockRemoved, BlockStored, Chunk, EventError, ExtraKeys, Limits, Spare, SpecKind,
     Visit, decode_batch, payload_time,
@@ -39,6 +41,8 @@ pub(crate) struct HashedMessage {
     pub(crate) unknown_fields: u32,
     /// Whether an event has a form that only SGLang uses.
     pub(crate) by_sglang: bool,
+    /// Media with an event of a form that only LMCache uses.
+    pub(crate) by_lmcache: MediumSet,
     /// Whether a prompt's first block is named by its tokens alone, as SGLang up to 0.5.5 names
     /// every block. `None` if no prompt begins here.
     pub(crate) unchained: Option<bool>,
@@ -69,7 +73,7 @@ pub(crate) struct HashedStore {
     pub(crate) events: u64,
     /// The tokens of the first block, if it begins a prompt and depends on nothing else.
     pub(crate) first_tokens: Vec<TokenId>,
-    /// The event as it came, if hashes are checked.
+    /// The event as it came, if hashes are checked or its blocks have to be placed.
     pub(crate) original: Option<Box<BlockStored>>,
 }
 
@@ -105,11 +109,15 @@ pub(crate) enum StoredBlocks {
 }
 
 impl StoredBlocks {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(crate) fn len(&self) -> usize {
         match self {
-            Self::ByHash(hashes) | Self::Incomplete(hashes) => hashes.is_empty(),
-            Self::Hashed(blocks) => blocks.is_empty(),
+            Self::ByHash(hashes) | Self::Incomplete(hashes) => hashes.len(),
+            Self::Hashed(blocks) => blocks.len(),
         }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
     }
 
     pub(crate) fn into_hashes(self) -> Vec<EngineHash> {
@@ -178,6 +186,7 @@ impl HashedMessage {
     pub(crate) fn visit(&mut self, visit: Visit<'_>, keep_originals: bool) {
         match visit {
             Visit::Begin(_) => self.events.clear(),
+            Visit::Stored(event) if event.medium != Medium::Gpu => self.offloaded(event),
             Visit::Stored(event) => self.stored(event, keep_originals),
             Visit::Removed(event) => self.removed(event, 1),
             Visit::RemovedEach(event) => self.removed(event, event.block_hashes.len() as u64),
@@ -209,6 +218,14 @@ impl HashedMessage {
         });
     }
 
+    fn offloaded(&mut self, event: &BlockStored) {
+        let repaired = lmcache::repaired(event);
+        if repaired.is_some() {
+            self.by_lmcache = self.by_lmcache.with(event.medium);
+        }
+        self.stored(repaired.as_ref().unwrap_or(event), false);
+    }
+
     fn stored(&mut self, event: &BlockStored, keep_originals: bool) {
         self.by_sglang |= event.by_sglang;
         let kind = StoreKind::of(event);
@@ -237,13 +254,15 @@ impl HashedMessage {
             }
         };
 
+        let is_sparse = event.medium == Medium::Gpu
+            && matches!(&blocks, StoredBlocks::Incomplete(hashes) if !hashes.is_empty());
         self.events.push(HashedEvent::Stored(HashedStore {
             kind,
             blocks,
             parent: event.parent_block_hash,
             events: 1,
             first_tokens,
-            original: keep_originals.then(|| Box::new(event.clone())),
+            original: (keep_originals || is_sparse).then(|| Box::new(event.clone())),
         }));
     }
 
@@ -276,7 +295,7 @@ impl HashedMessage {
 }
 
 /// Hashes each block's own tokens with everything else that it depends on but the adapter.
-fn hash_blocks<'a>(
+pub(super) fn hash_blocks<'a>(
     chunks: impl ExactSizeIterator<Item = Chunk<'a>>,
     lora_name: Option<&str>,
 ) -> impl ExactSizeIterator<Item = StoredBlock> {

@@ -7,6 +7,9 @@
 //! the removals are added to a message, so ingestors that hear the same, and have equal shares,
 //! remove the same blocks.
 //!
+//! A tier does not announce a system prompt again while it uses it. So a store also renews its
+//! ancestors on that tier.
+//!
 //! Copies that were announced before the ingestor started do not expire here.
 
 use std::collections::hash_map::Entry;
@@ -14,18 +17,22 @@ use std::collections::{HashMap, VecDeque};
 use std::iter::repeat_n;
 use std::sync::{Arc, Weak};
 
-use proto_model::{Change, EngineHash, Medium, MediumSet, Timestamp};
+use proto_model::engine::lmcache::unreduced_hashes;
+use proto_model::{Change, EngineHash, Medium, MediumSet, StoredBlock, Timestamp};
 
 use crate::settings::MediumLifetimes;
 
 /// The most blocks that one message removes from a tier, besides as many as the last one added.
 const REMOVED_AT_ONCE: usize = 16_384;
 
-/// Memory for one block in a tier's map and queue, with their spare capacity.
+/// Memory for one block in a tier's map and queue: 41 bytes, and their usual spare capacity.
 const BLOCK_BYTES: usize = 64;
 
 /// The most copies of a block that are removed. The state counts no higher.
 const COPIES: u16 = 2_047;
+
+/// The most ancestors that one store renews: a million tokens in chunks of 256.
+const ANCESTORS_MAX: usize = 4_096;
 
 /// The limits that all publishers share.
 #[derive(Debug, Clone)]
@@ -62,6 +69,8 @@ struct Tier {
 #[derive(Debug)]
 struct TrackedBlock {
     announced: Timestamp,
+    /// The block's own hash if no parent is known.
+    parent: EngineHash,
     copies: u16,
     /// Whether it was announced again since it was queued.
     renewed: bool,
@@ -126,11 +135,17 @@ impl OffloadedBlocks {
                 Change::Stored {
                     medium,
                     group,
+                    parent,
                     blocks,
                     ..
                 } => {
                     let hashes = blocks.iter().map(|block| block.hash);
                     self.stored(*medium, *group, hashes, now, limits);
+
+                    let is_same = |tier: &&mut Tier| tier.medium == *medium && tier.group == *group;
+                    if let Some(tier) = self.tiers.iter_mut().find(is_same) {
+                        tier.link(*parent, blocks, now);
+                    }
                 }
                 Change::StoredByHash {
                     medium,
@@ -142,7 +157,10 @@ impl OffloadedBlocks {
                     let is_kept = |tier: &Tier| medium.is_some_and(|medium| medium != tier.medium);
                     self.tiers.retain(is_kept);
                 }
-                Change::Removed { .. } | Change::GroupExcluded { .. } | Change::Unreadable => {}
+                Change::StoredInGroup(_)
+                | Change::Removed { .. }
+                | Change::GroupExcluded { .. }
+                | Change::Unreadable => {}
             }
         }
     }
@@ -207,12 +225,42 @@ impl Tier {
         }
     }
 
+    /// Records the parents of a store's blocks, and renews their ancestors.
+    fn link(&mut self, parent: Option<EngineHash>, blocks: &[StoredBlock], now: Timestamp) {
+        let mut candidates = parent.into_iter().flat_map(unreduced_hashes);
+        let mut parent = candidates.find(|hash| self.blocks.contains_key(hash));
+        if let Some(parent) = parent {
+            self.renew_chain(parent, now);
+        }
+
+        for block in blocks {
+            if let Some(parent) = parent.replace(block.hash)
+                && let Some(tracked) = self.blocks.get_mut(&block.hash)
+            {
+                tracked.parent = parent;
+            }
+        }
+    }
+
+    fn renew_chain(&mut self, mut hash: EngineHash, now: Timestamp) {
+        for _ in 0..ANCESTORS_MAX {
+            let block = self.blocks.get_mut(&hash);
+            let Some(block) = block.filter(|block| block.announced != now) else {
+                return;
+            };
+            block.announced = now;
+            block.renewed = true;
+            hash = block.parent;
+        }
+    }
+
     fn add(&mut self, hash: EngineHash, now: Timestamp) {
         let block = self.blocks.entry(hash).or_insert_with(|| {
             self.queue.push_back(hash);
             self.added += 1;
             TrackedBlock {
                 announced: now,
+                parent: hash,
                 copies: 0,
                 renewed: false,
             }

@@ -50,9 +50,8 @@ impl Translator {
         }
     }
 
-    /// Remembers the block size and compares it with the configured one.
-    pub(super) fn note_block_size(&mut self, seen: u32, context: &TranslateContext) {
-        self.block_size = Some(seen);
+    /// Compares the block size with the configured one.
+    pub(super) fn compare_block_size(&self, seen: u32, context: &TranslateContext) {
         let Some(expected) = self.model.block_size.filter(|expected| *expected != seen) else {
             return;
         };

@@ -1,5 +1,5 @@
 use prometheus_client::registry::Registry;
-use proto_model::{Endpoint, ExtraKey, LocalHash, Profile, Rank, Timestamp};
+use proto_model::{Endpoint, ExtraKey, GroupNeeds, LocalHash, Profile, Rank, Timestamp};
 
 use super::hashed::HashedMessage;
 use super::models::Models;
@@ -12,6 +12,8 @@ mod early;
 mod hash_check;
 mod hashes;
 mod offloaded;
+mod placement;
+mod tiers;
 
 fn context() -> TranslateContext {
     context_with(SettingsProbe::default())
@@ -329,11 +331,13 @@ fn of_other_groups_only_what_they_hold_goes_on() {
         sliding_window: Some(64),
         ..stored(&[1], 8)
     };
+    one(&mut translator, &context, stored(&[1, 2], 8));
     // Other ingestors may have taken blocks of it before.
     let entry = one(&mut translator, &context, windowed.clone());
     let excluded = Change::GroupExcluded { group: 1 };
     assert_eq!(entry.message.changes, [excluded, marked(1, &[1])]);
     let mut translator = translator_from_start(&context);
+    one(&mut translator, &context, stored(&[1, 2], 8));
     let entry = one(&mut translator, &context, windowed);
     assert_eq!(entry.message.changes, [marked(1, &[1])]);
     assert_eq!(needs(&entry), (1, GroupNeeds::Window(64)));

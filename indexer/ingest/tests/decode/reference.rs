@@ -222,9 +222,18 @@ fn events(
     }
     let (mut events, mut errors) = (Vec::new(), Vec::new());
     for (index, value) in values.iter().enumerate() {
+        let packed = match value {
+            ValueRef::Binary(bytes) => tree(bytes).ok().flatten(),
+            _ => None,
+        };
+        let value = packed.as_ref().unwrap_or(value);
         match event::event(value, limits, unknown_fields) {
             Ok(event) => events.push(event),
-            Err(problem) => errors.push(EventError { index, problem }),
+            Err(problem) => errors.push(EventError {
+                index,
+                problem,
+                tier: event::tier(value),
+            }),
         }
     }
     Ok((events, errors))

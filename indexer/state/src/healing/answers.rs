@@ -1,16 +1,11 @@
 //! Applies a scorer's answer: the ancestors of a parent are confirmed, and missing ones are added.
-//!
-//! So are the markers that a hit at the parent needs, unless they have been evicted since. But a store
-//! that continues a running request looks like a hit, though the engine may have kept no window or
-//! Mamba state at its parent. A request continues below a block only once, so a missing marker is
-//! added only after a second store there.
 
 use std::collections::BTreeMap;
 
 use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
 
 use super::CopyOrigin;
-use super::questions::OpenQuestion;
+use super::questions::{OpenQuestion, Subject};
 use super::rounds::Round;
 use crate::changes::Changes;
 use crate::stored::{CopyTarget, DerivedKey};
@@ -23,17 +18,11 @@ const ANSWERED_MAX: usize = 1024;
 
 /// An open question whose parent an answer has.
 #[derive(Clone, Copy)]
-struct Answered {
-    witness: EngineHash,
-    question: OpenQuestion,
+pub(super) struct Answered {
+    pub(super) witness: EngineHash,
+    pub(super) question: OpenQuestion,
     /// The number of blocks up to and including the parent.
-    depth: usize,
-}
-
-/// A group with markers, and how many of a prefix's last blocks it must have.
-struct MarkerNeed {
-    target: CopyTarget,
-    blocks: usize,
+    pub(super) depth: usize,
 }
 
 impl Changes<'_, '_> {
@@ -45,6 +34,9 @@ impl Changes<'_, '_> {
 
         if ancestry.hashes.is_empty() {
             self.confirm_by_keys(ancestry, &answered, deepest);
+        } else if deepest.question.subject != Subject::Ancestors {
+            self.state.healing.has_proven_hashes = true;
+            self.answer_in_inner_space(ancestry, &answered);
         } else if self.agrees_with(ancestry, deepest) {
             self.state.healing.has_proven_hashes = true;
             self.link(ancestry, &answered, deepest);
@@ -58,7 +50,9 @@ impl Changes<'_, '_> {
         } in answered
         {
             self.end_question(witness);
-            if let Some(round) = self.state.healing.round_mut(GPU) {
+            if question.subject != Subject::Position
+                && let Some(round) = self.state.healing.round_mut(GPU)
+            {
                 if round.answered.len() >= ANSWERED_MAX {
                     round.answered.clear();
                 }
@@ -124,17 +118,20 @@ impl Changes<'_, '_> {
             return;
         }
 
-        let needs = self.marker_needs(deepest.question.space);
+        let layout = self.state.layout();
+        let size = self.state.spaces[usize::from(deepest.question.space)]
+            .space
+            .block_size;
         let table = &mut self.state.table;
 
         for (index, id) in table.find_old_chain(&ancestry.keys[..deepest.depth]) {
             let next_parent = answered[answered.partition_point(|one| one.depth <= index)];
             let block = EngineHash(table.hash(id));
 
-            let needed = needs
-                .iter()
-                .filter(|need| next_parent.depth - index <= need.blocks);
-            let markers = needed.map(|need| marker_hash(need.target.group, block));
+            let needed = layout
+                .known_groups()
+                .filter(|group| group.needs.blocks(next_parent.depth, size).contains(&index));
+            let markers = needed.map(|group| marker_hash(group.number, block));
             for hash in markers.chain([block]) {
                 if let Some(id) = table.find(hash.0) {
                     table.set_doubts(id, GPU, table.doubts(id, GPU).without(Doubts::UNCONFIRMED));
@@ -166,9 +163,12 @@ impl Changes<'_, '_> {
             self.state.ensure_round(self.context);
         }
 
+        let space = self.state.spaces[usize::from(deepest.question.space)]
+            .space
+            .clone();
         for one in answered {
             if one.depth <= blocks.len() && self.state.trust < Trust::Exact {
-                self.link_markers(&ancestry.hashes[..one.depth], one, is_uncounted);
+                self.link_markers(&space, &ancestry.hashes[..one.depth], one, is_uncounted);
             }
         }
     }
@@ -205,59 +205,7 @@ impl Changes<'_, '_> {
         blocks
     }
 
-    /// Adds and confirms the markers that a hit at the last of these blocks needs.
-    fn link_markers(&mut self, blocks: &[EngineHash], answered: &Answered, is_uncounted: bool) {
-        let question = &answered.question;
-        let evicted = self.state.healing.questions.markers_evicted_since(question);
-
-        let mut needs_next_store = false;
-        for need in self.marker_needs(question.space) {
-            for block in &blocks[blocks.len().saturating_sub(need.blocks)..] {
-                let marker = marker_hash(need.target.group, *block);
-                let is_missing = !self.has_copy(marker, need.target.group);
-                let may_be_evicted = evicted.as_ref().is_none_or(|all| all.contains(&marker));
-                if may_be_evicted || (is_missing && !question.is_branch) {
-                    needs_next_store = true;
-                    continue;
-                }
-
-                if is_missing {
-                    self.add_marker(*block, need.target);
-                }
-                if (is_missing || is_uncounted)
-                    && let Some(id) = self.state.table.find(marker.0)
-                {
-                    self.state.confirm_uncounted(id);
-                }
-            }
-        }
-
-        if needs_next_store {
-            let questions = &mut self.state.healing.questions;
-            questions.await_branch(question, answered.witness);
-        }
-    }
-
-    fn marker_needs(&self, space: u16) -> Vec<MarkerNeed> {
-        let of_blocks = &self.state.spaces[usize::from(space)].space;
-
-        let mut needs = Vec::new();
-        for (index, known) in (0..).zip(&self.state.spaces) {
-            if let Some(group) = known.space.group()
-                && known.space.model == of_blocks.model
-                && known.space.block_size == of_blocks.block_size
-                && let Some(blocks) = group.needs.blocks(of_blocks.block_size)
-            {
-                needs.push(MarkerNeed {
-                    target: inferred(index, group.number),
-                    blocks: blocks as usize,
-                });
-            }
-        }
-        needs
-    }
-
-    fn has_copy(&self, hash: EngineHash, group: u16) -> bool {
+    pub(super) fn has_copy(&self, hash: EngineHash, group: u16) -> bool {
         let state = &self.state;
         state.table.find(hash.0).is_some_and(|id| {
             let column = state.column(id, group);
@@ -266,7 +214,7 @@ impl Changes<'_, '_> {
     }
 }
 
-fn inferred(space: u16, group: u16) -> CopyTarget {
+pub(super) fn inferred(space: u16, group: u16) -> CopyTarget {
     CopyTarget {
         space,
         medium: GPU,

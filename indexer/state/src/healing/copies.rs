@@ -114,7 +114,9 @@ impl PublisherState {
         if self.may_be_overcounted(id, medium) && !doubts.contains(Doubts::UNCONFIRMED) {
             self.table
                 .set_doubts(id, medium, doubts | Doubts::UNCONFIRMED);
-            self.healing.forget_answers();
+            if medium == Medium::Gpu {
+                self.healing.forget_answers();
+            }
         }
 
         self.update_member(id, medium, &mut context.deltas);

@@ -10,11 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proto_model::{
-    BlockKey, Delta, EngineHash, Medium, Profile, Publisher, Question, StoredBlock, Trust,
+    BlockKey, CacheLayout, Delta, EngineHash, GroupStore, Medium, Profile, Publisher, Question,
+    StoredBlock, Trust, marker_hash,
 };
 use serde::{Deserialize, Serialize};
 
+use super::markers::blocks_for_hit;
 use crate::changes::Changes;
+use crate::parked::Parked;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::stored::CopyTarget;
 
@@ -51,6 +54,19 @@ pub(super) struct OpenQuestion {
     markers_since: Option<u64>,
     /// Whether different blocks have been stored below the parent.
     pub(super) is_branch: bool,
+    pub(super) subject: Subject,
+    /// As in [`Question`].
+    pub(super) blocks: u32,
+}
+
+/// What a question is for. The last two are asked in inner spaces, and their witnesses are markers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Subject {
+    Ancestors,
+    /// The inner markers that a hit at the parent has used.
+    Hit,
+    /// The keys of unplaced copies. The parent is the last of them; see [`position_witness`].
+    Position,
 }
 
 impl Questions {
@@ -165,6 +181,88 @@ impl Changes<'_, '_> {
         }
     }
 
+    /// [`Self::check_parent`] for a model without full attention. Its requests continue below blocks that
+    /// were never announced, so an unknown parent is a reason to ask only during a round.
+    pub(crate) fn check_window(
+        &mut self,
+        store: &GroupStore,
+        target: CopyTarget,
+        layout: &CacheLayout,
+    ) {
+        let known = self.space_at(target);
+        let scope = known.scope;
+
+        // The groups of one block size share their questions.
+        let mut groups = layout.known_groups();
+        let first = groups.find(|group| group.block_size == known.space.block_size);
+        if self.state.trust == Trust::Exact
+            || first.is_none_or(|first| first.number != target.group)
+        {
+            return;
+        }
+
+        if let Some(parent) = store.parent
+            && let Some(witness) = store.blocks.first()
+            && self.is_unchecked(
+                scope.inner_name(parent),
+                marker_hash(target.group, parent),
+                target.group,
+            )
+        {
+            let markers_since = self.state.healing.questions.marker_evictions;
+            let witness = marker_hash(target.group, witness.hash);
+            self.ask(
+                scope.inner_name(parent),
+                witness,
+                target.space,
+                Some(markers_since),
+            );
+        }
+        if let Some(last) = store.blocks.last() {
+            self.state
+                .healing
+                .questions
+                .forget_hits_at(scope.inner_name(last.hash));
+        }
+    }
+
+    /// Asks for the keys of so many blocks up to an unplaced one.
+    pub(crate) fn ask_for_position(&mut self, block: EngineHash, blocks: u32, target: CopyTarget) {
+        let open = OpenQuestion {
+            parent: self.space_at(target).scope.inner_name(block),
+            key: None,
+            space: target.space,
+            number: 0,
+            markers_since: None,
+            is_branch: false,
+            subject: Subject::Position,
+            blocks,
+        };
+        self.open_question(position_witness(marker_hash(target.group, block)), open);
+    }
+
+    /// Asks for the inner markers of the hit that an answered question was about.
+    pub(super) fn ask_for_inner_markers(&mut self, answered: &OpenQuestion, target: CopyTarget) {
+        let known = self.space_at(target);
+        let open = OpenQuestion {
+            parent: known.scope.inner_name(answered.parent),
+            key: None,
+            space: target.space,
+            subject: Subject::Hit,
+            blocks: blocks_for_hit(&self.state.layout(), known.space.block_size),
+            ..*answered
+        };
+        self.open_question(marker_hash(target.group, answered.parent), open);
+    }
+
+    /// Ends the question for a marker's position, unless a copy still waits for it.
+    pub(crate) fn end_position_question(&mut self, marker: EngineHash) {
+        if !self.state.unplaced.is_needed(marker) {
+            self.state
+                .close_question(position_witness(marker), self.context);
+        }
+    }
+
     /// The size of a store's blocks, if it is one that may open a question.
     #[inline]
     fn gpu_block_size(&self, target: CopyTarget) -> Option<u32> {
@@ -185,9 +283,11 @@ impl Changes<'_, '_> {
         if let Some(size) = self.gpu_block_size(target)
             && size > self.state.healing.block_size
         {
-            self.state.healing.block_size = size;
-            self.state.close_all_questions(self.context);
-            self.state.drop_uncounted_blocks(self.context);
+            let before = std::mem::replace(&mut self.state.healing.block_size, size);
+            if before > 0 {
+                self.state.close_all_questions(self.context);
+                self.state.drop_uncounted_blocks(self.context);
+            }
         }
     }
 
@@ -198,10 +298,16 @@ impl Changes<'_, '_> {
             return !self.is_full();
         }
 
+        self.is_unchecked(parent, parent, group)
+    }
+
+    /// Whether a hit at a parent, which the table lists under `entry`, has yet to be checked.
+    #[inline]
+    fn is_unchecked(&self, parent: EngineHash, entry: EngineHash, group: u16) -> bool {
         let healing = &self.state.healing;
         healing.questions.lone_witnesses.contains_key(&parent)
             || healing.round(Medium::Gpu).is_some_and(|round| {
-                !self.state.is_stored_in(round, parent, group) && !round.answered.contains(&parent)
+                !self.state.is_stored_in(round, entry, group) && !round.answered.contains(&parent)
             })
     }
 
@@ -234,39 +340,60 @@ impl Changes<'_, '_> {
             self.state.ensure_round(self.context);
         }
 
+        let questions = &self.state.healing.questions;
+        let earlier = questions.iter().find(|(_, open)| open.parent == parent);
+        let earlier_hit = earlier.and_then(|(witness, open)| open.markers_since.and(Some(witness)));
+        let sibling = lone_witness.unwrap_or(earlier_hit);
+        let was_branch = earlier.is_some_and(|(_, open)| open.is_branch);
+
+        let mut open = OpenQuestion {
+            parent,
+            key: self.known_key(parent, space),
+            space,
+            number: 0,
+            markers_since,
+            is_branch: was_branch || sibling.is_some_and(|sibling| sibling != witness),
+            subject: Subject::Ancestors,
+            blocks: 0,
+        };
+        let known = &self.state.spaces[usize::from(space)];
+        if known.is_group {
+            open.subject = Subject::Hit;
+            open.blocks = blocks_for_hit(&self.state.layout(), known.space.block_size);
+        }
+        self.open_question(witness, open);
+    }
+
+    /// Numbers the question. It replaces an earlier one about the same parent.
+    fn open_question(&mut self, witness: EngineHash, mut open: OpenQuestion) {
         let questions = &mut self.state.healing.questions;
         questions.witnesses += 1;
-        let number = questions.witnesses;
-        let earlier_witness = questions.witness_of(parent);
-        let earlier = earlier_witness.and_then(|witness| questions.by_witness.remove(&witness));
-        let earlier_hit = earlier.and_then(|open| open.markers_since.and(earlier_witness));
-        let sibling = lone_witness.unwrap_or(earlier_hit);
-        let is_branch = sibling.is_some_and(|sibling| sibling != witness);
+        open.number = questions.witnesses;
+
+        let earlier_witness = questions.witness_of(open.parent);
+        let mut is_news = true;
+        if let Some(earlier) =
+            earlier_witness.and_then(|witness| questions.by_witness.remove(&witness))
+        {
+            open.key = earlier.key;
+            open.space = earlier.space;
+            is_news = earlier.blocks != 0 && (open.blocks == 0 || open.blocks > earlier.blocks);
+            if is_news {
+                self.context
+                    .deltas
+                    .push(question_closed(&earlier, self.context.publisher));
+            } else {
+                open.blocks = earlier.blocks;
+            }
+        }
 
         self.make_room_for(witness);
-        let open = match earlier {
-            Some(earlier) => OpenQuestion {
-                number,
-                markers_since,
-                is_branch: is_branch || earlier.is_branch,
-                ..earlier
-            },
-            None => OpenQuestion {
-                parent,
-                key: self.known_key(parent, space),
-                space,
-                number,
-                markers_since,
-                is_branch,
-            },
-        };
         self.state
             .healing
             .questions
             .by_witness
             .insert(witness, open);
-
-        if earlier.is_none() {
+        if is_news {
             let asked = self.state.question_asked(&open, self.context.publisher);
             self.context.deltas.push(asked);
         }
@@ -277,10 +404,26 @@ impl Changes<'_, '_> {
         self.end_question(witness);
 
         let questions = &self.state.healing.questions;
-        if questions.by_witness.len() >= Question::PER_PUBLISHER_MAX
-            && let Some((oldest, _)) = questions.iter().min_by_key(|(_, open)| open.number)
-        {
+        if questions.by_witness.len() < Question::PER_PUBLISHER_MAX {
+            return;
+        }
+
+        // Every request may ask for a position, so those questions have a share of one half.
+        let is_position = |open: &OpenQuestion| open.subject == Subject::Position;
+        let positions = questions
+            .iter()
+            .filter(|(_, open)| is_position(open))
+            .count();
+        let drops_position = positions >= Question::PER_PUBLISHER_MAX / 2;
+        let droppable = questions
+            .iter()
+            .filter(|(_, open)| is_position(open) == drops_position);
+
+        if let Some((oldest, _)) = droppable.min_by_key(|(_, open)| open.number) {
             self.end_question(oldest);
+            if drops_position {
+                self.give_up_unplaced(position_witness(oldest));
+            }
         }
     }
 
@@ -300,7 +443,7 @@ impl Changes<'_, '_> {
             return;
         }
         if self.state.groups.index(group).is_none() {
-            return self.state.healing.questions.note_evicted_markers(evicted);
+            self.state.healing.questions.note_evicted_markers(evicted);
         }
 
         for hash in evicted {
@@ -335,14 +478,29 @@ impl PublisherState {
             parent: open.parent,
             space: self.spaces[usize::from(open.space)].space.clone(),
             key: open.key,
+            blocks: open.blocks,
         }))
     }
 
+    /// Tells readers the questions again, after their key spaces have changed.
+    pub(crate) fn repeat_questions(&self, context: &mut ApplyContext<'_>) {
+        for open in self.healing.questions.by_witness.values() {
+            context
+                .deltas
+                .push(question_closed(open, context.publisher));
+            context
+                .deltas
+                .push(self.question_asked(open, context.publisher));
+        }
+    }
+
+    /// The unplaced copies go with their questions.
     pub(crate) fn close_all_questions(&mut self, context: &mut ApplyContext<'_>) {
         while let Some((witness, _)) = self.healing.questions.by_witness.first_key_value() {
             self.close_question(*witness, context);
         }
         self.healing.questions.lone_witnesses.clear();
+        self.unplaced = Parked::default();
     }
 
     fn close_question(
@@ -356,10 +514,22 @@ impl PublisherState {
             questions.evicted_markers = VecDeque::new();
         }
 
-        context.deltas.push(Delta::QuestionClosed {
-            publisher: context.publisher.clone(),
-            parent: open.parent,
-        });
+        context
+            .deltas
+            .push(question_closed(&open, context.publisher));
         Some(open)
+    }
+}
+
+/// What the question for a marker's position is filed under, and the other way around. The marker
+/// itself may be the witness of a hit.
+fn position_witness(marker: EngineHash) -> EngineHash {
+    EngineHash(!marker.0)
+}
+
+fn question_closed(open: &OpenQuestion, publisher: &Publisher) -> Delta {
+    Delta::QuestionClosed {
+        publisher: publisher.clone(),
+        parent: open.parent,
     }
 }

@@ -11,10 +11,11 @@
 
 use std::collections::BTreeSet;
 
-use proto_model::{EngineHash, Medium, Trust};
+use proto_model::{EngineHash, Medium, Trust, tier_hash};
 use serde::{Deserialize, Serialize};
 
 use super::Healing;
+use super::questions::Subject;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::Doubts;
 
@@ -100,7 +101,10 @@ impl Healing {
         is_unanswered
             && round.sweeps()
             && round.medium == Medium::Gpu
-            && self.questions.iter().any(|(_, open)| open.key.is_some())
+            && self
+                .questions
+                .iter()
+                .any(|(_, open)| open.key.is_some() || open.subject == Subject::Hit)
     }
 
     /// The next store below any old parent opens a question.
@@ -145,6 +149,17 @@ impl PublisherState {
             Trust::Exact => {}
             Trust::Partial => self.require_round(Medium::Gpu, RoundKind::Linking, context),
             Trust::Suspect | Trust::Estimated => {
+                // A tier with nothing but orphans may never evict, and its round would keep the trust low.
+                let is_unlisted =
+                    |medium| medium != Medium::Gpu && !self.table.has_copies_on(medium);
+                let unlisted = Medium::ALL
+                    .map(|medium| is_unlisted(medium) && self.parked.has_copies_on(medium));
+                if unlisted.contains(&true) {
+                    *context.parked_total -= self
+                        .parked
+                        .drop_where(|copy| unlisted[copy.medium as usize]);
+                }
+
                 for medium in Medium::ALL {
                     if medium == Medium::Gpu || self.holds_any(medium) {
                         self.require_round(medium, RoundKind::Sweeping, context);
@@ -195,7 +210,13 @@ impl PublisherState {
 
         let parked = self.parked.iter().filter(|copy| copy.medium == medium);
         let parked_blocks = parked.filter(|copy| self.measures_turnover(copy.group, medium));
-        let listed = self.member_blocks(medium) + parked_blocks.count() as u64;
+        // A model without full attention has only markers.
+        let members = if self.groups.list().is_empty() {
+            self.table.members(medium)
+        } else {
+            self.member_blocks(medium)
+        };
+        let listed = members + parked_blocks.count() as u64;
 
         self.healing.rounds.retain(|round| round.medium != medium);
         self.healing.rounds.push(Round {
@@ -247,7 +268,8 @@ impl PublisherState {
 
     /// Whether the block is held or parked, and was stored during the round.
     pub(super) fn is_stored_in(&self, round: &Round, hash: EngineHash, group: u16) -> bool {
-        if let Some(id) = self.table.find_on(hash.0, round.medium) {
+        let find = |hash: EngineHash| self.table.find_on(hash.0, round.medium);
+        if let Some(id) = find(hash).or_else(|| find(tier_hash(round.medium, hash))) {
             return !self.table.doubts(id, round.medium).contains(Doubts::OLD);
         }
 

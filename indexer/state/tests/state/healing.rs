@@ -1,5 +1,7 @@
 //! Recovery from missed events, rule by rule. A block's hash and its local hash are one number here.
 
+mod layouts;
+
 use indexer_state::{State, StateLimits};
 use proto_model::*;
 

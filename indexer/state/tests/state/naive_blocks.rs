@@ -196,6 +196,9 @@ impl NaiveBlocks {
                 self.parked.retain(|parked| parked.medium != *medium);
                 self.copies.retain(|(_, _, m), _| m != medium);
             }
+            Change::StoredInGroup(_) => {
+                unreachable!("the model has the rules without inner markers")
+            }
             Change::GroupExcluded { group } => self.exclude(*group),
             Change::Unreadable => self.trust = self.trust.min(Trust::Suspect),
         }

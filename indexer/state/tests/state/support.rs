@@ -159,7 +159,7 @@ impl Replica {
                 if *source == Source::Confirmed
                     && let Some(mut spaces) = self.spaces.remove(publisher)
                 {
-                    spaces.retain(|space| space.group().is_none());
+                    spaces.retain(|space| !space.holds_markers());
                     if !spaces.is_empty() {
                         self.spaces.insert(publisher.clone(), spaces);
                     }

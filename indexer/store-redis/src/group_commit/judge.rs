@@ -314,6 +314,7 @@ fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
             Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
                 light.push(stored(*space, Vec::new()));
             }
+            Change::StoredInGroup(store) => light.push(stored(store.space, Vec::new())),
             // These change the trust.
             Change::Cleared { medium: None } | Change::Unreadable => light.push(change.clone()),
             Change::Cleared { .. } | Change::Removed { .. } | Change::GroupExcluded { .. } => {}

@@ -1,15 +1,24 @@
 //! How far a decision can rest on the index of one endpoint.
 
-use crate::v1::{EndpointScore, LearningPhase, Trust};
+use crate::v1::{EndpointScore, LearningPhase, Trust, TrustReason};
 
 impl EndpointScore {
     /// Whether the endpoint lacks every block that the index does not list, except for the newest.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        matches!(
-            (self.trust(), self.learning()),
-            (Trust::Exact, LearningPhase::Unspecified) | (Trust::Partial, LearningPhase::Done)
-        )
+        // Estimates know no more of a hybrid model's states than the index does.
+        let is_upper_bound = self.trust_reason() == TrustReason::UpperBound;
+        self.predicts_exactly() || (is_upper_bound && !self.is_being_learnt())
+    }
+
+    /// Whether the endpoint will report the hit that its events predict.
+    #[must_use]
+    pub fn predicts_exactly(&self) -> bool {
+        !self.is_limited_by_engine()
+            && matches!(
+                (self.trust(), self.learning()),
+                (Trust::Exact, LearningPhase::Unspecified) | (Trust::Partial, LearningPhase::Done)
+            )
     }
 
     /// Whether the endpoint publishes events, and the index may lack some of its blocks all the same.
@@ -25,7 +34,23 @@ impl EndpointScore {
         match self.learning() {
             LearningPhase::Checking | LearningPhase::Linking => true,
             LearningPhase::Done => false,
-            LearningPhase::Unspecified => self.trust() == Trust::Partial,
+            LearningPhase::Unspecified => {
+                self.trust() == Trust::Partial && !self.is_limited_by_engine()
+            }
         }
+    }
+
+    /// Whether the endpoint may lack blocks that the index lists.
+    #[must_use]
+    pub fn has_doubtful_blocks(&self) -> bool {
+        self.trust() == Trust::Suspect && !self.is_limited_by_engine()
+    }
+
+    /// Whether the trust is low only because the engine's events say too little.
+    fn is_limited_by_engine(&self) -> bool {
+        matches!(
+            self.trust_reason(),
+            TrustReason::UpperBound | TrustReason::WholeBlocks
+        )
     }
 }

@@ -93,6 +93,7 @@ impl From<&Question> for v1::Question {
             parent: question.parent.0,
             space: Some((&question.space).into()),
             key: question.key.map(|key| key.0),
+            blocks: question.blocks,
         }
     }
 }
@@ -217,6 +218,7 @@ fn question(wire: v1::Question) -> Result<Question, InvalidResponse> {
         parent: EngineHash(wire.parent),
         space: space(wire.space)?,
         key: wire.key.map(BlockKey),
+        blocks: wire.blocks,
     })
 }
 

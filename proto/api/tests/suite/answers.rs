@@ -69,6 +69,10 @@ fn deltas() -> Vec<Delta> {
         with(Extras::Hidden),
         with(Extras::Lookahead(1)),
         with(Extras::Group(group)),
+        with(Extras::Inner {
+            anchor: 0,
+            lookahead: 1,
+        }),
         Delta::PublisherRemoved {
             publisher: publisher(),
         },
@@ -77,6 +81,7 @@ fn deltas() -> Vec<Delta> {
             parent: EngineHash(1),
             space: space.clone(),
             key: Some(BlockKey(0)),
+            blocks: 3,
         })),
         Delta::QuestionClosed {
             publisher: publisher(),

@@ -57,13 +57,42 @@ fn any_change() -> impl Strategy<Value = Change> {
         proptest::option::of(any_medium()).prop_map(|medium| Change::Cleared { medium }),
         any::<u16>().prop_map(|group| Change::GroupExcluded { group }),
         Just(Change::Unreadable),
+        any_group_store(),
     ]
+}
+
+fn any_group_store() -> impl Strategy<Value = Change> {
+    let placement = prop_oneof![
+        Just(Placement::Stated),
+        any::<u32>().prop_map(|span| Placement::Inferred { span }),
+        any::<u32>().prop_map(|span| Placement::Unknown { span }),
+    ];
+    (any::<u16>(), any_hashes(), placement).prop_map(|(number, hashes, placement)| {
+        let block = |hash: &EngineHash| StoredBlock {
+            hash: *hash,
+            local: LocalHash(!hash.0),
+        };
+        Change::StoredInGroup(Box::new(GroupStore {
+            space: !number,
+            group: CacheGroup {
+                number,
+                needs: GroupNeeds::Window(128),
+            },
+            parent: hashes.last().copied(),
+            skipped: hashes.iter().map(|hash| LocalHash(hash.0 / 2)).collect(),
+            blocks: hashes.iter().map(block).collect(),
+            placement,
+        }))
+    })
 }
 
 fn any_extras() -> impl Strategy<Value = Extras> {
     let needs = prop_oneof![
         Just(GroupNeeds::Unknown),
         Just(GroupNeeds::State),
+        Just(GroupNeeds::Prefix),
+        Just(GroupNeeds::Tail),
+        any::<u32>().prop_map(GroupNeeds::Chunk),
         any::<u32>().prop_map(GroupNeeds::Window),
     ];
     let group = (any::<u16>(), needs);

@@ -7,12 +7,16 @@
 use super::sink::Sink;
 use crate::{EngineHash, TokenId};
 
-const MODULUS: u64 = (1 << 61) - 1;
+pub(super) const MODULUS: u64 = (1 << 61) - 1;
 const NONE_HASH: i64 = 0xfca8_6420;
 
 const PRIME_1: u64 = 11_400_714_785_074_694_791;
 const PRIME_2: u64 = 14_029_467_366_897_019_727;
 const PRIME_5: u64 = 2_870_177_450_012_600_261;
+
+/// The primes' multiplicative inverses modulo 2^64.
+const PRIME_1_INVERSE: u64 = 614_540_362_697_595_703;
+const PRIME_2_INVERSE: u64 = 839_798_700_976_720_815;
 
 /// `hash()` of a tuple of token ids, which needs no seed. SGLang up to 0.5.5 uses it as a page's
 /// hash, independent of the prefix.
@@ -24,6 +28,24 @@ pub fn hash_of_tokens(tokens: &[TokenId]) -> EngineHash {
     hash.tokens(tokens);
     hash.close(tokens.len());
     EngineHash(hash.finish() as u64)
+}
+
+/// The hash of a tuple's first element, from the tuple's hash and those of its other elements.
+pub(super) fn first_of_tuple(tuple: u64, others: &[u64]) -> u64 {
+    let unmix = |lanes: u64| lanes.wrapping_mul(PRIME_1_INVERSE).rotate_right(31);
+
+    let mut lanes = tuple.wrapping_sub(length_term(others.len() + 1));
+    for other in others.iter().rev() {
+        lanes = unmix(lanes).wrapping_sub(other.wrapping_mul(PRIME_2));
+    }
+    unmix(lanes)
+        .wrapping_sub(PRIME_5)
+        .wrapping_mul(PRIME_2_INVERSE)
+}
+
+/// What a tuple's length adds to its hash.
+fn length_term(length: usize) -> u64 {
+    length as u64 ^ PRIME_5 ^ 3_527_539
 }
 
 /// The key of a process's text hashes.
@@ -144,7 +166,7 @@ fn never_minus_one(hash: i64) -> i64 {
 }
 
 /// `hash(value)` of an int.
-fn int(value: i64) -> i64 {
+pub(super) fn int(value: i64) -> i64 {
     let reduced = (value.unsigned_abs() % MODULUS) as i64;
     never_minus_one(if value < 0 { -reduced } else { reduced })
 }
@@ -190,7 +212,7 @@ impl Sink for Python<'_> {
 
     fn close(&mut self, length: usize) {
         let lanes = self.open.pop().unwrap_or(PRIME_5);
-        let hash = lanes.wrapping_add(length as u64 ^ PRIME_5 ^ 3_527_539);
+        let hash = lanes.wrapping_add(length_term(length));
 
         // CPython's `tuplehash` returns this number in place of -1.
         if hash == u64::MAX {

@@ -3,15 +3,18 @@
 //! The layers of a hybrid model are cached in groups, and an engine reuses a prefix only if every
 //! group has what it needs. Groups of full attention hold every block; the index consists of their
 //! blocks. The content of any other group is indexed as **markers**. The marker of block b in group
-//! g means "g has b", and has its own hash and key, derived from b's.
+//! g means "g has b", and has its own hash and key, derived from b's. A group's block that ends
+//! inside one of the index's blocks has an inner marker; see the module `inner`.
+
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{BlockKey, ContentChain, EngineHash, KeySpace, LocalHash, Profile, Scope};
+use crate::{BlockKey, ContentChain, EngineHash, KeySpace, LocalHash, Profile, Rules, Scope};
 
 /// Seed that keeps markers apart from blocks.
-const MARKER_SEED: u64 = 0x6d61_726b_6572;
+pub(super) const MARKER_SEED: u64 = 0x6d61_726b_6572;
 
 /// A KV-cache group, and what a cache hit needs of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -31,16 +34,39 @@ pub enum GroupNeeds {
     /// The blocks that a sliding window of this many tokens covers. The window includes the next
     /// token itself.
     Window(u32),
+    /// The blocks since the last multiple of this many tokens (chunked local attention).
+    Chunk(u32),
+    /// Every block: full attention in larger blocks than the index has.
+    Prefix,
+    /// Full attention whose markers are tails. A tail lets a hit end inside the group's next block.
+    Tail,
 }
 
 impl GroupNeeds {
-    /// How many blocks at the end of a prefix the group must hold; `None` if unknown.
+    /// The group's blocks that it must hold for a hit of `length` of these blocks.
     #[must_use]
-    pub fn blocks(self, block_size: u32) -> Option<u32> {
+    pub fn blocks(self, length: usize, block_size: u32) -> Range<usize> {
+        let size = block_size.max(1) as usize;
+        let first = match self {
+            Self::Unknown | Self::Tail => length,
+            Self::State => length.saturating_sub(1),
+            Self::Window(tokens) => {
+                let covered = (tokens as usize).saturating_sub(1).div_ceil(size);
+                length.saturating_sub(covered.max(1))
+            }
+            Self::Chunk(tokens) => {
+                let chunk = tokens.max(1) as usize;
+                length * size / chunk * chunk / size
+            }
+            Self::Prefix => 0,
+        };
+        first..length
+    }
+
+    pub(crate) fn rules_needed(self) -> Rules {
         match self {
-            Self::Unknown => None,
-            Self::State => Some(1),
-            Self::Window(tokens) => Some(tokens.saturating_sub(1).div_ceil(block_size.max(1))),
+            Self::Unknown | Self::State | Self::Window(_) => Rules::FIRST,
+            Self::Chunk(_) | Self::Prefix | Self::Tail => Rules::FOURTH,
         }
     }
 }

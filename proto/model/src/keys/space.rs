@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{BlockKey, CacheGroup, EngineHash};
+use crate::{BlockKey, CacheGroup, EngineHash, Rules};
 
 /// Version of the key format, mixed into every scope. A change of any rule in
 /// `docs/reference/api/block-keys.md` needs a new number and a new golden file.
@@ -47,6 +47,13 @@ pub enum Extras {
     /// The space holds the markers of a KV-cache group instead of blocks. A marker's key is in the
     /// scope of the block that it marks.
     Group(CacheGroup),
+    /// The space holds the inner markers of all groups that have its block size.
+    Inner {
+        /// The size of the index's blocks, from whose keys the markers' keys are chained. It is 0 if
+        /// the engine has stored no block of full attention.
+        anchor: u32,
+        lookahead: u8,
+    },
 }
 
 impl Extras {
@@ -109,7 +116,7 @@ impl KeySpace {
     #[must_use]
     pub fn lookahead(&self) -> u8 {
         match self.extras {
-            Extras::Lookahead(tokens) => tokens,
+            Extras::Lookahead(lookahead) | Extras::Inner { lookahead, .. } => lookahead,
             Extras::Published | Extras::Hidden | Extras::Group(_) => 0,
         }
     }
@@ -120,6 +127,29 @@ impl KeySpace {
         match self.extras {
             Extras::Group(group) => Some(group),
             _ => None,
+        }
+    }
+
+    /// The size of the index's blocks, if this is a space of inner markers.
+    #[must_use]
+    pub fn anchor(&self) -> Option<u32> {
+        match self.extras {
+            Extras::Inner { anchor, .. } => Some(anchor),
+            _ => None,
+        }
+    }
+
+    #[must_use]
+    pub fn holds_markers(&self) -> bool {
+        matches!(self.extras, Extras::Group(_) | Extras::Inner { .. })
+    }
+
+    /// The oldest rules whose stores can keep the space.
+    pub(crate) fn rules_needed(&self) -> Rules {
+        match self.extras {
+            Extras::Published | Extras::Hidden | Extras::Lookahead(_) => Rules::FIRST,
+            Extras::Group(group) => group.needs.rules_needed(),
+            Extras::Inner { .. } => Rules::FOURTH,
         }
     }
 }

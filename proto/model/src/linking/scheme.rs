@@ -53,6 +53,19 @@ impl HashScheme {
         }
     }
 
+    /// The same settings for blocks of `block_size` tokens, with a hash for every `unit` tokens.
+    #[must_use]
+    pub fn with_unit(&self, unit: u32, block_size: u32) -> Self {
+        let mut scheme = self.clone();
+        if let Self::Vllm {
+            hashes_per_block, ..
+        } = &mut scheme
+        {
+            *hashes_per_block = (block_size / unit.max(1)).max(1);
+        }
+        scheme
+    }
+
     /// The configured scheme, and both engines' defaults.
     #[must_use]
     pub fn likely(configured: Option<&EngineHasher>) -> Vec<Self> {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, Incarnation, KeySpace,
+    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupStore, Incarnation, KeySpace,
     LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp,
     Trust,
 };
@@ -99,8 +99,8 @@ impl Command {
     #[must_use]
     pub fn rules_needed(&self) -> Rules {
         match self {
-            Self::Events(_)
-            | Self::Gap { .. }
+            Self::Events(events) => events.rules_needed(),
+            Self::Gap { .. }
             | Self::Reset { .. }
             | Self::EndpointRemoved { .. }
             | Self::RouteRecorded(_)
@@ -125,6 +125,18 @@ pub struct EventsCommand {
     pub messages: Vec<Message>,
 }
 
+impl EventsCommand {
+    fn rules_needed(&self) -> Rules {
+        let mut changes = self.messages.iter().flat_map(|message| &message.changes);
+        if changes.any(|change| matches!(change, Change::StoredInGroup(_))) {
+            return Rules::FOURTH;
+        }
+
+        let needed = self.spaces.iter().map(KeySpace::rules_needed);
+        needed.max().unwrap_or(Rules::FIRST)
+    }
+}
+
 /// One message of a publisher, decoded, with its tokens already hashed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
@@ -137,7 +149,7 @@ pub struct Message {
 }
 
 /// One change to an engine's cache. Groups that need not hold whole prefixes appear only as
-/// markers, in [`StoredByHash`](Self::StoredByHash).
+/// markers, in [`StoredByHash`](Self::StoredByHash) and [`StoredInGroup`](Self::StoredInGroup).
 ///
 /// A new field needs a version of [`Rules`], and passes these files:
 ///
@@ -191,6 +203,8 @@ pub enum Change {
     /// The message could not be read, though its sequence is known: the cursor
     /// moves, the publisher becomes `suspect`.
     Unreadable,
+    /// `BlockStored` in a group that may have another block size than full attention.
+    StoredInGroup(Box<GroupStore>),
 }
 
 /// A block as it is stored: the engine's name for it and the hash of its content.

@@ -37,7 +37,7 @@ impl Rules {
     pub const SECOND: Self = Self(2);
     /// Adds operators' drains, ingestors' leases, and images of runs.
     pub const THIRD: Self = Self(3);
-    /// Adds healing, shares of the parked copies, and the end of unused key spaces.
+    /// Adds healing, inner markers, shares of the parked copies, and the end of unused key spaces.
     pub const FOURTH: Self = Self(4);
     /// The highest version that this program can apply.
     pub const NEWEST: Self = Self::FOURTH;

@@ -74,7 +74,7 @@ pub enum Delta {
         /// `None` if there is nothing to recover from.
         learning: Option<Learning>,
     },
-    /// The publisher has no blocks left in a key space, which is not that of a group.
+    /// The publisher has no blocks left in a key space, or the space has ceased to describe its layout.
     SpaceEnded(SpaceAnnounced),
 }
 
@@ -83,6 +83,8 @@ impl Delta {
     #[must_use]
     pub fn rules_needed(&self) -> Rules {
         match self {
+            // Older readers would take an inner space for one of blocks.
+            Self::Space(announced) if announced.space.anchor().is_some() => Rules::FOURTH,
             Self::HolderBegan { .. }
             | Self::HolderEnded { .. }
             | Self::Stored { .. }

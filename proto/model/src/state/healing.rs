@@ -7,6 +7,9 @@ use crate::{BlockKey, EngineHash, KeySpace, Publisher, Scope};
 
 /// An engine has stored blocks below `parent`, so it holds all of that block's ancestors on its GPU.
 /// The state asks which blocks those are.
+///
+/// In an inner space, the state asks for the keys of a group's blocks up to `parent`. Such a question
+/// and its answer have [inner names](Scope::inner_name) in place of hashes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
     pub publisher: Publisher,
@@ -15,6 +18,8 @@ pub struct Question {
     pub space: KeySpace,
     /// The parent's key, if the state knew it when it asked.
     pub key: Option<BlockKey>,
+    /// How many blocks up to the parent the answer needs; 0 for all.
+    pub blocks: u32,
 }
 
 impl Question {
@@ -22,7 +27,8 @@ impl Question {
     pub const PER_PUBLISHER_MAX: usize = 256;
 }
 
-/// The blocks of a prompt, from its first one up to a parent that a [`Question`] names.
+/// The blocks of a prompt, up to a parent that a [`Question`] names. Only an answer in an inner space
+/// may omit leading blocks.
 ///
 /// It answers every open question about one of these blocks. It says nothing of what the engine
 /// holds, so it does no harm if it comes late or twice.

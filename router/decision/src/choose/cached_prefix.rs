@@ -10,6 +10,7 @@
 
 use std::iter;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use proto_api::v1;
 use router_cost::Candidate;
@@ -116,8 +117,34 @@ impl<'a> CachedPrefixes<'a> {
         keys.or_else(|| self.prompt.is_exact().then(SentKeys::default))
     }
 
+    /// The hit that the engine should report: by the index, or by the keys of a prompt that it has yet to
+    /// compute. Unlike the candidate's figure, it rests on no match by text.
+    pub(super) fn predicted_tokens(&self, target: &Target<'_>, candidate: &Candidate) -> u32 {
+        let evidence = self.scorer_evidence(target.placement());
+        let indexed = evidence.indexed.tokens;
+        if !evidence.is_complete || candidate.reusable_tokens <= indexed {
+            return indexed;
+        }
+
+        // A computed prompt that the index lacks may have been evicted. Pending ones have no age.
+        let pending = Recall {
+            engine: target.engine,
+            placement: target.remembered_at(),
+            age_max: Duration::ZERO,
+        };
+        let recalled = self
+            .memory
+            .recall(self.hashes, iter::once(pending), Instant::now());
+        if recalled[0].share <= evidence.indexed.share {
+            return indexed;
+        }
+
+        let sent = self.sent_by_keys(target).unwrap_or_default();
+        sent.tokens.clamp(indexed, candidate.reusable_tokens)
+    }
+
     /// The cached tokens by the index alone.
-    pub(super) fn indexed_tokens(&self, placement: Placement) -> u32 {
+    fn indexed_tokens(&self, placement: Placement) -> u32 {
         self.scorer_evidence(placement).indexed.tokens
     }
 
@@ -127,7 +154,7 @@ impl<'a> CachedPrefixes<'a> {
         let row = self.prompt.holdings.of(placement)?;
         let is_linked = self.prompt.is_exact()
             && row.learning() == v1::LearningPhase::Linking
-            && row.trust() != v1::Trust::Suspect
+            && !row.has_doubtful_blocks()
             && row.reusable_tokens > row.speculative_tokens;
         is_linked.then(|| self.indexed_tokens(placement))
     }
@@ -232,7 +259,7 @@ impl<'a> CachedPrefixes<'a> {
             };
             evidence.speculative_tokens = row.speculative_tokens;
             evidence.is_complete = self.is_complete(row, placement);
-            evidence.is_suspect = row.trust() == v1::Trust::Suspect;
+            evidence.is_suspect = row.has_doubtful_blocks();
             evidence.block_size = NonZeroU32::new(row.block_size).filter(|_| prompt.is_exact());
         }
         evidence

@@ -250,11 +250,10 @@ impl<'a> Comparison<'a> {
         selection: &Selection,
         names_rank: bool,
     ) -> Vec<(Arc<Engine>, Option<u32>)> {
-        // An exact prediction is the index's alone. The cost also counts what the picker remembers.
         let cached_tokens = |position: usize| match self.prompt.mode {
             Mode::Tracking => self
                 .cached
-                .indexed_tokens(table.targets[position].placement()),
+                .predicted_tokens(&table.targets[position], &table.candidates[position]),
             _ => table.candidates[position].reusable_tokens,
         };
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{Decision, Requester};
 use crate::admit::Admitted;
-use crate::choose::Considered;
+use crate::choose::{Choice, Considered};
 
 /// What is reported of a request that is refused.
 pub(crate) struct RequestSummary {
@@ -109,8 +109,7 @@ pub(super) fn decision(
         marks: request.hashes.checkpoints.clone(),
         trace: prompt.trace.encoded(),
         has_exact_events: exact_row.is_some(),
-        exact: exact_row.is_some_and(|row| row.speculative_tokens == 0)
-            && choice.source().is_none(),
+        exact: exact_row.is_some_and(|row| is_predicted_by_events(row, choice)),
         learning: computing_row.is_some_and(v1::EndpointScore::is_being_learnt),
         several_samples: has_several_samples(request),
         endpoints: considered.iter().map(considered_endpoint).collect(),
@@ -134,6 +133,15 @@ fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
         && row.is_complete()
         && !prompt.holdings.is_rank_unknown(computing);
     is_exact.then_some(row)
+}
+
+/// Otherwise the prediction is a bound, or counts on a fetch or on a prompt that is still on its way.
+fn is_predicted_by_events(row: &v1::EndpointScore, choice: &Choice) -> bool {
+    let predicted = choice.computing().predicted_tokens().unwrap_or(0);
+    row.predicts_exactly()
+        && row.speculative_tokens == 0
+        && predicted <= row.reusable_tokens
+        && choice.source().is_none()
 }
 
 fn has_several_samples(request: &Admitted<'_>) -> bool {

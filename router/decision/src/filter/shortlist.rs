@@ -102,6 +102,12 @@ impl<'a> Shortlist<'a> {
 
     /// The engines that a scorer is asked about: also those that may pass KV cache on.
     pub(crate) fn scored_engines(&self) -> Vec<&Arc<Engine>> {
+        // A scorer may send the prompt to any engine that a query names.
+        let own_region = self.filter.engines.region();
+        if !self.requirements.clusters.has_region(own_region) {
+            return self.destinations.iter().collect();
+        }
+
         let roster = &self.set.roster;
         let mut engines = self.compared_engines();
         engines.extend(self.filter.drained_sources.of(roster, self.requirements));

@@ -37,8 +37,17 @@ impl EngineNames {
         }
 
         let current = self.up_to_date();
-        let name_of = |engine: &&Arc<Engine>| current.names.get(&engine.id).cloned();
+        // An engine that has just left is named too, because an empty list stands for all pools.
+        let name_of = |engine: &&Arc<Engine>| {
+            let known = current.names.get(&engine.id).cloned();
+            known.or_else(|| self.write_name(engine))
+        };
         engines.iter().filter_map(name_of).collect()
+    }
+
+    fn write_name(&self, engine: &Engine) -> Option<Candidate> {
+        let address = engine.candidate_id().address;
+        format!("{}{address}", self.prefix).parse().ok()
     }
 
     fn up_to_date(&self) -> Arc<NamesOfRoster> {
@@ -50,8 +59,7 @@ impl EngineNames {
 
         let mut names = HashMap::new();
         for engine in roster.all() {
-            let address = engine.candidate_id().address;
-            if let Ok(name) = format!("{}{address}", self.prefix).parse() {
+            if let Some(name) = self.write_name(engine) {
                 names.insert(engine.id, name);
             }
         }

@@ -181,3 +181,27 @@ async fn a_sure_match_of_three_quarters_beats_a_doubtful_whole() {
         assert_eq!(precise(&scorer, &[A, B]).first(chat()).await, expected);
     }
 }
+
+#[tokio::test]
+async fn a_bound_counts_in_full_and_is_reported_as_an_estimate() {
+    for (trust, reason, queries) in [
+        (Trust::Suspect, v1::TrustReason::UpperBound, 1),
+        // A lower bound needs the estimates too.
+        (Trust::Partial, v1::TrustReason::WholeBlocks, 2),
+    ] {
+        let mut bound = of_b(trust, LearningPhase::Unspecified, 60);
+        bound.set_trust_reason(reason);
+        let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 40), bound.clone()]))).await;
+        let picker = precise(&scorer, &[A, B]);
+
+        assert_eq!(picker.first(chat()).await, B);
+        assert_eq!(scorer.asked().len(), queries);
+
+        eventually("a report", || scorer.last_decision().is_some()).await;
+        let decision = scorer.last_decision().unwrap();
+        assert!(!decision.exact && !decision.learning);
+
+        bound.set_learning(LearningPhase::Linking);
+        assert!(bound.has_incomplete_events());
+    }
+}

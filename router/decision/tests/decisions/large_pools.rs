@@ -1,13 +1,16 @@
 //! Above 64 eligible engines a request is compared at a few of them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proto_api::v1;
 use router_cost::Load;
-use router_decision::{PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
-use router_discovery::{PoolView, Strategy};
+use router_decision::{
+    PickerSettings, REGIONS_HEADER, RequestEvent, RouteRequest, Subset, SubsetEntry,
+};
+use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::{EngineLoad, Outcome};
-use router_openai::RefusedKind;
+use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{Picker, chat, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
@@ -61,6 +64,31 @@ async fn a_few_are_named_and_the_scorers_best_holder_is_chosen() {
     let (scorer, small) = self::picker(64, answer(Vec::new(), None)).await;
     small.first(chat()).await;
     assert_eq!(questions(&scorer), [(64, 0)]);
+}
+
+#[tokio::test]
+async fn a_request_for_another_region_names_no_engine_that_a_scorer_could_send_it_to() {
+    let peer_address = "127.0.0.1:1";
+    let peer = PeerSettings {
+        name: "ohio".to_owned(),
+        url: peer_address.to_owned(),
+        region: Some("us".to_owned()),
+        key_file: None,
+    };
+    let mut view = view(0..100);
+    view.peers.push(Arc::new(PoolEndpoint {
+        peer: Some(Arc::new(peer)),
+        ..PoolEndpoint::new("ohio", peer_address.parse().unwrap())
+    }));
+    let scorer = ScorerDouble::start(answer(Vec::new(), Some(0))).await;
+    let picker = Picker::with(view, &[&scorer], patient());
+
+    let headers = Headers::new([(REGIONS_HEADER.to_owned(), "us".to_owned())]);
+    assert_eq!(
+        picker.first(RouteRequest { headers, ..chat() }).await,
+        peer_address
+    );
+    assert_eq!(scorer.asked()[0].candidates, [peer_address]);
 }
 
 #[tokio::test]

@@ -113,3 +113,24 @@ async fn keys_outweigh_a_text_that_was_just_sent() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_prefix_that_still_waits_at_the_engine_is_predicted_as_an_estimate() {
+    let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, " and so on".repeat(400));
+    let mut unmatched = row(A, 0, 0);
+    unmatched.set_trust(v1::Trust::Exact);
+    let scorer = answering(rows(vec![unmatched])).await;
+    let picker = precise(&scorer, &[A]);
+    let route = || picker.route(post("/v1/completions", &body));
+
+    let _waiting = route().await.ok().unwrap();
+    let mut second = route().await.ok().unwrap();
+    second.observer.on(RequestEvent::Responded(200));
+    second.observer.finished(End::Complete, None);
+
+    let ended = || scorer.last_decision().filter(|last| last.result.is_some());
+    eventually("its end", || ended().is_some()).await;
+    let decision = ended().unwrap();
+    assert!(!decision.exact);
+    assert_eq!(decision.result.unwrap().predicted_tokens, Some(992));
+}

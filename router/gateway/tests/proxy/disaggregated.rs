@@ -133,9 +133,12 @@ impl Apart {
     /// The client, and the decode engine's request with vLLM's hand-over.
     async fn handed_over(&mut self) -> (TcpStream, Asked) {
         let client = self.send().await;
-        self.prefill.next().await.answer(200, CLOSE, HANDED).await;
+        let mut first = self.prefill.next().await;
+        first.answer(200, CLOSE, HANDED).await;
+
         let asked = self.decode.next().await;
-        assert_eq!(params(&asked), json!({"remote_block_ids": [[7]]}));
+        let expected = json!({"remote_block_ids": [[7]], "transfer_id": transfer_id(&first)});
+        assert_eq!(params(&asked), expected);
         (client, asked)
     }
 
@@ -162,6 +165,10 @@ fn body(asked: &Asked) -> Value {
 
 fn params(asked: &Asked) -> Value {
     body(asked)["kv_transfer_params"].take()
+}
+
+fn transfer_id(asked: &Asked) -> String {
+    params(asked)["transfer_id"].as_str().unwrap().to_owned()
 }
 
 fn address(asked: &Asked) -> SocketAddr {
@@ -195,7 +202,7 @@ async fn vllm_gets_the_prompt_at_one_engine_and_then_the_hand_over_at_the_other(
     first.answer(200, CLOSE, HANDED).await;
     let second = apart.decode.next().await;
     let expected = json!({"prompt": "Hello", "model": "q", "stream": true,
-        "kv_transfer_params": {"remote_block_ids": [[7]]}});
+        "kv_transfer_params": {"remote_block_ids": [[7]], "transfer_id": transfer_id(&first)}});
     assert_eq!(body(&second), expected);
     for head in [&first.head, &second.head] {
         assert!(head.contains("x-request-id: r1") && !head.contains("x-prefiller"));
@@ -406,4 +413,19 @@ async fn labels_alone_leave_the_hand_over_to_the_sidecar() {
         asked.answer(503, CLOSE, "").await;
     }
     assert!(apart.prefill.requests.is_empty());
+}
+
+#[tokio::test]
+async fn each_try_at_a_prefill_engine_has_its_own_transfer_id() {
+    let mut apart = Apart::start(Vllm, 2, 1).await;
+    let _client = apart.send().await;
+
+    let mut failed = apart.prefill.next().await;
+    failed.answer(503, CLOSE, "").await;
+    let mut retried = apart.prefill.next().await;
+    retried.answer(200, CLOSE, HANDED).await;
+    let decoding = apart.decode.next().await;
+
+    assert_ne!(transfer_id(&failed), transfer_id(&retried));
+    assert_eq!(transfer_id(&decoding), transfer_id(&retried));
 }

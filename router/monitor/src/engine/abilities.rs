@@ -22,6 +22,13 @@ impl Engine {
         configured.or(by_metrics).unwrap_or_default()
     }
 
+    /// False where a shared store may pass prompts on instead of NIXL. Given a `transfer_id`, a
+    /// `MooncakeConnector` beside that store would keep each prompt's blocks until its timeout.
+    pub fn takes_transfer_id(&self) -> bool {
+        let has_store = self.last_load().is_some_and(|sample| sample.has_kv_store);
+        !has_store || self.connector() == KvConnector::Nixl
+    }
+
     pub fn version(&self) -> Option<String> {
         self.reported(|identity| identity.version.clone())
     }

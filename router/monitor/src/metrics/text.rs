@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use common_engine::{ConnectorMetrics, EngineKind, MetricNames};
+use common_engine::{ConnectorMetrics, EngineKind, MetricNames, is_hybrid_cache_metric};
 use router_cost::Load;
 use tokio::time::Instant;
 
@@ -33,6 +33,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         .collect();
     let mut process_start_ms = None;
     let mut connectors = ConnectorMetrics::default();
+    let mut shows_hybrid_cache = false;
 
     // The name and the brace of the last metric that did not matter.
     let mut ignored_prefix = &b"#"[..];
@@ -48,6 +49,8 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         let name_end = memchr::memchr3(b'{', b' ', b'\t', line);
         let (name, rest) = line.split_at(name_end.unwrap_or(line.len()));
         connectors.add(name);
+        shows_hybrid_cache |= is_hybrid_cache_metric(name) && is_positive(rest);
+
         let matters = kinds.iter_mut().find_map(|kind| kind.add(name, rest));
         if matters != Some(true) && rest.starts_with(b"{") {
             ignored_prefix = &line[..=name.len()];
@@ -67,8 +70,15 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         sampled_at,
         connector: connectors.connector(),
         has_kv_store: connectors.has_store,
+        shows_hybrid_cache,
         ..kind.sample()?
     })
+}
+
+/// `series` is a line without its metric's name.
+fn is_positive(series: &[u8]) -> bool {
+    let value = labels(series, |_, _| ()).and_then(number::<f64>);
+    value.is_some_and(|value| value > 0.0)
 }
 
 fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -150,3 +150,16 @@ async fn the_configuration_tells_a_connector_that_has_no_metrics() {
     server.answers(Answer::Text(vllm(0, 0, 0.0) + nixl));
     until("NIXL", || prefill.connector() == KvConnector::Nixl).await;
 }
+
+#[tokio::test]
+async fn only_a_gauge_above_zero_shows_a_hybrid_cache() {
+    for (value, expected) in [("0.0", None), ("0.1", Some(true))] {
+        let metrics = format!("{SGLANG}sglang:mamba_usage{{tp_rank=\"0\"}} {value}\n");
+        let server = Server::new(Answer::Text(metrics)).await;
+        server.route("/ready", 200, "");
+
+        let (engine, _task) = checked(&server, &[]).await;
+        let revision = engine.description().unwrap().revision;
+        assert_eq!(revision.has_hybrid_cache, expected);
+    }
+}

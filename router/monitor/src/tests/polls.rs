@@ -271,7 +271,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
     );
     let first = Arc::clone(&described.borrow()[0]);
     assert_eq!(
-        (first.kind, first.version.as_deref()),
+        (first.revision.kind, first.revision.version.as_deref()),
         (EngineKind::Vllm, Some("0.32.0"))
     );
     assert_eq!(first.event_sources.as_ref().unwrap()[0].port, 5557);

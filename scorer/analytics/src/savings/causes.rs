@@ -132,6 +132,8 @@ impl<'a> Answered<'a> {
         if self.tokens.reported {
             let reason = if self.decision.held_prefix_removed {
                 Reason::Removed
+            } else if self.decision.upper_bound {
+                Reason::HybridState
             } else if self.decision.learning {
                 Reason::Learning
             } else {
@@ -148,9 +150,18 @@ impl<'a> Answered<'a> {
         let decision = self.decision;
         let held_anywhere = self.trace.held_tokens;
 
+        // The index lists the blocks of an engine that has ended until that engine is forgotten.
+        let unless_ended = |reason| {
+            if decision.holders_ended {
+                Reason::EngineEnded
+            } else {
+                reason
+            }
+        };
+
         if decision.prefill.is_some() {
             if held_anywhere > self.result.predicted_tokens.unwrap_or(0) {
-                explanation.up_to(held_anywhere, Reason::OtherPrefill);
+                explanation.up_to(held_anywhere, unless_ended(Reason::OtherPrefill));
             }
             return;
         }
@@ -170,10 +181,10 @@ impl<'a> Answered<'a> {
         let is_retry = decision.endpoints[0].address != self.result.served_by;
         let confirmed = prediction.map_or(self.serving.cached_tokens, |it| it.confirmed_tokens);
         if is_retry {
-            explanation.up_to(held_anywhere, Reason::IneligibleHolder);
+            explanation.up_to(held_anywhere, unless_ended(Reason::IneligibleHolder));
         } else if held_anywhere > confirmed {
             explanation.up_to(at_other_candidate.min(held_anywhere), Reason::BusyHolder);
-            explanation.up_to(held_anywhere, Reason::IneligibleHolder);
+            explanation.up_to(held_anywhere, unless_ended(Reason::IneligibleHolder));
         }
 
         if at_other_candidate > expected {

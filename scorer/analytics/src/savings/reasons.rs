@@ -37,6 +37,7 @@ pub(super) enum Reason {
     Template,
     PromptLogprobs,
     Truncated,
+    HybridState,
     NotIndexed,
     Learning,
     NotCompared,
@@ -112,7 +113,7 @@ impl CauseKind {
 }
 
 impl Reason {
-    pub(super) const ALL: [Self; 22] = [
+    pub(super) const ALL: [Self; 23] = [
         Self::New,
         Self::BusyHolder,
         Self::IneligibleHolder,
@@ -128,6 +129,7 @@ impl Reason {
         Self::Template,
         Self::PromptLogprobs,
         Self::Truncated,
+        Self::HybridState,
         Self::NotIndexed,
         Self::Learning,
         Self::NotCompared,
@@ -200,7 +202,7 @@ impl Reason {
             Self::EngineEnded => &ReasonText {
                 cause: CauseKind::Evicted,
                 name: "engine_ended",
-                detail: Some("with an engine that ended or cleared its cache"),
+                detail: Some("with an engine that ended, was cut off, or cleared its cache"),
                 remedy: "A larger cache would not have kept these. Restart engines less often, or \
                     offload their KV cache to storage that they share.",
             },
@@ -249,6 +251,14 @@ impl Reason {
                 detail: Some("because the prompt's beginning was cut off"),
                 remedy: "With truncate_prompt_tokens, a growing prompt begins differently each \
                          time. Let the client shorten it rarely and in large steps.",
+            },
+            Self::HybridState => &ReasonText {
+                cause: CauseKind::NotCacheable,
+                name: "hybrid_state",
+                detail: Some("for lack of a hybrid model's Mamba state or sliding window"),
+                remedy: "SGLang held these blocks, but continues only where it has also kept a state \
+                    or a window. Its KV events do not say where, so a match is an upper bound. If \
+                    conversations miss too, raise --mamba-full-memory-ratio or --swa-full-tokens-ratio.",
             },
 
             Self::NotIndexed => &ReasonText {

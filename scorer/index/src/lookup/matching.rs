@@ -29,6 +29,11 @@ impl Match {
         }
     }
 
+    /// A match that no lookup of a prefix shows. It may have no block.
+    pub fn on_gpu(holder: Holder, blocks: u32) -> Self {
+        Self::uniform(blocks, Medium::Gpu).with_holder(holder)
+    }
+
     /// Of [`Match::blocks`], those that have `medium` as their fastest.
     pub fn fastest_on(&self, medium: Medium) -> u32 {
         self.fastest[medium as usize]

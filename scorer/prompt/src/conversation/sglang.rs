@@ -1,22 +1,25 @@
 //! What SGLang gives to a template, since 0.5.
 //!
-//! Not reproduced: SGLang adjusts the reasoning effort for Hunyuan, MiniMax M3, Mistral, Nemotron and
-//! Qwen4, and sorts tool results for GigaChat 4 and MiniMax M3. SGLang 1.0 keeps some chats with
-//! pictures under a salt of its own, which is predicted only for chats with a `session_id`.
+//! SGLang 1.0 keeps some chats with pictures under a salt of its own, which is predicted only for
+//! chats with a `session_id`.
 
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    ChatRules, Conversation, Ending, Turn, TurnContent, field, text_part, tool_reference_part,
+    ChatRules, Conversation, Ending, Turn, TurnContent, field, sglang_models, text_part,
+    tool_reference_part,
 };
 use crate::engine::Engine;
-use crate::model::ServingSettings;
+use crate::model::ModelFamily;
 use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
 use crate::render::ContentFormat;
 
 pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let engine = rules.options.engine;
-    let variables = variables(&mut parts, rules.options);
+    let variables = variables(&mut parts, rules);
+    if engine.since(1, 0, 0) {
+        sglang_models::sort_tool_results(&mut parts.messages, rules.family);
+    }
 
     let mut turns: Vec<_> = parts
         .messages
@@ -47,7 +50,8 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
 }
 
 /// Variables that the request sets take precedence over those derived from its other fields.
-fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Json> {
+fn variables(parts: &mut ChatParts, rules: ChatRules<'_>) -> Map<String, Json> {
+    let options = rules.options;
     let (effort, thinking) = effort_and_thinking(parts, options.engine);
 
     let mut variables = std::mem::take(&mut parts.variables);
@@ -60,9 +64,20 @@ fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Js
 
     // The engine's default variables take precedence over the request's effort too.
     if !options.template_variables.contains_key("reasoning_effort")
-        && let Some(effort) = effort
+        && let Some(effort) = &effort
     {
-        variables.entry("reasoning_effort").or_insert(effort);
+        variables
+            .entry("reasoning_effort")
+            .or_insert_with(|| effort.clone());
+    }
+
+    if options.engine.since(1, 0, 0) {
+        sglang_models::adapt_effort(
+            &mut variables,
+            effort.as_ref(),
+            &parts.sglang.thinking,
+            rules,
+        );
     }
     variables
 }
@@ -161,6 +176,7 @@ fn turn(mut message: Message, rules: ChatRules<'_>) -> Turn {
     } else {
         let calls = message
             .tool_calls
+            .filter(|calls| !calls.is_empty() || rules.options.engine.since(1, 0, 0))
             .map(|calls| calls.into_iter().map(call).collect());
         let fields = [
             field("tool_call_id", message.tool_call_id),
@@ -190,7 +206,10 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
     parts.retain(|part| !matches!(part, Part::ThinkingOrRefusal(_)));
 
     let only_text = parts.iter().all(|part| matches!(part, Part::Text(_)));
-    let is_tool_text = role == "tool" && only_text && rules.options.engine.since(0, 5, 11);
+    let is_tool_text = role == "tool"
+        && only_text
+        && rules.family != ModelFamily::Gigachat4
+        && rules.options.engine.since(0, 5, 11);
     if rules.format == ContentFormat::String || is_tool_text {
         let has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
         let mut texts = if has_media {

@@ -75,6 +75,13 @@ fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Js
         }
         variables.insert("reasoning_effort".to_owned(), Json::String(effort));
     }
+
+    // These values count as not set when vLLM merges the variables with its defaults.
+    let is_merged =
+        parts.interface != ChatInterface::Responses || !options.template_variables.is_empty();
+    if is_merged && options.engine.since(0, 16, 0) {
+        variables.retain(|_, value| !value.is_null() && *value != "auto");
+    }
     variables
 }
 
@@ -88,7 +95,7 @@ fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<
     let has_developer = messages.iter().any(|message| message.role == "developer");
     let turns = messages
         .into_iter()
-        .map(|message| turn(message, rules))
+        .map(|message| turn(message, interface, rules))
         .collect();
     if has_developer && !rules.knows_developer && engine.since(0, 23, 0) {
         return with_one_system_message(turns);
@@ -96,15 +103,15 @@ fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<
     turns
 }
 
-fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
+fn turn(message: Message, interface: ChatInterface, rules: ChatRules<'_>) -> Turn {
     let engine = rules.options.engine;
     let content = message_content(message.content, message.refusal, &message.role, rules);
 
-    let arguments_are_objects = engine.since(0, 29, 0);
-    let calls = message.tool_calls.map(|calls| {
+    let calls = message.tool_calls.filter(|calls| !calls.is_empty());
+    let calls = calls.map(|calls| {
         calls
             .into_iter()
-            .map(|tool_call| call(tool_call, arguments_are_objects))
+            .map(|tool_call| call(tool_call, interface, engine))
             .collect()
     });
     let reasoning = message.reasoning.or(message.reasoning_content);
@@ -278,9 +285,9 @@ fn tag_last_text(turn: &mut Turn) -> Option<String> {
 
 /// A tool call with its fields in vLLM's order, which shows in templates that print the whole
 /// object.
-fn call(call: ToolCall, arguments_are_objects: bool) -> Json {
+fn call(call: ToolCall, interface: ChatInterface, engine: Engine) -> Json {
     let mut arguments = call.arguments;
-    if arguments_are_objects && !arguments.is_object() {
+    if engine.since(0, 29, 0) && !arguments.is_object() {
         arguments = json!({});
     }
 
@@ -288,7 +295,10 @@ fn call(call: ToolCall, arguments_are_objects: bool) -> Json {
     if let Some(id) = call.id {
         fields.insert("id".to_owned(), id);
     }
-    let function = json!({"arguments": arguments, "name": call.name});
+    let function = match interface {
+        ChatInterface::Responses => json!({"name": call.name, "arguments": arguments}),
+        _ => json!({"arguments": arguments, "name": call.name}),
+    };
     fields.insert("function".to_owned(), function);
     fields.insert("type".to_owned(), json!("function"));
     Json::Object(fields)

@@ -7,7 +7,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use super::{HubError, HubModel};
-use crate::model::{CONFIG_FILE, TOKENIZER_FILE};
+use crate::model::{CONFIG_FILE, has_vocabulary};
 
 /// The longest commit id that is accepted.
 const COMMIT_BYTES: u64 = 128;
@@ -20,13 +20,13 @@ pub(super) struct Snapshot {
     pub(super) commit: String,
 }
 
-/// The snapshot that the revision was last resolved to, if it has the tokenizer.
+/// The snapshot that the revision was last resolved to, if it has a vocabulary.
 pub(super) fn find(cache: &Path, model: &HubModel) -> Option<Snapshot> {
     // A revision that is a commit has no file of its own among the refs.
     let commit = read_ref(&directory(cache, model), model.revision())
         .unwrap_or_else(|| model.revision().to_owned());
     let snapshot = Snapshot::at(cache, model, &commit)?;
-    snapshot.has(TOKENIZER_FILE).then_some(snapshot)
+    has_vocabulary(&snapshot.path).then_some(snapshot)
 }
 
 fn directory(cache: &Path, model: &HubModel) -> PathBuf {
@@ -72,7 +72,7 @@ impl Snapshot {
     /// Whether the snapshot is usable when the hub is unreachable. Without the configuration file
     /// it may be another program's unfinished download.
     pub(super) fn is_usable(&self) -> bool {
-        self.has(TOKENIZER_FILE) && self.knows(CONFIG_FILE)
+        has_vocabulary(&self.path) && self.knows(CONFIG_FILE)
     }
 
     fn absence_marker(&self, file: &str) -> PathBuf {

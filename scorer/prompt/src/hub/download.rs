@@ -8,7 +8,9 @@ use sha2::{Digest as _, Sha256};
 use super::cache::{self, Snapshot};
 use super::client::{Client, Fetched};
 use super::{HubError, HubModel, HubSettings};
-use crate::model::{FILES, TOKENIZER_FILE};
+use crate::model::{
+    OPTIONAL_FILES, TIKTOKEN_FILE, TOKENIZER_FILE, VOCABULARY_FILES, has_vocabulary,
+};
 use crate::with_causes;
 
 /// Timeout for resolving the revision when a cached commit is available as a fallback.
@@ -46,7 +48,8 @@ fn download_missing(
     cached: Option<&Snapshot>,
     note_progress: &dyn Fn(),
 ) -> Result<Snapshot, HubError> {
-    let is_complete = |snapshot: &Snapshot| FILES.iter().all(|(file, _)| snapshot.knows(file));
+    let is_complete =
+        |snapshot: &Snapshot| OPTIONAL_FILES.iter().all(|(file, _)| snapshot.knows(file));
     // A commit never changes.
     if let Some(snapshot) = cached
         && snapshot.commit == model.revision()
@@ -60,37 +63,36 @@ fn download_missing(
         Some(_) => COMMIT_TIMEOUT.min(config.timeout),
         None => config.timeout,
     };
-    let tokenizer_url = file_url(model, model.revision(), TOKENIZER_FILE);
     let named_commit = if model.is_commit() {
         Some(model.revision().to_owned())
     } else {
-        client.commit(&tokenizer_url, timeout)?
+        let (_, commit) = first_vocabulary(&client, model, |url, _| client.commit(url, timeout))?;
+        commit
     };
 
-    let mut tokenizer = None;
+    let mut vocabulary = None;
     let commit = match (&named_commit, cached) {
         (Some(commit), _) => commit.clone(),
         // A mirror that names no commit cannot say whether there is a newer one.
         (None, Some(cached)) => return Ok(cached.clone()),
-        // The tokenizer's hash stands in for the commit.
+        // The vocabulary's hash stands in for the commit.
         (None, None) => {
-            let (_, limit) = FILES[0];
-            let fetched = client
-                .get(&tokenizer_url, limit)?
-                .ok_or_else(|| client.not_found(&tokenizer_url))?;
+            let (file, fetched) = first_vocabulary(&client, model, |url, limit| {
+                client.get(url, limit)?.ok_or_else(|| client.not_found(url))
+            })?;
             let identity = sha256(&fetched.content);
-            tokenizer = Some(fetched);
+            vocabulary = Some((file, fetched));
             identity
         }
     };
     let snapshot =
         Snapshot::at(&config.cache, model, &commit).ok_or_else(|| HubError::Damaged {
-            url: tokenizer_url.clone(),
+            url: file_url(model, model.revision(), TOKENIZER_FILE),
             reason: "the hub names a commit that is none",
         })?;
 
     let revision = named_commit.as_deref().unwrap_or_else(|| model.revision());
-    let added = add_missing_files(&client, model, revision, &snapshot, tokenizer)?;
+    let added = add_missing_files(&client, model, revision, &snapshot, vocabulary)?;
     if added > 0 {
         tracing::info!(model = model.name(), commit, "model files downloaded");
     }
@@ -105,29 +107,58 @@ fn download_missing(
     Ok(snapshot)
 }
 
-/// Downloads the files that the snapshot does not know, and returns their number. `tokenizer` is
-/// the first of [`FILES`], if the caller has downloaded it already.
+/// Calls `ask` with the URL and size limit of each vocabulary file, until the hub has one. Returns
+/// that file's name with the answer.
+fn first_vocabulary<T>(
+    client: &Client<'_>,
+    model: &HubModel,
+    ask: impl Fn(&str, u64) -> Result<T, HubError>,
+) -> Result<(&'static str, T), HubError> {
+    for (file, limit) in VOCABULARY_FILES {
+        match ask(&file_url(model, model.revision(), file), limit) {
+            Err(HubError::NotFound { .. }) => {}
+            answer => return Ok((file, answer?)),
+        }
+    }
+    Err(client.not_found(&file_url(model, model.revision(), TOKENIZER_FILE)))
+}
+
+/// Downloads the files that the snapshot does not know, and returns their number. `downloaded` is
+/// a file that the caller has already.
 fn add_missing_files(
     client: &Client<'_>,
     model: &HubModel,
     revision: &str,
     snapshot: &Snapshot,
-    mut tokenizer: Option<Fetched>,
+    mut downloaded: Option<(&str, Fetched)>,
 ) -> Result<usize, HubError> {
     let mut added = 0;
-    for (file, limit) in FILES.iter().filter(|(file, _)| !snapshot.knows(file)) {
+    let mut absent = Vec::new();
+    for (file, limit) in VOCABULARY_FILES.into_iter().chain(OPTIONAL_FILES) {
+        let is_unused = file == TIKTOKEN_FILE && snapshot.has(TOKENIZER_FILE);
+        if is_unused || snapshot.knows(file) {
+            continue;
+        }
+
         let url = file_url(model, revision, file);
-        let fetched = match tokenizer.take() {
-            Some(fetched) => Some(fetched),
-            None => client.get(&url, *limit)?,
+        let fetched = match downloaded.take_if(|(name, _)| *name == file) {
+            Some((_, fetched)) => Some(fetched),
+            None => client.get(&url, limit)?,
         };
 
         match fetched {
             Some(fetched) => add(snapshot, &url, file, &fetched)?,
-            None if *file == TOKENIZER_FILE => return Err(client.not_found(&url)),
-            None => snapshot.add_absent(file)?,
+            None => absent.push(file),
         }
         added += 1;
+    }
+
+    // A mirror that lacks the commit may get it later, so nothing is noted as absent then.
+    if !has_vocabulary(&snapshot.path) {
+        return Err(client.not_found(&file_url(model, revision, TOKENIZER_FILE)));
+    }
+    for file in absent {
+        snapshot.add_absent(file)?;
     }
     Ok(added)
 }

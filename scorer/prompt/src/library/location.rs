@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
 use crate::engine::Engine;
 use crate::hub::HubModel;
-use crate::model::{CONFIG_FILE, ServingSettings, TOKENIZER_FILE};
+use crate::model::{CONFIG_FILE, ServingSettings, has_vocabulary};
 
 /// Beyond this many names, the descriptions of models that have no slot in the library are dropped.
 /// Engines describe their models again, whereas a traffic policy assigns a location once, which stays.
@@ -83,8 +83,8 @@ impl ModelLibrary {
 
     fn find_root(&self, root: &str) -> Option<ModelLocation> {
         // The engine's path may be an unrelated directory on this machine.
-        let has = |file| Path::new(root).join(file).exists();
-        if has(TOKENIZER_FILE) || has(CONFIG_FILE) {
+        let directory = Path::new(root);
+        if has_vocabulary(directory) || directory.join(CONFIG_FILE).exists() {
             return Some(ModelLocation::Directory(root.into()));
         }
         let model = HubModel::named(root).ok()?;

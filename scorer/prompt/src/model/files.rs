@@ -11,6 +11,8 @@ use crate::json::{self, JsonError};
 use crate::render::TemplateError;
 
 pub(crate) const TOKENIZER_FILE: &str = "tokenizer.json";
+pub(crate) const TIKTOKEN_FILE: &str = "tiktoken.model";
+pub(super) const TEKKEN_FILE: &str = "tekken.json";
 pub(crate) const CONFIG_FILE: &str = "tokenizer_config.json";
 const SPECIAL_TOKENS_FILE: &str = "special_tokens_map.json";
 const ADDED_TOKENS_FILE: &str = "added_tokens.json";
@@ -20,23 +22,34 @@ const PROCESSOR_FILE: &str = "processor_config.json";
 const MODEL_FILE: &str = "config.json";
 const MISTRAL_FILE: &str = "params.json";
 
-/// Every file that may matter, with its largest size in bytes. All but the first
-/// are optional.
-pub(crate) const FILES: [(&str, u64); 9] = [
+const MODEL_FILE_BYTES: u64 = 8 << 20;
+
+/// A model needs one of these files. Each has its largest size in bytes.
+pub(crate) const VOCABULARY_FILES: [(&str, u64); 3] = [
     (TOKENIZER_FILE, 256 << 20),
+    (TIKTOKEN_FILE, 64 << 20),
+    (TEKKEN_FILE, 256 << 20),
+];
+
+pub(crate) const OPTIONAL_FILES: [(&str, u64); 8] = [
     (CONFIG_FILE, 16 << 20),
     (SPECIAL_TOKENS_FILE, 4 << 20),
     (ADDED_TOKENS_FILE, 4 << 20),
     (TEMPLATE_FILE, 4 << 20),
     (TEMPLATE_JSON_FILE, 8 << 20),
     (PROCESSOR_FILE, 8 << 20),
-    (MODEL_FILE, 8 << 20),
+    (MODEL_FILE, MODEL_FILE_BYTES),
     (MISTRAL_FILE, 1 << 20),
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModelFiles {
+    /// `tokenizer.json`; empty if the model has none.
     pub tokenizer: Vec<u8>,
+    /// Kimi's `tiktoken.model`.
+    pub tiktoken: Option<Vec<u8>>,
+    /// Mistral's `tekken.json`.
+    pub tekken: Option<Vec<u8>>,
     pub tokenizer_config: Option<Vec<u8>>,
     /// `special_tokens_map.json`, which older models have.
     pub special_tokens_map: Option<Vec<u8>>,
@@ -56,13 +69,10 @@ pub struct ModelFiles {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("{}: no such directory; name the one with the model's tokenizer.json", .directory.display())]
+    #[error("{}: no such directory; name the one with the model's tokenizer", .directory.display())]
     NoDirectory { directory: PathBuf },
-    #[error("{}: missing; a model needs its {file}, copy it there", .directory.join(.file).display())]
-    Missing {
-        directory: PathBuf,
-        file: &'static str,
-    },
+    #[error("{}: has no tokenizer.json, tiktoken.model or tekken.json", .directory.display())]
+    Missing { directory: PathBuf },
     #[error("{}: cannot be read; check that it exists and its permissions", .path.display())]
     Read {
         path: PathBuf,
@@ -90,6 +100,8 @@ pub enum LoadError {
     NotText { file: String },
     #[error("tokenizer.json: {reason}; it must be a tokenizer of the `tokenizers` library")]
     Tokenizer { reason: String },
+    #[error("{file}: {reason}")]
+    Vocabulary { file: &'static str, reason: String },
     #[error("{file}: template {template:?} cannot be compiled")]
     Template {
         file: String,
@@ -106,20 +118,25 @@ impl ModelFiles {
             return Err(LoadError::NoDirectory { directory });
         }
 
-        // Each call of `next` reads one file, so the fields below are in the order of `FILES`.
-        let mut read = FILES
-            .iter()
-            .map(|(file, limit)| read_bounded(&directory.join(file), *limit));
-        let mut next = || read.next().transpose().map(Option::flatten);
-        let Some(tokenizer) = next()? else {
-            return Err(LoadError::Missing {
-                directory: directory.to_owned(),
-                file: TOKENIZER_FILE,
-            });
+        let read = |(file, limit): (&str, u64)| read_bounded(&directory.join(file), limit);
+        let [tokenizer, tiktoken, tekken] = VOCABULARY_FILES.map(read);
+        let (tokenizer, tiktoken, tekken) = match tokenizer? {
+            // This file is enough, even if Git LFS has not fetched the others.
+            Some(tokenizer) => (Some(tokenizer), None, tekken.unwrap_or_default()),
+            None => (None, tiktoken?, tekken?),
         };
+        if tokenizer.is_none() && tiktoken.is_none() && tekken.is_none() {
+            let directory = directory.to_owned();
+            return Err(LoadError::Missing { directory });
+        }
 
+        // Each call of `next` reads one file, in the order of `OPTIONAL_FILES`.
+        let mut optional = OPTIONAL_FILES.into_iter().map(read);
+        let mut next = || optional.next().transpose().map(Option::flatten);
         Ok(Self {
-            tokenizer,
+            tokenizer: tokenizer.unwrap_or_default(),
+            tiktoken,
+            tekken,
             tokenizer_config: next()?,
             special_tokens_map: next()?,
             added_tokens: next()?,
@@ -158,6 +175,18 @@ impl ModelFiles {
     pub(super) fn processor_config(&self) -> Result<Option<Value>, LoadError> {
         parse_object(self.processor_config.as_deref(), PROCESSOR_FILE)
     }
+}
+
+pub(crate) fn has_vocabulary(directory: &Path) -> bool {
+    VOCABULARY_FILES
+        .iter()
+        .any(|(file, _)| directory.join(file).exists())
+}
+
+/// Reads `config.json` alone. `None` if the file is missing or not usable.
+pub(crate) fn read_model_config(directory: &Path) -> Option<Value> {
+    let content = read_bounded(&directory.join(MODEL_FILE), MODEL_FILE_BYTES).ok()?;
+    parse_object(content.as_deref(), MODEL_FILE).ok()?
 }
 
 fn parse_object(content: Option<&[u8]>, file: &str) -> Result<Option<Value>, LoadError> {

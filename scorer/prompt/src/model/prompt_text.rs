@@ -1,5 +1,6 @@
 //! Incremental tokenising: a prompt's text becomes token ids only as far as they are needed.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::Model;
 use super::tokenizer::Truncation;
+use super::{Model, ModelFamily, kimi};
 use crate::prompt::PromptError;
 use crate::read::TokenizeOptions;
 
@@ -109,9 +110,9 @@ impl PromptText {
         self
     }
 
-    pub(super) fn cut_at(mut self, mut cuts: Vec<usize>) -> Self {
-        cuts.reverse();
-        self.cuts = cuts;
+    pub(super) fn cut_at(mut self, cuts: Vec<usize>) -> Self {
+        self.cuts.extend(cuts);
+        self.cuts.sort_unstable_by_key(|cut| Reverse(*cut));
         self
     }
 
@@ -178,11 +179,17 @@ impl Model {
             ..truncation
         });
 
-        Ok(PromptText {
+        let cuts = if self.sources.traits.family == ModelFamily::Kimi {
+            kimi::cuts(&text, &self.tokenizer, self.engine())
+        } else {
+            Vec::new()
+        };
+
+        let prompt = PromptText {
             text,
             read: 0,
             segment: Segment {
-                key: self.segments.start(salt),
+                key: self.tokenizer.segments.start(salt),
                 end: 0,
                 first: before.len(),
             },
@@ -194,7 +201,8 @@ impl Model {
             is_truncated: false,
             until_media: false,
             complete: false,
-        })
+        };
+        Ok(prompt.cut_at(cuts))
     }
 
     /// Tokenises until `tokens` ids are known or the text ends. Cached segments that follow are
@@ -233,7 +241,7 @@ impl Model {
             // The ids of a segment before a media item are incomplete, and so are not cached.
             if prompt.read == prompt.segment.end && !before_media {
                 let Segment { key, first, .. } = prompt.segment;
-                self.segments.insert(key, &prompt.ids[first..]);
+                self.tokenizer.segments.insert(key, &prompt.ids[first..]);
             }
         }
 
@@ -251,7 +259,7 @@ impl Model {
 
         let text = &prompt.text[start..end];
         prompt.segment = Segment {
-            key: self.segments.after(prompt.segment.key, text),
+            key: self.tokenizer.segments.after(prompt.segment.key, text),
             end,
             first: prompt.ids.len(),
         };
@@ -259,7 +267,7 @@ impl Model {
             return false;
         }
 
-        let Some(ids) = self.segments.get(prompt.segment.key) else {
+        let Some(ids) = self.tokenizer.segments.get(prompt.segment.key) else {
             return false;
         };
         prompt.ids.extend_from_slice(&ids);
@@ -268,7 +276,7 @@ impl Model {
     }
 }
 
-/// The memory limit of one model's cache, in bytes.
+/// The memory limit of one tokenizer's cache, in bytes.
 const CACHE_BYTES: u64 = 64 << 20;
 
 /// The estimated number of segments, for sizing the cache.

@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::tokenizer_config::templates;
 use super::{LoadError, ModelFiles, ServingSettings, TokenizerConfig};
 use crate::conversation::harmony;
-use crate::engine::Engine;
 use crate::render::Template;
 
 /// A model's templates, chosen as vLLM chooses: a configured one for everything;
@@ -131,42 +130,4 @@ fn compile(
         template: name.to_owned(),
         source,
     })
-}
-
-/// Prefixes of the model classes for which an engine has a renderer of its own (vLLM's
-/// `tokenizer_mode`).
-const VLLM_OWN_RENDERERS: [&str; 7] = [
-    "GptOss",
-    "DeepseekV32",
-    "DeepseekV4",
-    "KimiK3",
-    "HYV4VL",
-    "Inkling",
-    "MoonshotKimia",
-];
-const SGLANG_OWN_RENDERERS: [&str; 5] = [
-    "DeepseekV4",
-    "KimiK3",
-    "Inkling",
-    "ErgoForCausalLM",
-    "Ernie5_5",
-];
-
-/// The kind of model, if the engine has a renderer of its own for it.
-pub(super) fn own_renderer(
-    files: &ModelFiles,
-    engine: Engine,
-) -> Result<Option<String>, LoadError> {
-    let prefixes: &[&str] = match engine {
-        Engine::Vllm(_) if files.mistral_params.is_some() => {
-            return Ok(Some("Mistral's own format".to_owned()));
-        }
-        Engine::Vllm(_) => &VLLM_OWN_RENDERERS,
-        Engine::Sglang(_) => &SGLANG_OWN_RENDERERS,
-    };
-
-    let config = files.config()?.unwrap_or_default();
-    let class = config.pointer("/architectures/0").and_then(Value::as_str);
-    let found = class.filter(|class| prefixes.iter().any(|prefix| class.starts_with(prefix)));
-    Ok(found.map(str::to_owned))
 }

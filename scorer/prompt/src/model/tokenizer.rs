@@ -11,6 +11,7 @@ use tokenizers::pipeline::{
 use tokenizers::{EncodeOptions, Tokenizer};
 
 use super::lookahead::has_short_lookahead;
+use super::prompt_text::SegmentCache;
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 use crate::engine::Engine;
@@ -25,6 +26,7 @@ pub(super) struct ModelTokenizer {
     around: [Vec<u32>; 2],
     /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
     configured_around: Option<[Vec<u32>; 2]>,
+    pub(super) segments: SegmentCache,
 }
 
 impl fmt::Debug for ModelTokenizer {
@@ -53,28 +55,43 @@ impl Truncation {
 
 impl ModelTokenizer {
     pub(super) fn load(
+        tokenizer_json: &[u8],
         files: &ModelFiles,
         config: &TokenizerConfig,
         special: &SpecialTokens,
     ) -> Result<Self, LoadError> {
         let missing = missing_tokens(files, config, special)?;
-        let inner =
-            read(&files.tokenizer, &missing).map_err(|reason| LoadError::Tokenizer { reason })?;
-
-        let single = inner.get_post_processor().single();
-        let around =
-            [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
-        let mut tokenizer = Self {
-            cuts: Cuts::of(&inner),
-            inner,
-            around,
-            configured_around: None,
-        };
+        let mut tokenizer = serde_json::from_slice(tokenizer_json)
+            .map_err(|error| error.to_string())
+            .and_then(|json| Self::from_json(json, &missing))
+            .map_err(|reason| LoadError::Tokenizer { reason })?;
 
         if config.add_bos_token.is_some() || config.add_eos_token.is_some() {
             tokenizer.configured_around = Some(tokenizer.bos_and_eos(config, special));
         }
         Ok(tokenizer)
+    }
+
+    /// Takes the content of a `tokenizer.json`, and appends the `missing` tokens.
+    pub(super) fn from_json(json: Value, missing: &[Token]) -> Result<Self, String> {
+        let inner = build(json, missing)?;
+
+        let single = inner.get_post_processor().single();
+        let around =
+            [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
+        Ok(Self {
+            cuts: Cuts::of(&inner),
+            inner,
+            around,
+            configured_around: None,
+            segments: SegmentCache::new(),
+        })
+    }
+
+    /// Puts this id before a text with `add_special_tokens`.
+    pub(super) fn with_bos(mut self, id: u32) -> Self {
+        self.around = [vec![id], Vec::new()];
+        self
     }
 
     pub(super) fn around(&self, engine: Engine) -> &[Vec<u32>; 2] {
@@ -224,7 +241,12 @@ impl ModelTokenizer {
     }
 
     /// The byte range of the first added token at or after `from`.
-    fn added_token(&self, text: &str, from: usize, normalized: bool) -> Option<(usize, usize)> {
+    pub(super) fn added_token(
+        &self,
+        text: &str,
+        from: usize,
+        normalized: bool,
+    ) -> Option<(usize, usize)> {
         let added = self.inner.get_added_vocabulary();
         let found = added.extract_next(text, from, normalized, false);
         found.map(|(range, _)| range)
@@ -286,9 +308,7 @@ impl Cuts {
     }
 }
 
-/// Loads a `tokenizer.json` and appends the `missing` tokens.
-fn read(file: &[u8], missing: &[Token]) -> Result<Tokenizer, String> {
-    let mut json: Value = serde_json::from_slice(file).map_err(|error| error.to_string())?;
+fn build(mut json: Value, missing: &[Token]) -> Result<Tokenizer, String> {
     drop_unused_fields(&mut json);
     append_tokens(&mut json, missing);
     tokenizers::canonicalize_value(&mut json).map_err(|error| error.to_string())?;
@@ -354,7 +374,8 @@ fn missing_tokens(
     config: &TokenizerConfig,
     special: &SpecialTokens,
 ) -> Result<Vec<Token>, LoadError> {
-    let mut missing: Vec<Token> = config.added_tokens.clone();
+    let listed = config.added_tokens.iter();
+    let mut missing: Vec<Token> = listed.map(|(_, token)| token.clone()).collect();
     if !config.lists_added_tokens {
         missing.extend(older_added_tokens(files, special)?);
     }

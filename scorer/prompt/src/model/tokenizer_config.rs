@@ -16,8 +16,8 @@ pub(super) struct TokenizerConfig {
     pub(super) add_bos_token: Option<bool>,
     /// Whether that class puts the `eos_token` after a text.
     pub(super) add_eos_token: Option<bool>,
-    /// Tokens in addition to the tokenizer's own, in order of id.
-    pub(super) added_tokens: Vec<Token>,
+    /// Tokens in addition to the tokenizer's own, with their ids and in that order.
+    pub(super) added_tokens: Vec<(u32, Token)>,
     /// Whether the file lists added tokens. If so, the legacy files are ignored.
     pub(super) lists_added_tokens: bool,
     /// The remaining fields, among them those that name special tokens.
@@ -92,7 +92,7 @@ pub(super) fn templates(given: Value, file: &str) -> Result<Vec<(String, String)
     }
 }
 
-fn added_tokens(given: Option<Value>) -> Result<Vec<Token>, LoadError> {
+fn added_tokens(given: Option<Value>) -> Result<Vec<(u32, Token)>, LoadError> {
     let bad =
         |found: &Value, allowed| malformed(CONFIG_FILE, "added_tokens_decoder", found, allowed);
     let entries = match given {
@@ -113,7 +113,7 @@ fn added_tokens(given: Option<Value>) -> Result<Vec<Token>, LoadError> {
     }
 
     tokens.sort_by_key(|(id, _)| *id);
-    Ok(tokens.into_iter().map(|(_, token)| token).collect())
+    Ok(tokens)
 }
 
 impl Token {

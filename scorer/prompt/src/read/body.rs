@@ -78,18 +78,19 @@ impl ChatBody {
     /// The chat as vLLM converts it. For a prompt use [`Model::read_chat`](crate::Model::read_chat),
     /// which converts as the model's engine does.
     pub fn into_chat(self) -> Result<ChatRequest, BodyError> {
-        self.into_chat_by(None)
+        self.into_chat_by(Engine::default(), None)
     }
 
     pub(crate) fn into_chat_by(
         self,
+        engine: Engine,
         sglang: Option<SglangRules>,
     ) -> Result<ChatRequest, BodyError> {
         let model = self.model.clone();
         let salt = self.salt.clone();
         let limits = self.limits;
 
-        let (fields, paths) = self.into_fields(sglang)?;
+        let (fields, paths) = self.into_fields(engine, sglang)?;
         let mut chat = ChatRequest::from_fields(fields, &paths, &limits)?;
         chat.common.model = model;
         chat.common.salt = salt;
@@ -102,14 +103,14 @@ impl ChatBody {
         let salt = self.salt.clone();
         let limits = self.limits;
 
-        let (fields, paths) = self.into_fields(None)?;
+        let (fields, paths) = self.into_fields(Engine::default(), None)?;
         PlainPrompt::of_chat(fields, &paths, model, salt, &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that the engine converts this one to, without the model's
     /// name and the salt. Where that depends on the template, a common one is assumed.
     pub fn into_completions_body(self, engine: Engine) -> Result<Map<String, Value>, BodyError> {
-        let (fields, _) = self.into_fields(SglangRules::assumed(engine))?;
+        let (fields, _) = self.into_fields(engine, SglangRules::assumed(engine))?;
         let mut fields = fields.into_rest();
         fields.retain(|_, value| !value.is_null());
         Ok(fields)
@@ -119,6 +120,7 @@ impl ChatBody {
     /// body.
     fn into_fields(
         self,
+        engine: Engine,
         rules: Option<SglangRules>,
     ) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
         use ChatInterface::{Completions, Messages, Responses};
@@ -127,7 +129,7 @@ impl ChatBody {
         let limits = &self.limits;
         let (fields, messages) = match (self.interface, rules) {
             (Completions, _) => (body, Vec::new()),
-            (Responses, None) => responses::to_chat(body, limits)?,
+            (Responses, None) => responses::to_chat(body, engine, limits)?,
             (Messages, None) => messages::to_chat(body, limits)?,
             (Responses, Some(rules)) => sglang::responses::to_chat(body, rules, limits)?,
             (Messages, Some(rules)) => sglang::messages::to_chat(body, rules, limits)?,

@@ -16,6 +16,8 @@ pub struct ChatRequest {
     pub(crate) parts: ChatParts,
     /// The request's own template, or the error to report if the engine would use it.
     pub(crate) template: Option<Result<String, BodyError>>,
+    /// See [`ObjectFields::forwarded_ids`].
+    pub(crate) forwarded_ids: Option<Vec<u32>>,
 }
 
 #[derive(Debug, Clone)]
@@ -76,6 +78,7 @@ impl ChatRequest {
         paths: &BodyPaths,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
+        let forwarded_ids = fields.forwarded_ids(limits)?;
         let common = fields.common(false)?;
         let template = parse_template(&mut fields, limits)?;
         let messages = parse_messages(&mut fields, paths, limits)?;
@@ -98,6 +101,7 @@ impl ChatRequest {
                 sglang: SglangFields::parse(&mut fields),
             },
             template,
+            forwarded_ids,
         })
     }
 

@@ -81,19 +81,14 @@ impl<'a> ObjectFields<'a> {
         }
     }
 
-    /// A boolean in any form that engines accept, including `1` and `"yes"`.
     pub(super) fn bool(&mut self, name: &str) -> Result<Option<bool>, BodyError> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
 
-        let text = value.as_str().map(str::to_ascii_lowercase);
-        match (value.as_bool(), integer(&value), text.as_deref()) {
-            (Some(value), ..) => Ok(Some(value)),
-            (_, Some(1), _) | (.., Some("true" | "t" | "yes" | "y" | "on")) => Ok(Some(true)),
-            (_, Some(0), _) | (.., Some("false" | "f" | "no" | "n" | "off")) => Ok(Some(false)),
-            _ => Err(wrong_type(self.path.field(name), &value, "a boolean")),
-        }
+        boolean(&value)
+            .map(Some)
+            .ok_or_else(|| wrong_type(self.path.field(name), &value, "a boolean"))
     }
 
     pub(super) fn string(&mut self, name: &str) -> Result<Option<String>, BodyError> {
@@ -139,6 +134,30 @@ impl<'a> ObjectFields<'a> {
                 truncate_right: self.truncate_right()?,
             },
         })
+    }
+
+    /// A chat's `kv_transfer_params.prompt_token_ids`, which vLLM uses in place of messages without
+    /// media. From 0.36 on it needs a KV connector or a flag for that, which the sender is taken to
+    /// know. Other engines ignore the field, so malformed ids are not refused.
+    ///
+    /// Call this before [`common`](Self::common), which takes `echo`.
+    pub(super) fn forwarded_ids(
+        &mut self,
+        limits: &RequestLimits,
+    ) -> Result<Option<Vec<u32>>, BodyError> {
+        let mut params = self.take("kv_transfer_params").unwrap_or_default();
+        let Some(Value::Array(ids)) = params.get_mut("prompt_token_ids").map(Value::take) else {
+            return Ok(None);
+        };
+
+        let is_set = |name: &str| self.map.get(name).and_then(boolean) == Some(true);
+        if ids.is_empty() || is_set("echo") || is_set("return_prompt_text") {
+            return Ok(None);
+        }
+
+        let path = Path::Root.field("kv_transfer_params.prompt_token_ids");
+        let ids = within(path, ids, limits.token_ids)?;
+        Ok(serde_json::from_value(ids.into()).ok())
     }
 
     /// SGLang's field for an adapter's name. A list has a name for each prompt.
@@ -232,6 +251,17 @@ impl<'a> ObjectFields<'a> {
                 "\"left\" or \"right\"",
             )),
         }
+    }
+}
+
+/// A boolean in any form that engines accept, including `1` and `"yes"`.
+fn boolean(value: &Value) -> Option<bool> {
+    let text = value.as_str().map(str::to_ascii_lowercase);
+    match (value.as_bool(), integer(value), text.as_deref()) {
+        (Some(value), ..) => Some(value),
+        (_, Some(1), _) | (.., Some("true" | "t" | "yes" | "y" | "on")) => Some(true),
+        (_, Some(0), _) | (.., Some("false" | "f" | "no" | "n" | "off")) => Some(false),
+        _ => None,
     }
 }
 

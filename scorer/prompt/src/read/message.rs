@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::BodyError;
-use super::fields::{ObjectFields, Path, bad_value, within, wrong_type};
+use super::fields::{ObjectFields, Path, within, wrong_type};
 use super::tools::{self, ToolCall};
 use crate::limits::RequestLimits;
 
@@ -198,7 +198,16 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     if TEXT_PARTS.contains(&kind.as_str()) {
         return Ok(fields.string("text")?.map(Part::Text));
     }
-    if kind == "thinking" || kind == "refusal" {
+    if kind == "thinking" || kind == "reasoning" {
+        // Only SGLang has the type `reasoning` and the field `text`.
+        let field = if fields.has("thinking") {
+            "thinking"
+        } else {
+            "text"
+        };
+        return Ok(fields.string(field)?.map(Part::ThinkingOrRefusal));
+    }
+    if kind == "refusal" {
         return Ok(fields.string(&kind)?.map(Part::ThinkingOrRefusal));
     }
     if kind == "tool_reference" {
@@ -208,9 +217,8 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
         return Ok(Some(Part::Media(medium)));
     }
 
-    Err(bad_value(
-        path.field("type"),
-        &kind,
-        "text, input_text, output_text, refusal, thinking, tool_reference or a kind of media",
-    ))
+    Err(BodyError::UnknownPart {
+        path: path.field("type").to_string(),
+        kind: kind.chars().take(64).collect(),
+    })
 }

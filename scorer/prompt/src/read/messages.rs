@@ -30,8 +30,10 @@ pub(super) fn to_chat(
     }
 
     let mut chat = Map::new();
-    if let Some(variables) = body.take("chat_template_kwargs") {
-        chat.insert("chat_template_kwargs".to_owned(), variables);
+    for name in ["chat_template_kwargs", "kv_transfer_params"] {
+        if let Some(value) = body.take(name) {
+            chat.insert(name.to_owned(), value);
+        }
     }
     if let Some(mut output) = body.object("output_config")?
         && let Some(effort) = output.get_mut("effort")

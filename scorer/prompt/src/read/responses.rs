@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use super::BodyError;
 use super::fields::{ObjectFields, Path, within, wrong_type};
 use super::responses_tools as tools;
+use crate::engine::Engine;
 use crate::limits::RequestLimits;
 
 /// The message field for a reasoning summary, which substitutes for the full reasoning.
@@ -14,6 +15,7 @@ const SUMMARY: &str = "reasoning_content";
 /// item.
 pub(super) fn to_chat(
     mut body: ObjectFields<'static>,
+    engine: Engine,
     limits: &RequestLimits,
 ) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     let items = input_items(&mut body, limits)?;
@@ -32,13 +34,13 @@ pub(super) fn to_chat(
     }
     let mut origins = vec![0; messages.len()];
     for (index, item) in items {
-        push_item(&mut messages, item);
+        push_item(&mut messages, item, engine);
         origins.resize(messages.len(), index);
     }
     chat.insert("messages".to_owned(), Value::Array(messages));
 
     if !tools.is_empty() {
-        chat.insert("tools".to_owned(), tools::functions(tools));
+        chat.insert("tools".to_owned(), tools::functions(tools, engine));
     }
     if let Some(choice) = body.take("tool_choice") {
         chat.insert("tool_choice".to_owned(), choice);
@@ -49,8 +51,10 @@ pub(super) fn to_chat(
     {
         chat.insert("reasoning_effort".to_owned(), effort.take());
     }
-    if let Some(variables) = body.take("chat_template_kwargs") {
-        chat.insert("chat_template_kwargs".to_owned(), variables);
+    for name in ["chat_template_kwargs", "kv_transfer_params"] {
+        if let Some(value) = body.take(name) {
+            chat.insert(name.to_owned(), value);
+        }
     }
 
     // Unlike for chats, the engine lets the tokenizer add its special tokens.
@@ -84,7 +88,7 @@ fn is_unfinished(item: &Value) -> bool {
 
 /// Adds an item. The calls, reasoning and text of one assistant turn are separate items, but become
 /// one chat message.
-fn push_item(messages: &mut Vec<Value>, mut item: Value) {
+fn push_item(messages: &mut Vec<Value>, mut item: Value, engine: Engine) {
     let kind = item
         .get("type")
         .and_then(Value::as_str)
@@ -95,6 +99,9 @@ fn push_item(messages: &mut Vec<Value>, mut item: Value) {
 
     match kind.as_str() {
         "function_call" | "custom_tool_call" | "tool_search_call" => {
+            if kind == "custom_tool_call" && !engine.since(0, 36, 0) {
+                take("namespace");
+            }
             let call = json!({
                 "id": take("call_id"),
                 "type": "function",
@@ -126,6 +133,9 @@ fn push_item(messages: &mut Vec<Value>, mut item: Value) {
             assistant(messages, |last| last.get("content").is_none())["content"] = text;
         }
         "message" => messages.push(json!({ "role": take("role"), "content": take("content") })),
+        "agent_message" if engine.since(0, 36, 0) => {
+            messages.push(json!({ "role": "user", "content": agent_content(take("content")) }));
+        }
         // An unknown item counts in a plain prompt. Parsing the chat refuses its type.
         _ => messages.push(json!({ "role": "user", "content": [item] })),
     }
@@ -133,22 +143,50 @@ fn push_item(messages: &mut Vec<Value>, mut item: Value) {
 
 /// Name and arguments of the function that a call is shown as.
 pub(super) fn called(kind: &str, mut take: impl FnMut(&'static str) -> Value) -> Value {
+    let name = take("name");
+    let namespace = take("namespace");
+    let name = match (namespace.as_str(), name.as_str()) {
+        (Some(namespace), Some(name)) if !namespace.is_empty() => {
+            tools::name_within(namespace, name).into()
+        }
+        _ => name,
+    };
+
     match kind {
         "custom_tool_call" => json!({
-            "name": take("name"),
+            "name": name,
             "arguments": { tools::CUSTOM_INPUT: take("input") },
         }),
         "tool_search_call" => json!({ "name": tools::SEARCH, "arguments": take("arguments") }),
-        _ => {
-            let name = take("name");
-            let namespace = take("namespace");
-            let name = match (namespace.as_str(), name.as_str()) {
-                (Some(namespace), Some(name)) => tools::name_within(namespace, name).into(),
-                _ => name,
-            };
-            json!({ "name": name, "arguments": take("arguments") })
+        _ => json!({ "name": name, "arguments": take("arguments") }),
+    }
+}
+
+/// The content of another agent's message. Adjacent texts are joined, and `encrypted_content`
+/// counts as a text.
+fn agent_content(content: Value) -> Value {
+    let Value::Array(parts) = content else {
+        return content;
+    };
+
+    let mut joined: Vec<Value> = Vec::new();
+    for part in parts {
+        let text = match part["type"].as_str() {
+            Some("input_text") => part["text"].as_str(),
+            Some("encrypted_content") => part["encrypted_content"].as_str(),
+            _ => None,
+        };
+        let Some(text) = text else {
+            joined.push(part);
+            continue;
+        };
+
+        match joined.last_mut().and_then(|last| last.get_mut("text")) {
+            Some(Value::String(last)) => last.push_str(text),
+            _ => joined.push(json!({ "type": "input_text", "text": text })),
         }
     }
+    joined.into()
 }
 
 /// The last message if it is the assistant's and `fits`; otherwise a new assistant message.

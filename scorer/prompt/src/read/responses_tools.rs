@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::BodyError;
 use super::fields::{Path, within};
+use crate::engine::Engine;
 use crate::limits::RequestLimits;
 
 /// The function name of a client-side tool search.
@@ -11,8 +12,10 @@ pub(super) const SEARCH: &str = "tool_search";
 /// The one argument of a custom tool.
 pub(super) const CUSTOM_INPUT: &str = "input";
 
-/// The schemas and the description that the model is shown for custom tools and tool search.
-const CUSTOM_SCHEMA: &str = r#"{"type": "object", "properties": {"input": {"type": "string", "description": "The freeform text payload for this tool."}}, "required": ["input"], "additionalProperties": false}"#;
+/// The description of that argument in SGLang, and in vLLM until 0.35.
+pub(super) const FREEFORM_INPUT: &str = "The freeform text payload for this tool.";
+
+/// What the model is shown for a tool search.
 const SEARCH_DESCRIPTION: &str =
     "Search for tools that are not loaded yet and load the matching ones.";
 const SEARCH_SCHEMA: &str = r#"{"type": "object", "properties": {"query": {"type": "string", "description": "What to search the available tools for."}}, "required": ["query"]}"#;
@@ -82,18 +85,14 @@ fn merge(tools: &mut Vec<Value>, added: Vec<Value>) {
 }
 
 /// The tools as chat functions. Tools that the model is never shown are left out.
-pub(super) fn functions(tools: Vec<Value>) -> Value {
+pub(super) fn functions(tools: Vec<Value>, engine: Engine) -> Value {
     let mut functions = Vec::with_capacity(tools.len());
-    for mut tool in tools {
+    for tool in tools {
         match tool["type"].as_str() {
             Some("function") => functions.push(function(tool)),
-            Some("custom") => functions.push(function(json!({
-                "name": tool["name"].take(),
-                "description": tool["description"].take(),
-                "parameters": custom_schema(),
-            }))),
+            Some("custom") => functions.push(custom(tool, engine)),
             Some("tool_search") if tool["execution"] == "client" => functions.push(search(tool)),
-            Some("namespace") => push_namespace(&mut functions, tool),
+            Some("namespace") => push_namespace(&mut functions, tool, engine),
             _ => {}
         }
     }
@@ -101,19 +100,52 @@ pub(super) fn functions(tools: Vec<Value>) -> Value {
 }
 
 /// Adds the functions of a namespace, each with the namespace's name before its own.
-fn push_namespace(functions: &mut Vec<Value>, mut tool: Value) {
+fn push_namespace(functions: &mut Vec<Value>, mut tool: Value, engine: Engine) {
     let namespace = tool["name"].as_str().unwrap_or_default().to_owned();
     let Some(Value::Array(members)) = tool.get_mut("tools").map(Value::take) else {
         return;
     };
 
     for mut member in members {
-        if member["type"] == "function" {
-            let name = member["name"].as_str().unwrap_or_default();
-            member["name"] = name_within(&namespace, name).into();
-            functions.push(function(member));
+        let is_custom = member["type"] == "custom" && engine.since(0, 36, 0);
+        if !is_custom && member["type"] != "function" {
+            continue;
         }
+
+        let name = member["name"].as_str().unwrap_or_default();
+        member["name"] = name_within(&namespace, name).into();
+        functions.push(if is_custom {
+            custom(member, engine)
+        } else {
+            function(member)
+        });
     }
+}
+
+/// A custom tool as a function that takes one text.
+fn custom(mut tool: Value, engine: Engine) -> Value {
+    let mut shown = json!({ "name": tool["name"], "description": tool["description"] });
+    if !engine.since(0, 36, 0) {
+        shown["parameters"] = custom_schema(FREEFORM_INPUT);
+        return function(shown);
+    }
+
+    shown["parameters"] = custom_schema("The text payload for this tool.");
+    shown["defer_loading"] = tool["defer_loading"].take();
+
+    let format = &tool["format"];
+    if format["type"] == "grammar" {
+        let syntax = format["syntax"].as_str().unwrap_or_default();
+        let definition = format["definition"].as_str().unwrap_or_default();
+        let rule = format!(
+            "The `{CUSTOM_INPUT}` argument must match this {syntax} grammar:\n{definition}"
+        );
+        shown["description"] = match tool["description"].as_str() {
+            None | Some("") => rule.into(),
+            Some(description) => format!("{description}\n\n{rule}").into(),
+        };
+    }
+    function(shown)
 }
 
 fn function(mut tool: Value) -> Value {
@@ -135,16 +167,17 @@ fn search(mut tool: Value) -> Value {
         description => description,
     };
     let parameters = match tool["parameters"].take() {
-        Value::Null => schema(SEARCH_SCHEMA),
+        Value::Null => serde_json::from_str(SEARCH_SCHEMA).unwrap_or_default(),
         parameters => parameters,
     };
     function(json!({ "name": SEARCH, "description": description, "parameters": parameters }))
 }
 
-pub(super) fn custom_schema() -> Value {
-    schema(CUSTOM_SCHEMA)
-}
-
-fn schema(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_default()
+pub(super) fn custom_schema(description: &str) -> Value {
+    json!({
+        "type": "object",
+        "properties": { CUSTOM_INPUT: { "type": "string", "description": description } },
+        "required": [CUSTOM_INPUT],
+        "additionalProperties": false,
+    })
 }

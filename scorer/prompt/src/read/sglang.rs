@@ -1,7 +1,4 @@
 //! Converts `/v1/messages` and `/v1/responses` bodies to chat completion bodies, as SGLang does.
-//!
-//! The engine is taken to have a reasoning parser whose tags are `<think>` and `</think>`. Without a
-//! parser it refuses requests that ask for thinking.
 
 pub(super) mod messages;
 pub(super) mod responses;
@@ -11,6 +8,7 @@ use serde_json::{Map, Value, json};
 use super::BodyError;
 use super::fields::{ObjectFields, Path};
 use crate::engine::Engine;
+use crate::render::ReasoningStyle;
 
 /// What SGLang's conversions depend on besides the body.
 #[derive(Debug, Clone, Copy)]
@@ -18,10 +16,7 @@ pub(crate) struct SglangRules {
     pub(crate) engine: Engine,
     /// Whether the template prints system messages that follow other messages.
     pub(crate) late_system: bool,
-    /// Whether the template reads `reasoning_content`.
-    pub(crate) reads_reasoning: bool,
-    /// The template's variable that switches thinking on and off.
-    pub(crate) thinking_switch: &'static str,
+    pub(crate) reasoning: ReasoningStyle,
 }
 
 impl SglangRules {
@@ -30,8 +25,7 @@ impl SglangRules {
         matches!(engine, Engine::Sglang(_)).then_some(Self {
             engine,
             late_system: true,
-            reads_reasoning: true,
-            thinking_switch: "enable_thinking",
+            reasoning: ReasoningStyle::QWEN3,
         })
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct ToolCall {
     pub(crate) text: Option<String>,
 }
 
-/// An assistant message's tool calls; an empty list counts as none.
+/// An assistant message's tool calls.
 pub(super) fn calls(
     fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
@@ -53,7 +53,7 @@ pub(super) fn calls(
         .enumerate()
         .map(|(index, call)| parse_call(call, path.index(index)))
         .collect::<Result<Vec<_>, _>>()?;
-    Ok((!calls.is_empty()).then_some(calls))
+    Ok(Some(calls))
 }
 
 fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {

@@ -1,7 +1,7 @@
 //! Jinja's filters and tests where minijinja's differ from Python's.
 
 use minijinja::value::{Kwargs, ValueKind};
-use minijinja::{Environment, Error, Value};
+use minijinja::{Environment, Error, Value, filters};
 
 use super::error::invalid;
 use super::python::{self, argument};
@@ -31,10 +31,21 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("e", escape);
     environment.add_filter("only_text", only_text);
 
+    // An undefined value counts as an empty collection.
+    environment.add_filter("items", |value: &Value| {
+        if value.is_undefined() {
+            Ok(empty_list())
+        } else {
+            filters::items(value)
+        }
+    });
+    environment.add_filter("first", |value: Value| filters::first(&or_empty(value)));
+    environment.add_filter("last", |value: Value| filters::last(or_empty(value)));
+
     environment.add_test("sequence", |value: &Value| {
         matches!(
             value.kind(),
-            ValueKind::Seq | ValueKind::Map | ValueKind::String
+            ValueKind::Seq | ValueKind::Map | ValueKind::String | ValueKind::Undefined
         )
     });
     environment.add_test("iterable", |value: &Value| {
@@ -152,6 +163,18 @@ pub(super) fn float_of(value: &Value) -> Result<f64, Error> {
         ValueKind::Bool => Ok(f64::from(u8::from(value.is_true()))),
         _ => f64::try_from(value.clone()),
     }
+}
+
+fn or_empty(value: Value) -> Value {
+    if value.is_undefined() {
+        empty_list()
+    } else {
+        value
+    }
+}
+
+fn empty_list() -> Value {
+    Value::from(Vec::<Value>::new())
 }
 
 fn length(value: &Value) -> Result<usize, Error> {

@@ -109,7 +109,7 @@ def render(template, body, as_parts):
     if body.get("reasoning_effort") is not None:
         kwargs.setdefault("enable_thinking", body["reasoning_effort"] != "none")
         kwargs["reasoning_effort"] = body["reasoning_effort"]
-    tools = body.get("tools")
+    tools = body.get("tools") or None
     try:
         rendered, _ = chat_template_utils.render_jinja_template(
             conversations=[[prepare(message, as_parts) for message in copy.deepcopy(body["messages"])]],

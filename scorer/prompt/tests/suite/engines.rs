@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use scorer_prompt::{
     ChatBody, ChatInterface, ChatRequest, CompletionRequest, Engine, Model, RequestLimits,
@@ -101,6 +102,95 @@ fn sglang_1_shares_nothing_of_a_session_with_media() {
             "{engine} {body} {content}"
         );
     }
+}
+
+fn read(model: &Model, interface: ChatInterface, body: &Value) -> ChatRequest {
+    let body = ChatBody::read(
+        interface,
+        body.to_string().as_bytes(),
+        &RequestLimits::default(),
+    );
+    model.read_chat(body.unwrap()).unwrap()
+}
+
+#[test]
+fn vllm_takes_forwarded_token_ids_in_place_of_the_messages() {
+    use ChatInterface::{Completions, Messages, Responses};
+
+    let picture = json!([{"role": "user", "content": [{"type": "image_url"}]}]);
+    let malformed = json!({"prompt_token_ids": [5, 6, -7]});
+    let model = Arc::new(model("vllm", "{{ messages[0].content }}"));
+    for (engine, interface, field, value, takes_ids) in [
+        (
+            "vllm",
+            Completions,
+            "truncate_prompt_tokens",
+            json!(1),
+            true,
+        ),
+        ("vllm", Messages, "max_tokens", json!(1), true),
+        ("vllm", Responses, "input", json!("a"), true),
+        ("vllm 0.27.0", Completions, "echo", json!(false), true),
+        ("vllm 0.26.0", Completions, "echo", json!(false), false),
+        ("sglang", Completions, "echo", json!(false), false),
+        ("vllm", Completions, "echo", json!(true), false),
+        (
+            "vllm",
+            Completions,
+            "return_prompt_text",
+            json!(true),
+            false,
+        ),
+        ("vllm", Completions, "messages", picture, false),
+        ("vllm", Completions, "kv_transfer_params", malformed, false),
+    ] {
+        let mut body = json!({
+            "messages": [{"role": "user", "content": "a"}],
+            "kv_transfer_params": {"prompt_token_ids": [5, 6, 7]},
+        });
+        body[field] = value;
+
+        let model = Arc::clone(&model)
+            .rendered_by(engine.parse().unwrap())
+            .unwrap();
+        let ids = model
+            .chat(read(&model, interface, &body))
+            .unwrap()
+            .token_ids;
+        assert_eq!(ids == [5, 6, 7], takes_ids, "{engine} {body}");
+    }
+}
+
+#[test]
+fn vllm_0_35_keeps_its_rules_for_custom_tools() {
+    let tool = json!({"type": "custom", "name": "patch", "defer_loading": true});
+    let body = json!({
+        "input": [{"type": "custom_tool_call", "name": "patch", "namespace": "files", "input": ""}],
+        "tools": [tool, {"type": "namespace", "name": "files", "tools": [tool]}],
+    });
+
+    for (engine, is_newer) in [("vllm 0.35.0", false), ("vllm 0.36.0", true)] {
+        let model = model(engine, "{{ tools }} {{ messages }}");
+        let text = model
+            .render(read(&model, ChatInterface::Responses, &body))
+            .unwrap();
+        assert_eq!(text.contains("freeform"), !is_newer, "{text}");
+        assert_eq!(text.contains("defer_loading"), is_newer, "{text}");
+        assert_eq!(text.contains("files__patch"), is_newer, "{text}");
+    }
+}
+
+#[test]
+fn sglang_passes_on_reasoning_parts_and_an_empty_list_of_calls() {
+    let parts = json!([{"type": "reasoning", "text": "a"}, {"type": "thinking", "text": "b"}]);
+    let body = json!({"messages": [{"role": "assistant", "content": parts, "tool_calls": []}]});
+
+    let model = model(
+        "sglang 1.0.1",
+        "{{ messages[0].reasoning_content }} {{ messages[0].tool_calls }}",
+    );
+    let text = model.render(read(&model, ChatInterface::Completions, &body));
+    assert_eq!(text.unwrap(), "ab []");
 }
 
 /// A process has one time zone, so the test starts itself again in one.

@@ -220,6 +220,52 @@ fn a_mirror_may_have_a_path_and_name_no_commit() {
     assert!(directory.join("tokenizer_config.json").exists());
 }
 
+#[test]
+fn a_model_may_have_another_vocabulary_file() {
+    let named_commit = vec![("x-repo-commit", COMMIT.to_owned())];
+    for file in ["tiktoken.model", "tekken.json"] {
+        // The hub names the commit even of a missing file. Mirrors do so less often, or never.
+        for (if_missing, if_found) in [
+            (named_commit.clone(), named_commit.clone()),
+            (Vec::new(), named_commit.clone()),
+            (Vec::new(), Vec::new()),
+        ] {
+            let mut routes = Routes::new();
+            for revision in ["main", COMMIT] {
+                let folder = format!("/org/model/resolve/{revision}");
+                let missing = (404, if_missing.clone(), Vec::new());
+                let found = (200, if_found.clone(), b"tokens".to_vec());
+                routes.insert(format!("{folder}/tokenizer.json"), missing);
+                routes.insert(format!("{folder}/{file}"), found);
+            }
+            let cache = TempDir::new().unwrap();
+            let config = config(&Hub::start(routes), &cache);
+            let model = named("org/model");
+
+            let directory = config.fetch(&model).unwrap();
+            assert_eq!(fs::read(directory.join(file)).unwrap(), b"tokens");
+            assert!(!directory.join("tokenizer.json").exists());
+            assert_eq!(config.cached(&model).unwrap(), directory);
+            assert_eq!(config.fetch(&model).unwrap(), directory);
+        }
+    }
+}
+
+#[test]
+fn a_cached_commit_needs_only_one_vocabulary() {
+    let hub = Hub::start(routes(""));
+    let cache = TempDir::new().unwrap();
+    let model = HubModel::at_revision("org/model", COMMIT).unwrap();
+    config(&hub, &cache).fetch(&model).unwrap();
+    let asked = hub.asked();
+    assert!(!asked.iter().any(|path| path.contains("tiktoken")));
+
+    let absent = cache.path().join("models--org--model/.no_exist");
+    fs::remove_file(absent.join(COMMIT).join("tekken.json")).unwrap();
+    config(&hub, &cache).fetch(&model).unwrap();
+    assert_eq!(hub.asked(), asked);
+}
+
 fn failure(routes: Routes) -> (HubError, TempDir) {
     let hub = Hub::start(routes);
     let cache = TempDir::new().unwrap();

@@ -2,6 +2,7 @@
 
 mod bodies;
 mod engines;
+mod families;
 mod golden;
 mod hostile;
 mod hub;
@@ -10,3 +11,4 @@ mod media;
 mod models;
 mod plain;
 mod recorded;
+mod vocabularies;

@@ -403,7 +403,7 @@ fn broken_files_are_named() {
     let missing = Model::from_directory("m", empty.path(), ServingSettings::default())
         .unwrap_err()
         .to_string();
-    assert!(missing.ends_with("missing; a model needs its tokenizer.json, copy it there"));
+    assert!(missing.ends_with("has no tokenizer.json, tiktoken.model or tekken.json"));
     let large = fs::File::create(empty.path().join("tokenizer.json")).unwrap();
     large.set_len((256 << 20) + 1).unwrap();
     assert!(matches!(

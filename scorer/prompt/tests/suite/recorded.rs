@@ -18,7 +18,7 @@ fn records(folder: &str, ending: &str) -> Vec<(String, Vec<Value>)> {
     let entries = fs::read_dir(Path::new(RECORDINGS).join(folder)).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     let name = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().into_owned();
-    let found = paths.filter(|path| name(path).ends_with(ending));
+    let found = paths.filter(|path| name(path).starts_with('v') && name(path).ends_with(ending));
     let parse = |line: &str| serde_json::from_str(line).unwrap();
     let read = |path: PathBuf| {
         let lines = fs::read_to_string(&path).unwrap();
@@ -27,12 +27,23 @@ fn records(folder: &str, ending: &str) -> Vec<(String, Vec<Value>)> {
     found.map(read).collect()
 }
 
-/// A model as the engine of a recording served it, in December 2026.
+/// A model as the engine of a recording served it.
 fn model(engine: &str, recording: &str, files: ModelFiles) -> Model {
+    model_at(engine, recording, files, 0)
+}
+
+/// The start of the day that a recorded prompt of gpt-oss names, in seconds.
+fn recorded_day(request: &Value) -> Option<i64> {
+    let (_, rest) = request["text"].as_str()?.split_once("Current date: ")?;
+    let day: chrono::NaiveDate = rest.lines().next()?.parse().ok()?;
+    Some(day.and_hms_opt(0, 0, 0)?.and_utc().timestamp())
+}
+
+fn model_at(engine: &str, recording: &str, files: ModelFiles, seconds: i64) -> Model {
     let version = recording.trim_start_matches('v').split('-').next().unwrap();
     let options = ServingSettings {
         engine: format!("{engine} {version}").parse().unwrap(),
-        clock: Clock::from_fn(|| 1_797_552_000),
+        clock: Clock::from_fn(move || seconds),
         ..ServingSettings::default()
     };
     Model::from_files("recorded", files, options).unwrap()
@@ -105,7 +116,8 @@ fn compare_texts(engine: &str, folder: &str) {
             config: fs::read(folder.join("config.json")).ok(),
             ..recorded_files()
         };
-        let model = model(engine, &name, files);
+        let day = recorded_day(&requests[0]).unwrap_or_default();
+        let model = model_at(engine, &name, files, day);
         for request in requests {
             let chat = chat(request["path"].as_str().unwrap(), &request["body"]).unwrap();
             let chat = model.read_chat(chat).unwrap();

@@ -2,16 +2,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use parking_lot::RwLock;
-use scorer_prompt::Engine;
+use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
+
+use super::RenderingId;
+use super::answers::EngineAnswers;
 
 /// The APIs that are checked, as inputs name them. All but the last are rendered as chats.
-pub(super) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
+pub(crate) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
 
 /// How many of the latest hits count, and how many of them must differ for a finding. Trust returns
 /// when none of them differs.
 const WINDOW: usize = 16;
 const DIFFERENT_MIN: usize = 5;
+
+/// These words tell a finding about cache hits from one about token ids.
+pub const OTHER_HITS: &str = "were not as predicted";
 
 const MODELS_MAX: usize = 4096;
 
@@ -28,20 +33,13 @@ pub(super) fn entry<'a, T>(
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Agreement(RwLock<BTreeMap<String, BTreeMap<Engine, RenderingAgreement>>>);
+pub(crate) struct Agreement(RwLock<BTreeMap<String, BTreeMap<RenderingId, RenderingAgreement>>>);
 
 #[derive(Debug, Default)]
 struct RenderingAgreement {
-    /// The probes that differ, by the engines' version.
-    probes: BTreeMap<String, Vec<ProbeDifference>>,
+    answers: EngineAnswers,
     /// In the order of [`APIS`].
     hits: [Hits; APIS.len()],
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ProbeDifference {
-    pub(super) is_chat: bool,
-    pub(super) text: String,
 }
 
 #[derive(Debug, Default)]
@@ -66,99 +64,123 @@ impl Hits {
 }
 
 impl RenderingAgreement {
-    /// The first probe that differs, and the APIs whose hits do.
-    fn findings(&self) -> impl Iterator<Item = &str> {
-        let probe = self
-            .probes
-            .values()
-            .flatten()
-            .take(1)
-            .map(|probe| &*probe.text);
-        probe.chain(self.hits.iter().filter_map(|hits| hits.finding.as_deref()))
+    fn hits_of(&self, input: &str) -> Option<&Hits> {
+        self.hits.get(APIS.iter().position(|api| *api == input)?)
+    }
+
+    fn findings(&self) -> impl Iterator<Item = &String> {
+        self.hits.iter().filter_map(|hits| hits.finding.as_ref())
+    }
+
+    /// Requests that agree outweigh a probe, since they may lack what the probe has. They do not if
+    /// their tokens may have come from engines.
+    fn outweighs_probes(&self, input: &str) -> bool {
+        !self.answers.has_answered && self.hits_of(input).is_some_and(Hits::agree)
     }
 }
 
 impl Agreement {
-    /// Whether matches of this rendering and kind of input are in doubt. Requests that agree outweigh a
-    /// probe, since they may lack what the probe has.
-    pub(crate) fn is_doubted(&self, model: &str, rules: Engine, input: &str) -> bool {
+    /// Whether matches of this rendering and kind of input are in doubt. A probe that differs is no
+    /// reason while the engines give the tokens.
+    pub(crate) fn is_doubted(&self, model: &str, id: RenderingId, input: &str) -> bool {
+        self.doubts(model, id, input, EngineAnswers::are_working)
+    }
+
+    /// The same for a prompt that the scorer has tokenised itself.
+    pub(crate) fn doubts_own_tokens(&self, model: &str, id: RenderingId, input: &str) -> bool {
+        self.doubts(model, id, input, |_| false)
+    }
+
+    fn doubts(
+        &self,
+        model: &str,
+        id: RenderingId,
+        input: &str,
+        has_engine_tokens: fn(&EngineAnswers) -> bool,
+    ) -> bool {
+        let probe_differs = id.template.differs_for(input);
         let models = self.0.read();
-        let Some(rendering) = models.get(model).and_then(|all| all.get(&rules)) else {
-            return false;
+        let Some(rendering) = models.get(model).and_then(|all| all.get(&id)) else {
+            return probe_differs;
         };
-        let Some(api) = APIS.iter().position(|api| *api == input) else {
-            return false;
-        };
 
-        let hits = &rendering.hits[api];
-        let is_chat = input != "completion";
-        let mut probes = rendering.probes.values().flatten();
-        hits.finding.is_some() || (!hits.agree() && probes.any(|probe| probe.is_chat == is_chat))
+        if rendering
+            .hits_of(input)
+            .is_some_and(|hits| hits.finding.is_some())
+        {
+            return true;
+        }
+        probe_differs
+            && !has_engine_tokens(&rendering.answers)
+            && !rendering.outweighs_probes(input)
     }
 
-    /// The differences of all the model's renderings.
-    pub(super) fn finding(&self, model: &str) -> Option<String> {
+    /// How the hits of the model's renderings differ.
+    pub(super) fn findings(&self, model: &str) -> Vec<String> {
         let models = self.0.read();
-        let renderings = models.get(model)?.values();
-        let found: Vec<_> = renderings.flat_map(RenderingAgreement::findings).collect();
-        (!found.is_empty()).then(|| found.join("; "))
+        let renderings = models.get(model).into_iter().flat_map(BTreeMap::values);
+        renderings
+            .flat_map(RenderingAgreement::findings)
+            .cloned()
+            .collect()
     }
 
-    pub(super) fn has_finding(&self, model: &str, rules: Engine) -> bool {
+    /// The model's renderings whose hits differ, or whose engines give no tokens.
+    pub(super) fn in_doubt(&self, model: &str) -> Vec<RenderingId> {
         let models = self.0.read();
-        let rendering = models.get(model).and_then(|all| all.get(&rules));
-        rendering.is_some_and(|rendering| rendering.findings().next().is_some())
+        let renderings = models.get(model).into_iter().flatten();
+        renderings
+            .filter(|(_, known)| {
+                known.answers.failure().is_some() || known.findings().next().is_some()
+            })
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    pub(super) fn retain(&self, is_in_use: impl Fn(&str, Engine) -> bool) {
+    /// Whether engines have given tokens of the model in the scorer's place.
+    pub(crate) fn has_answers(&self, model: &str) -> bool {
+        let models = self.0.read();
+        let mut renderings = models.get(model).into_iter().flat_map(BTreeMap::values);
+        renderings.any(|known| known.answers.has_answered)
+    }
+
+    /// Why the engines of one of the model's renderings give no tokens.
+    pub(crate) fn failure(&self, model: &str) -> Option<String> {
+        let models = self.0.read();
+        let mut renderings = models.get(model)?.values();
+        renderings.find_map(|known| known.answers.failure().map(str::to_owned))
+    }
+
+    pub(super) fn retain(&self, is_in_use: impl Fn(&str, RenderingId) -> bool) {
         self.0.write().retain(|model, renderings| {
-            renderings.retain(|rules, _| is_in_use(model, *rules));
+            renderings.retain(|id, _| is_in_use(model, *id));
             !renderings.is_empty()
         });
     }
 
-    /// Replaces the result of a version's probes.
-    pub(super) fn probed(
+    /// Holds the lock of all models.
+    pub(super) fn answers(
         &self,
         model: &str,
-        rules: Engine,
-        version: &str,
-        differences: Vec<ProbeDifference>,
-    ) {
-        let mut models = self.0.write();
-        let renderings = entry(&mut models, model, BTreeMap::new);
-        let known = renderings.entry(rules).or_default();
-        let before = known.probes.remove(version);
-        let Some(first) = differences.first() else {
-            if before.is_some() {
-                tracing::info!(model, version, "no probe differs any more");
-            }
-            return;
-        };
-
-        if before.is_none() {
-            let difference = &first.text;
-            tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
-                                                KVAtlas, so cached prefixes are missed");
-            // Earlier agreement was with other engines.
-            for hits in &mut known.hits {
-                hits.latest.clear();
-            }
-        }
-        known.probes.insert(version.to_owned(), differences);
+        id: RenderingId,
+    ) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
+        RwLockWriteGuard::map(self.0.write(), |models| {
+            let renderings = entry(models, model, BTreeMap::new);
+            &mut renderings.entry(id).or_default().answers
+        })
     }
 
     /// Counts a request that had a hit, or should have had one. `api` is an index of [`APIS`].
     pub(super) fn count(
         &self,
         model: &str,
-        rules: Engine,
+        id: RenderingId,
         api: usize,
         difference: Option<&HitDifference>,
     ) {
         let mut models = self.0.write();
         let renderings = entry(&mut models, model, BTreeMap::new);
-        let hits = &mut renderings.entry(rules).or_default().hits[api];
+        let hits = &mut renderings.entry(id).or_default().hits[api];
         if hits.latest.len() == WINDOW {
             hits.latest.pop_front();
         }
@@ -170,7 +192,7 @@ impl Agreement {
             && let Some(last) = difference
         {
             let difference = format!(
-                "{different} of the last {} cache hits of {api} requests were not as predicted; \
+                "{different} of the last {} cache hits of {api} requests {OTHER_HITS}; \
                  last, {} tokens were predicted and the engine {} reported {}",
                 hits.latest.len(),
                 last.predicted,
@@ -196,7 +218,7 @@ mod tests {
     fn the_models_that_are_remembered_are_bounded() {
         let agreement = Agreement::default();
         for model in 0..2 * MODELS_MAX {
-            agreement.count(&model.to_string(), Engine::default(), 0, None);
+            agreement.count(&model.to_string(), RenderingId::default(), 0, None);
         }
         assert_eq!(agreement.0.read().len(), MODELS_MAX);
     }

@@ -12,6 +12,9 @@ use super::render::EngineTokens;
 /// The caller may time out earlier. The answer is still cached.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A long prompt must not make a working engine look frozen.
+const ANSWER_TIMEOUT_PER_MIB: Duration = Duration::from_secs(5);
+
 /// Never contains a prompt's text.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenizeError {
@@ -19,14 +22,42 @@ pub enum TokenizeError {
     Call(#[from] CallError),
     #[error("it answered {}", .0.as_u16())]
     Status(StatusCode),
-    #[error("it answered 401; name a file with its key (--api-key) in scorer.engines.key_file")]
+    #[error(
+        "it answered 401; name a file with its key (--api-key) in scorer.engines.key_file. A scorer \
+         on another machine than the pool's process also needs access.clients or \
+         epp.operator_networks"
+    )]
     Unauthorized,
     #[error(
         "it is {0}, and has no endpoint for such a request; that takes vLLM 0.32 or later, started with --enable-scale-out"
     )]
     NoEndpoint(Engine),
-    #[error("only engines with an IP address are asked; put the address into its topic")]
-    HostName,
+    #[error(
+        "engine {0}: only engines with an IP address are asked; put the address into its topic"
+    )]
+    HostName(String),
+    #[error(
+        "it gave the tokens after {} ms, too late for the query; raise \
+         epp.scorer_timeout_per_mib, or the timeout of the call to Score",
+        .0.as_millis()
+    )]
+    Late(Duration),
+    #[error(
+        "more prompts wait for the engines' tokens than a scorer allows; add scorers or engines"
+    )]
+    Busy,
+    #[error(
+        "the scorer knows several clusters, so it asks only a query's candidates in its own (the \
+         setting cluster); if it reaches all engines, set scorer.engines.prompts to true"
+    )]
+    SeveralClusters,
+    #[error(
+        "the scorer cannot verify the process that lists the engines, so it asks only a query's \
+         candidates; name some, or set access.clients or epp.operator_networks at the scorer"
+    )]
+    Untrusted,
+    #[error("a gateway or endpoint picker of an older release uses this scorer; upgrade it")]
+    OlderPickers,
     #[error("it is {0}; vLLM can tokenize requests for KVAtlas since 0.18")]
     TooOld(Engine),
     #[error("its response has no token ids")]
@@ -38,6 +69,14 @@ impl TokenizeError {
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Status(status) if [400, 413, 422, 500, 501].contains(&status.as_u16()))
     }
+
+    pub(super) fn is_missing_route(&self) -> bool {
+        match self {
+            Self::Status(status) => [403, 404, 405].contains(&status.as_u16()),
+            Self::NoEndpoint(_) | Self::TooOld(_) | Self::NoTokens(_) => true,
+            _ => false,
+        }
+    }
 }
 
 /// Sends `body` to a route that tokenises.
@@ -46,7 +85,8 @@ pub(super) async fn tokens(
     path: &str,
     body: Bytes,
 ) -> Result<EngineTokens, TokenizeError> {
-    let answer = client.post_json(path, body, ANSWER_TIMEOUT).await?;
+    let timeout = ANSWER_TIMEOUT + ANSWER_TIMEOUT_PER_MIB * (body.len() >> 20) as u32;
+    let answer = client.post_json(path, body, timeout).await?;
     match answer.status {
         StatusCode::OK => EngineTokens::read(&answer.body).map_err(TokenizeError::NoTokens),
         StatusCode::UNAUTHORIZED => Err(TokenizeError::Unauthorized),

@@ -1,236 +1,194 @@
-//! Each engine's version, and the endpoint at which it tokenises a request.
+//! Asks one engine for token ids, at the best route that the engine has.
 
-use std::collections::HashMap;
-use std::fmt::Display;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use common_engine::{EngineClient, EngineKey, EngineLocation};
-use http::StatusCode;
+use http::{HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
-use scorer_prompt::{Engine, with_causes};
+use scorer_prompt::Engine;
+use tokio::time::Instant;
 
 use super::call::{self, TokenizeError};
-use super::render::{EngineTokens, RenderRequest, TOKENIZE};
+use super::render::{EngineTokens, RenderRequest, TOKENIZE, render_route};
 use super::renderings::rules_of;
 
-/// How long an engine's version is cached. The engine may be restarted with another version.
-const VERSION_TTL: Duration = Duration::from_secs(600);
+/// How long an engine is skipped after it has failed, unless it answers its probes or restarts.
+const PAUSE: Duration = Duration::from_secs(10);
 
-/// How long an engine is skipped after it failed.
-const PAUSE: Duration = Duration::from_secs(30);
+/// The same for an engine without any route that tokenises.
+const PAUSE_WITHOUT_ROUTE: Duration = Duration::from_secs(600);
 
-/// An engine whose kind and version are known.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct IdentifiedEngine {
-    pub(super) address: SocketAddr,
-    pub(super) version: Engine,
-    /// Whether the engine has render endpoints. Only vLLM does, since 0.30 only with
-    /// `--enable-scale-out`.
-    renders: bool,
-}
+/// An endpoint may be another gateway, which does not know the regions of a prompt that a scorer sends.
+/// No cluster is in this region, so a gateway refuses the prompt instead of passing it on.
+const REGIONS_HEADER: &str = "x-kvatlas-regions";
+const NO_REGION: &str = "no-region.invalid";
 
-/// The engine refused this particular request.
 #[derive(Debug)]
-pub(super) struct Refused;
-
-/// What was last learnt about the engine at an address.
-#[derive(Debug, Clone, Copy)]
-enum EngineState {
-    Usable(IdentifiedEngine),
-    /// The engine has failed, and is skipped.
-    Paused,
+pub(super) struct TokenClient {
+    pub(super) http: EngineClient,
+    version: OnceLock<Engine>,
+    in_flight: AtomicUsize,
+    state: Mutex<RouteState>,
 }
 
-/// Asks engines for token ids, each at the route that its version has.
-#[derive(Debug)]
-pub(super) struct EngineClients {
-    key: EngineKey,
-    /// The clients of the engines in `known`, which keep their connections.
-    clients: Mutex<HashMap<SocketAddr, EngineClient>>,
-    /// Each engine's state, and when that expires.
-    known: Mutex<HashMap<SocketAddr, (EngineState, Instant)>>,
-    /// The last failure, unless an engine has answered since.
-    failure: Mutex<Option<String>>,
-    /// When a failure was last logged.
-    logged: Mutex<Option<Instant>>,
+#[derive(Debug, Default)]
+struct RouteState {
+    render: RenderRoutes,
+    paused_until: Option<Instant>,
 }
 
-impl EngineClients {
-    pub(super) fn new(key: EngineKey) -> Self {
+/// Only vLLM has render routes, since 0.30 only with `--enable-scale-out`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum RenderRoutes {
+    #[default]
+    Open,
+    Missing,
+    /// vLLM 0.36 wants its API key at the render routes, and not at `/tokenize`.
+    NeedKey,
+}
+
+impl RenderRoutes {
+    /// What an error at one render route says about all of them.
+    pub(super) fn after(error: &TokenizeError) -> Self {
+        match error {
+            TokenizeError::Unauthorized => Self::NeedKey,
+            error if error.is_missing_route() => Self::Missing,
+            _ => Self::Open,
+        }
+    }
+
+    fn error(self, version: Engine) -> TokenizeError {
+        match self {
+            Self::NeedKey => TokenizeError::Unauthorized,
+            Self::Open | Self::Missing => TokenizeError::NoEndpoint(version),
+        }
+    }
+}
+
+impl TokenClient {
+    /// Without a `version`, the engine is asked for it before its first prompt.
+    pub(super) fn new(location: EngineLocation, key: EngineKey, version: Option<Engine>) -> Self {
         Self {
-            key,
-            clients: Mutex::default(),
-            known: Mutex::default(),
-            failure: Mutex::default(),
-            logged: Mutex::default(),
+            http: EngineClient::new(location, key),
+            version: version.map_or_else(OnceLock::new, OnceLock::from),
+            in_flight: AtomicUsize::new(0),
+            state: Mutex::default(),
         }
     }
 
-    pub(super) fn failure(&self) -> Option<String> {
-        self.failure.lock().clone()
+    pub(super) fn address(&self) -> SocketAddr {
+        self.http.location().address
     }
 
-    /// Keeps the error for `kvatlas doctor`. Logs at most one error per [`PAUSE`].
-    pub(super) fn report(&self, engine: impl Display, error: &TokenizeError) {
-        let error = with_causes(error);
-        *self.failure.lock() = Some(format!("engine {engine}: {error}"));
-
-        let mut logged = self.logged.lock();
-        if logged.is_none_or(|logged_at| logged_at.elapsed() >= PAUSE) {
-            *logged = Some(Instant::now());
-            tracing::warn!(%engine, error, "the engine cannot tokenize requests for KVAtlas");
-        }
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// False if the engine is paused or known to lack an endpoint for the request.
-    pub(super) fn may_answer(&self, address: SocketAddr, request: &RenderRequest) -> bool {
-        match self.known(address) {
-            Some(EngineState::Usable(engine)) => self.path(engine, request).is_some(),
-            Some(EngineState::Paused) => false,
-            None => true,
-        }
+    pub(super) fn is_paused(&self) -> bool {
+        let paused_until = self.state.lock().paused_until;
+        paused_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// The engine at an address, from the cache or by asking for its version. `None` if the engine
-    /// cannot be used.
-    pub(super) async fn identify(&self, address: SocketAddr) -> Option<IdentifiedEngine> {
-        match self.known(address) {
-            Some(EngineState::Usable(engine)) => return Some(engine),
-            Some(EngineState::Paused) => return None,
-            None => {}
-        }
-
-        match self.fetch_version(address).await {
-            Ok(version @ Engine::Vllm(_)) if !version.since(0, 18, 0) => {
-                self.pause(address, &TokenizeError::TooOld(version));
-                None
-            }
-            Ok(version) => {
-                let engine = IdentifiedEngine::new(address, version);
-                self.remember(address, EngineState::Usable(engine), VERSION_TTL);
-                Some(engine)
-            }
-            Err(error) => {
-                self.pause(address, &error);
-                None
-            }
-        }
+    pub(super) fn pause(&self, error: &TokenizeError) {
+        let pause = if error.is_missing_route() {
+            PAUSE_WITHOUT_ROUTE
+        } else {
+            PAUSE
+        };
+        self.state.lock().paused_until = Some(Instant::now() + pause);
     }
 
-    /// The engine's tokens for the request; `None` if this engine cannot provide them.
-    pub(super) async fn ask(
+    /// Takes what answered probes have shown. Fails if the engine has no route for clients' prompts.
+    pub(super) fn resume(
         &self,
-        address: SocketAddr,
-        request: &RenderRequest,
-    ) -> Result<Option<(IdentifiedEngine, EngineTokens)>, Refused> {
-        let Some(mut identified) = self.identify(address).await else {
-            return Ok(None);
+        version: Engine,
+        render: RenderRoutes,
+    ) -> Result<(), TokenizeError> {
+        *self.state.lock() = RouteState {
+            render,
+            paused_until: None,
+        };
+        self.check_routes(version)
+    }
+
+    /// An engine that reports neither kind nor version is treated as the newest vLLM.
+    pub(super) async fn version(&self) -> Result<Engine, TokenizeError> {
+        if let Some(version) = self.version.get() {
+            return Ok(*version);
+        }
+
+        let identity = self.http.identify(None).await.map_err(TokenizeError::from);
+        let identity = identity.inspect_err(|error| self.pause(error))?;
+        let version = rules_of(identity.kind, identity.version.as_deref()).unwrap_or_default();
+        Ok(*self.version.get_or_init(|| version))
+    }
+
+    /// Must run to its end, or the request counts as in flight for ever.
+    pub(super) async fn ask(&self, request: &RenderRequest) -> Result<EngineTokens, TokenizeError> {
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let answer = self.ask_best_route(request).await;
+        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        answer
+    }
+
+    async fn ask_best_route(&self, request: &RenderRequest) -> Result<EngineTokens, TokenizeError> {
+        let version = self.version().await?;
+        let http = self.http.clone().with_header(
+            HeaderName::from_static(REGIONS_HEADER),
+            HeaderValue::from_static(NO_REGION),
+        );
+        let send = |path| call::tokens(&http, path, request.body_for(path, version));
+        // A 404 may also mean that the engine does not know the model.
+        let may_be_of_request = |error: &TokenizeError| {
+            let is_not_found = matches!(error, TokenizeError::Status(StatusCode::NOT_FOUND));
+            error.is_refusal() || (is_not_found && request.names_model)
+        };
+        let fail = |error: TokenizeError| {
+            if !may_be_of_request(&error) {
+                self.pause(&error);
+            }
+            error
         };
 
-        // If the render endpoint is missing, the second round tries `/tokenize`.
-        while let Some(path) = self.path(identified, request) {
-            let body = request.body_for(path, identified.version);
-            match call::tokens(&self.client(address), path, body).await {
-                Ok(tokens) => {
-                    *self.failure.lock() = None;
-                    return Ok(Some((identified, tokens)));
-                }
-                Err(TokenizeError::Status(
-                    status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
-                )) if path == request.render => {
-                    identified.renders = false;
-                    // A 404 may also mean that the engine does not know the model.
-                    if status == StatusCode::FORBIDDEN || !request.names_model {
-                        self.remember(address, EngineState::Usable(identified), VERSION_TTL);
-                        tracing::info!(engine = %address, version = %identified.version,
-                            "engine has no render endpoints; start it with --enable-scale-out. \
-                             Without them vLLM 0.33 and later tell the tokens of chats without \
-                             images");
-                    }
-                }
-                Err(TokenizeError::Status(StatusCode::NOT_FOUND)) if request.names_model => {
-                    break;
-                }
-                Err(error) if error.is_refusal() => {
-                    self.report(address, &error);
-                    return Err(Refused);
-                }
-                Err(error) => {
-                    self.pause(address, &error);
-                    break;
-                }
+        let mut render = self.state.lock().render;
+        if render == RenderRoutes::Open && request.suits_render(version) {
+            let error = match send(request.render).await {
+                Ok(tokens) => return Ok(tokens),
+                Err(error) => error,
+            };
+
+            render = RenderRoutes::after(&error);
+            if render == RenderRoutes::Open {
+                return Err(fail(error));
+            }
+            // The routes of the other APIs came with later versions.
+            if request.render == render_route("chat") && !may_be_of_request(&error) {
+                self.state.lock().render = render;
             }
         }
-        Ok(None)
-    }
 
-    /// As [`IdentifiedEngine::path`]; a missing path is reported.
-    fn path(&self, identified: IdentifiedEngine, request: &RenderRequest) -> Option<&'static str> {
-        let path = identified.path(request);
-        if path.is_none() {
-            self.report(
-                identified.address,
-                &TokenizeError::NoEndpoint(identified.version),
-            );
+        self.check_routes(version)?;
+        if !request.suits_tokenize(version) {
+            return Err(render.error(version));
         }
-        path
+        send(TOKENIZE).await.map_err(fail)
     }
 
-    /// Asks for the engine's kind and version. An engine that reports neither is treated as the
-    /// newest vLLM.
-    async fn fetch_version(&self, address: SocketAddr) -> Result<Engine, TokenizeError> {
-        let identity = self.client(address).identify(None).await?;
-        Ok(rules_of(identity.kind, identity.version.as_deref()).unwrap_or_default())
-    }
+    /// Pauses an engine that can tokenise no request at all.
+    fn check_routes(&self, version: Engine) -> Result<(), TokenizeError> {
+        let render = self.state.lock().render;
+        let error = match version {
+            Engine::Vllm(_) if !version.since(0, 18, 0) => TokenizeError::TooOld(version),
+            Engine::Vllm(_) if !version.since(0, 33, 0) && render != RenderRoutes::Open => {
+                render.error(version)
+            }
+            _ => return Ok(()),
+        };
 
-    fn client(&self, address: SocketAddr) -> EngineClient {
-        let new = || EngineClient::new(EngineLocation::of(address), self.key.clone());
-        self.clients
-            .lock()
-            .entry(address)
-            .or_insert_with(new)
-            .clone()
-    }
-
-    fn known(&self, address: SocketAddr) -> Option<EngineState> {
-        let known = self.known.lock();
-        let (state, until) = known.get(&address)?;
-        (Instant::now() < *until).then_some(*state)
-    }
-
-    fn remember(&self, address: SocketAddr, state: EngineState, ttl: Duration) {
-        let now = Instant::now();
-        let mut known = self.known.lock();
-        // The remaining entries are bounded by the number of engines.
-        known.retain(|_, (_, until)| now < *until);
-        known.insert(address, (state, now + ttl));
-
-        self.clients
-            .lock()
-            .retain(|address, _| known.contains_key(address));
-    }
-
-    fn pause(&self, address: SocketAddr, error: &TokenizeError) {
-        self.remember(address, EngineState::Paused, PAUSE);
-        self.report(address, error);
-    }
-}
-
-impl IdentifiedEngine {
-    pub(super) fn new(address: SocketAddr, version: Engine) -> Self {
-        Self {
-            address,
-            version,
-            renders: true,
-        }
-    }
-
-    /// The best path at which this engine tokenises the request.
-    fn path(self, request: &RenderRequest) -> Option<&'static str> {
-        if self.renders && request.suits_render(self.version) {
-            return Some(request.render);
-        }
-        request.suits_tokenize(self.version).then_some(TOKENIZE)
+        self.pause(&error);
+        Err(error)
     }
 }

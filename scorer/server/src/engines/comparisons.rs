@@ -2,17 +2,94 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
-use scorer_prompt::LoadedModel;
+use scorer_prompt::{Engine, LoadedModel};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
-use super::clients::IdentifiedEngine;
+use super::{EngineQuery, Engines, Rendering, TokenNeed};
 use crate::metrics::Counters;
-use crate::scoring::Scoring;
+use crate::scoring::{Outcome, Scoring};
+
+/// How long a comparison goes on to further engines.
+const TRY_TIME: Duration = Duration::from_secs(15);
+
+impl Engines {
+    /// Compares the token ids of an answered request with an engine's, in the background.
+    pub(crate) fn compare(
+        scoring: &Arc<Scoring>,
+        query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
+        input: Input,
+        outcome: &Outcome,
+        ours: Vec<TokenId>,
+    ) {
+        let model = outcome.answer.model.clone();
+        let Some(Ok(loaded)) = scoring.library().known(&model) else {
+            return;
+        };
+        let Some(engine_query) =
+            EngineQuery::new(scoring, query, rendering, &input, TokenNeed::Comparison)
+        else {
+            return scoring.engines().comparisons.count("unanswered");
+        };
+        let rendered_as = scoring.rules_for(&model, rendering);
+        let extent = outcome.answer.prompt_extent();
+        let scoring = Arc::clone(scoring);
+
+        tokio::spawn(async move {
+            let comparisons = &scoring.engines().comparisons;
+            let Some(_permit) = comparisons.try_begin() else {
+                return;
+            };
+            let Some(prompt) = engine_query.read(input).await else {
+                return;
+            };
+
+            let answer = engine_query.ask(&prompt, Instant::now() + TRY_TIME).await;
+            let Some((client, mut theirs)) = answer else {
+                return comparisons.count("unanswered");
+            };
+            let version = client.version().await.unwrap_or_default();
+            if version.has_version() && !rendered_as.has_version() {
+                // The scorer is about to switch to this version's rendering rules.
+                return;
+            }
+            if extent == PromptExtent::UntilMedia {
+                // Only the engine knows the tokens from the first media item on.
+                theirs.ids.truncate(ours.len());
+            }
+
+            let identified = IdentifiedEngine::new(client.address(), version);
+            let template = template_of(&scoring, &model, &loaded);
+            match Difference::first(&ours, &theirs.ids, identified, template) {
+                None => comparisons.count("same"),
+                Some(difference) => comparisons.record_difference(&model, difference),
+            }
+        });
+    }
+}
+
+/// An engine as a finding names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct IdentifiedEngine {
+    address: SocketAddr,
+    version: Engine,
+}
+
+impl IdentifiedEngine {
+    pub(super) fn new(address: SocketAddr, version: Engine) -> Self {
+        Self { address, version }
+    }
+}
 
 /// Where a model's template is from, for a finding.
 pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) -> String {
@@ -152,8 +229,6 @@ impl Comparisons {
 
 #[cfg(test)]
 mod tests {
-    use scorer_prompt::Engine;
-
     use super::*;
 
     #[test]

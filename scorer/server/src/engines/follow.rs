@@ -9,7 +9,7 @@ use common_engine::{Descriptions, EngineDescription};
 use tokio::time::sleep;
 
 use super::adapter_paths;
-use super::probing::probe_new_versions;
+use super::probing::probe_engines;
 use super::served::ServedModels;
 use crate::scoring::Scoring;
 
@@ -20,19 +20,27 @@ pub(super) const TICK: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct DescribedEngines {
     /// The pool of this process.
-    pub(super) own: Vec<Arc<EngineDescription>>,
-    /// The pools of the pickers in other processes.
-    remote: Vec<Arc<EngineDescription>>,
+    own: Vec<Arc<EngineDescription>>,
+    /// The pools of other processes that are known clients or operators.
+    trusted: Vec<Arc<EngineDescription>>,
+    /// The pools of all other processes.
+    untrusted: Vec<Arc<EngineDescription>>,
 }
 
 impl DescribedEngines {
-    /// Each engine once. The first description counts.
-    fn all(&self) -> Vec<Arc<EngineDescription>> {
+    /// Each engine once, and whether its description is trusted. The first description counts.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&Arc<EngineDescription>, bool)> {
+        let trusted = self
+            .own
+            .iter()
+            .chain(&self.trusted)
+            .map(|engine| (engine, true));
+        let untrusted = self.untrusted.iter().map(|engine| (engine, false));
+
         let mut seen = HashSet::new();
-        let all = self.own.iter().chain(&self.remote);
-        all.filter(|engine| seen.insert(&engine.location))
-            .cloned()
-            .collect()
+        trusted
+            .chain(untrusted)
+            .filter(move |&(engine, _)| seen.insert(&engine.location))
     }
 }
 
@@ -44,23 +52,33 @@ impl Scoring {
 
         let mut described = self.engines().described.lock();
         described.own = engines.to_vec();
-        self.take_descriptions(&described.all());
+        self.take_descriptions(&described);
     }
 
-    /// The same for the pools of all pickers in other processes.
-    pub fn describe_remote(&self, engines: Vec<Arc<EngineDescription>>) {
+    /// The same for the pools of all other processes. Anybody may have named the `untrusted` engines.
+    pub fn describe_remote(
+        &self,
+        trusted: Vec<Arc<EngineDescription>>,
+        untrusted: Vec<Arc<EngineDescription>>,
+    ) {
         let mut described = self.engines().described.lock();
-        described.remote = engines;
-        self.take_descriptions(&described.all());
+        described.trusted = trusted;
+        described.untrusted = untrusted;
+        self.take_descriptions(&described);
     }
 
-    fn take_descriptions(&self, engines: &[Arc<EngineDescription>]) {
-        let served = Arc::new(ServedModels::new(engines, self.catalog(), self.library()));
+    /// Sorts the engines into renderings again, after probes have found another template.
+    pub(super) fn regroup_engines(&self) {
+        self.take_descriptions(&self.engines().described.lock());
+    }
+
+    fn take_descriptions(&self, engines: &DescribedEngines) {
+        let served = Arc::new(ServedModels::new(engines, self));
         let before = std::mem::replace(&mut *self.engines().served.write(), Arc::clone(&served));
 
         let pool: Vec<_> = engines
-            .iter()
-            .map(|engine| (engine.location.address.to_string(), engine.only_decodes))
+            .all()
+            .map(|(engine, _)| (engine.location.address.to_string(), engine.only_decodes))
             .collect();
         for stored_blocks in self.replicas().stored_blocks() {
             stored_blocks.describe_engines(&pool);
@@ -68,9 +86,10 @@ impl Scoring {
 
         let library = self.library();
         for (name, base) in served.bases() {
+            let rules = base.renderings.most_common().map(|id| id.rules);
             // Events may have any of the names.
             for name in base.names.iter().map(String::as_str).chain([name]) {
-                library.describe(name, base.root.as_deref(), base.renderings.most_common());
+                library.describe(name, base.root.as_deref(), rules);
             }
 
             let known = before.find(name);
@@ -102,8 +121,7 @@ impl Scoring {
 pub(crate) async fn follow(scoring: &Arc<Scoring>, own_pool: Option<Descriptions>) {
     tokio::select! {
         () = follow_own_pool(scoring, own_pool) => {}
-        () = probe_new_versions(scoring) => {}
-        () = end_outdated_findings(scoring) => {}
+        () = probe_engines(scoring) => {}
         () = log_missing_tokenizers(scoring) => {}
     }
 }
@@ -119,15 +137,6 @@ async fn follow_own_pool(scoring: &Scoring, own_pool: Option<Descriptions>) {
     }
 }
 
-/// The findings about a rendering end with its last engine.
-async fn end_outdated_findings(scoring: &Scoring) {
-    loop {
-        let agreement = &scoring.engines().agreement;
-        agreement.retain(|model, rules| scoring.rules_in_use(model).contains(&rules));
-        sleep(TICK).await;
-    }
-}
-
 async fn log_missing_tokenizers(scoring: &Scoring) {
     let mut logged = HashSet::new();
     loop {
@@ -138,8 +147,8 @@ async fn log_missing_tokenizers(scoring: &Scoring) {
             tracing::warn!(
                 model,
                 reason = scoring.library().stall(model).map(tracing::field::display),
-                "no tokenizer: prompts are compared as text; \
-                 --model {model}=DIRECTORY or --model {model}=HUB_NAME makes it exact"
+                "no tokenizer: prompts are compared as text unless engines tokenize them; \
+                 --model {model}=DIRECTORY or --model {model}=HUB_NAME loads one"
             );
         }
         logged = missing;

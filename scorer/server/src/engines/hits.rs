@@ -4,19 +4,21 @@
 //! were right. A hit below the prediction may be an eviction, unless the engine was idle. A difference
 //! counts only once the index has the engine's events from the time of the request.
 //!
-//! These are no differences: a shorter hit at an engine with several ranks, a hit that is a single
-//! block short, and any hit at an engine whose index was incomplete already. Neither is a longer hit
-//! without a new block, at an engine whose events were missed. Only a new block could link its prompt.
+//! These are no differences: a shorter hit at an engine with several ranks or with only an upper bound,
+//! a hit that is a single block short, and any hit at an engine whose index was incomplete already.
+//! Neither is a longer hit without a new block, at an engine whose events were missed. Only a new block
+//! could link its prompt.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1::{Decision, Prediction};
 use proto_model::BlockKey;
-use scorer_prompt::Engine;
 
+use super::RenderingId;
 use super::agreement::{APIS, HitDifference};
 use crate::scoring::{Scoring, Target, View};
+use crate::trust::UpperBounds;
 
 /// How long events may take after a request has ended.
 const EVENTS_WAIT: Duration = Duration::from_secs(1);
@@ -30,8 +32,8 @@ const WAITING_MAX: usize = 32;
 /// An ended request with a hit, predicted or reported.
 struct Hit {
     model: String,
-    /// The rendering rules of the engine that answered.
-    rules: Engine,
+    /// That of the engine that answered.
+    rendering: RenderingId,
     /// An index of [`APIS`].
     api: usize,
     counts: HitDifference,
@@ -60,7 +62,7 @@ pub(crate) fn check_hits(scoring: &Arc<Scoring>, decisions: &[Decision]) {
             scoring
                 .engines()
                 .agreement
-                .count(&hit.model, hit.rules, hit.api, None);
+                .count(&hit.model, hit.rendering, hit.api, None);
         } else if hit.is_conclusive && waiting.len() < WAITING_MAX {
             waiting.push(hit);
         }
@@ -85,7 +87,7 @@ async fn judge_after_events(scoring: Arc<Scoring>, mut waiting: Vec<Hit>) {
             }
             let difference = (!hit.agrees(&scoring)).then_some(&hit.counts);
             let agreement = &scoring.engines().agreement;
-            agreement.count(&hit.model, hit.rules, hit.api, difference);
+            agreement.count(&hit.model, hit.rendering, hit.api, difference);
             false
         });
         if waiting.is_empty() {
@@ -127,19 +129,22 @@ impl Hit {
         let api = APIS.iter().position(|api| *api == prediction.api)?;
         let view = View::of(scoring.replicas());
         let target = Target::resolve(scoring, &view.directories(), &decision.model, None).ok()?;
-        let rules = scoring.rules_at(&target.model, &chosen.address);
+        let rendering = scoring.rendering_at(&target.model, &chosen.address);
 
         let others = [Some(chosen.requests), chosen.running, chosen.waiting];
         let is_idle = others.into_iter().flatten().all(|count| count == 0);
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
         let agreement = &scoring.engines().agreement;
-        let is_doubted = agreement.is_doubted(&target.model, rules, APIS[api]);
+        let is_doubted = agreement.is_doubted(&target.model, rendering, APIS[api]);
         let has_events = !decision.learning && (prediction.exact || is_doubted);
 
         let is_conclusive = match verdict {
             Verdict::Same => true,
-            Verdict::Shorter => is_undisturbed,
+            Verdict::Shorter => {
+                let bounds = UpperBounds::of(scoring, &target.model);
+                is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
+            }
             Verdict::Longer(_) => {
                 let new_tokens = result.prompt_tokens.unwrap_or(0).saturating_sub(reported);
                 new_tokens >= prediction.block_size.into()
@@ -149,7 +154,7 @@ impl Hit {
 
         Some(Self {
             model: target.model,
-            rules,
+            rendering,
             api,
             counts: HitDifference {
                 engine: result.served_by.clone(),

@@ -7,27 +7,25 @@ use proto_model::TokenId;
 use serde_json::{Value, json};
 
 use super::call::{self, TokenizeError};
-use super::render::TOKENIZE;
+use super::render::{TOKENIZE, render_route};
 
 #[derive(Debug, Clone)]
 pub struct Probe {
     pub name: &'static str,
-    /// Whether `body` is a chat's, and no completion's.
-    pub is_chat: bool,
+    /// The API of `body`, as [`Input::kind`] names it.
+    pub api: &'static str,
     pub body: Bytes,
 }
 
 impl Probe {
-    /// The probes cover roles, blanks, line ends, text beyond ASCII, text that looks like a special
+    /// The chats and completions, which `/tokenize` takes too.
+    ///
+    /// They cover roles, blanks, line ends, text beyond ASCII, text that looks like a special
     /// token, content parts, tools and thinking.
     pub fn all(model: &str) -> Vec<Self> {
-        let probe = |name, mut body: Value| {
-            body["model"] = model.into();
-            Self {
-                name,
-                is_chat: body.get("messages").is_some(),
-                body: body.to_string().into(),
-            }
+        let probe = |name, body: Value| match body.get("messages") {
+            Some(_) => Self::new(name, "chat", model, body),
+            None => Self::new(name, "completion", model, body),
         };
 
         let user = |text: &str| json!({"role": "user", "content": text});
@@ -89,16 +87,89 @@ impl Probe {
         ]
     }
 
-    /// The engine's token ids, from a route that computes nothing.
+    /// The probes of the APIs that only vLLM's render routes take.
+    pub(super) fn of_render_routes(model: &str) -> Vec<Self> {
+        let schema = json!({"type": "object", "properties": {"city": {"type": "string"}}});
+        let question = json!({"role": "user", "content": "Is it cold?"});
+
+        let responses_turns = json!({"instructions": "Be brief.", "input": [
+            {"role": "user", "content": [{"type": "input_text", "text": "Hi."}]},
+            {"role": "assistant", "content": "Hello."},
+            question,
+        ]});
+        let responses_tools = json!({
+            "tools": [{"type": "function", "name": "weather", "description": "Today's weather",
+                "parameters": schema, "strict": false}],
+            "input": [
+                question,
+                {"type": "function_call", "call_id": "abc123xyz", "name": "weather",
+                    "arguments": "{\"city\": \"Oslo\"}"},
+                {"type": "function_call_output", "call_id": "abc123xyz", "output": "-3"},
+            ],
+        });
+        let grammar = json!({"type": "grammar", "syntax": "lark", "definition": "start: /.+/"});
+        let custom_tools = json!({"input": "Fix it.", "tools": [
+            {"type": "custom", "name": "shell", "description": "Runs a command"},
+            {"type": "custom", "name": "patch", "description": "Edits a file", "format": grammar},
+        ]});
+
+        let messages_turns = json!({
+            "max_tokens": 1,
+            "system": [{"type": "text", "text": "Be brief."}, {"type": "text", "text": "Be kind."}],
+            "messages": [
+                {"role": "user", "content": [{"type": "text", "text": "Hi."}]},
+                {"role": "assistant", "content": "Hello."},
+                question,
+            ],
+        });
+        let call = json!({"type": "tool_use", "id": "abc123xyz", "name": "weather", "input": {"city": "Oslo"}});
+        let result = json!({"type": "tool_result", "tool_use_id": "abc123xyz", "content": "-3"});
+        let messages_tools = json!({
+            "max_tokens": 1,
+            "tools": [{"name": "weather", "description": "Today's weather", "input_schema": schema}],
+            "messages": [
+                question,
+                {"role": "assistant", "content": [call]},
+                {"role": "user", "content": [result]},
+            ],
+        });
+
+        vec![
+            Self::new("responses, turns", "responses", model, responses_turns),
+            Self::new("responses, tools", "responses", model, responses_tools),
+            Self::new("responses, custom tools", "responses", model, custom_tools),
+            Self::new("messages, turns", "messages", model, messages_turns),
+            Self::new("messages, tools", "messages", model, messages_tools),
+        ]
+    }
+
+    fn new(name: &'static str, api: &'static str, model: &str, mut body: Value) -> Self {
+        body["model"] = model.into();
+        let body = body.to_string().into();
+        Self { name, api, body }
+    }
+
+    /// The engine's token ids, from `/tokenize`.
     pub async fn ask(&self, engine: &EngineClient) -> Result<Vec<TokenId>, TokenizeError> {
         Ok(call::tokens(engine, TOKENIZE, self.body.clone()).await?.ids)
     }
 
+    /// The same from the API's render route.
+    pub(super) async fn render(
+        &self,
+        engine: &EngineClient,
+    ) -> Result<Vec<TokenId>, TokenizeError> {
+        let route = render_route(self.api);
+        Ok(call::tokens(engine, route, self.body.clone()).await?.ids)
+    }
+
     pub(super) fn input(&self) -> Input {
-        if self.is_chat {
-            Input::Chat(self.body.clone())
-        } else {
-            Input::Completion(self.body.clone())
+        let body = self.body.clone();
+        match self.api {
+            "chat" => Input::Chat(body),
+            "responses" => Input::Responses(body),
+            "messages" => Input::Messages(body),
+            _ => Input::Completion(body),
         }
     }
 }

@@ -1,210 +1,255 @@
-//! Sends the probes to one engine of each version, and compares its tokens with its own rendering.
+//! Decides when each engine is probed: when it joins or restarts, and then at long intervals.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineDescription};
-use http::StatusCode;
-use proto_model::TokenId;
-use scorer_prompt::{Engine, with_causes};
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use scorer_prompt::with_causes;
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::call::TokenizeError;
-use super::clients::IdentifiedEngine;
-use super::comparisons::{Difference, template_of};
+use super::RenderingId;
+use super::answers::NoAnswer;
 use super::follow::TICK;
-use super::renderings::rules_of;
-use super::served::ServedModels;
-use super::{Probe, agreement::ProbeDifference};
-use crate::scoring::Scoring;
-use crate::tokenize::Prepared;
+use super::model_engine::ModelEngine;
+use super::probe_round::{ProbeResult, ProbeRound};
+use super::served::BaseModel;
+use super::template::ProbedTemplate;
+use crate::scoring::{Scoring, View};
 
-/// How long until probes are repeated that had no answer, or whose rendering is in doubt.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The budget: how many engines' probes begin in one [`TICK`], and how many run at once.
+const ROUNDS_PER_TICK: usize = 2;
+const ROUNDS_IN_FLIGHT: usize = 8;
 
-/// A model at one kind and version of engine.
-#[derive(PartialEq, Eq, Hash)]
-struct ModelVersion {
-    model: String,
-    version: String,
-    /// The rules by which the scorer renders its side. Settings can make them another version's.
-    rules: Engine,
+/// The time between two repeated rounds, among all engines.
+const REPEAT_GAP: Duration = Duration::from_secs(1);
+
+/// Finds the restarts that nobody has seen.
+const INTERVAL: Duration = Duration::from_secs(600);
+
+/// For the engines of a rendering that is in doubt.
+const INTERVAL_IN_DOUBT: Duration = Duration::from_secs(30);
+
+/// After a round without an answer. It doubles up to [`INTERVAL`].
+const FIRST_RETRY: Duration = Duration::from_secs(2);
+
+/// So many retries do not wait behind the repeated rounds of a large fleet.
+const URGENT_RETRIES: u32 = 3;
+
+/// The probes of one model at one run of an engine.
+#[derive(Debug, Default)]
+pub(super) struct ProbeRecord {
+    /// Until the first answer, that of the engine's previous run.
+    pub(super) result: Option<ProbeResult>,
+    ended_at: Option<Instant>,
+    /// Rounds in a row without an answer.
+    failures: u32,
+    /// Whether the scorer had the model's tokenizer in the last round.
+    had_tokenizer: bool,
+    is_running: bool,
 }
 
-/// The last probes of one [`ModelVersion`].
-struct ProbeRound {
-    ended_at: Instant,
-    is_answered: bool,
-    /// Counts the rounds, so that each goes to another engine.
-    number: usize,
+/// The most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// The engine's result will stand for all engines of its revision that await their probes.
+    FirstOfRevision,
+    /// The newest first, so that a joining engine does not wait for the fleet of a new scorer.
+    Joined(Reverse<Instant>),
+    /// One of the first [`URGENT_RETRIES`].
+    Retry,
+    /// With the time since which the round is due.
+    Repeat(Instant),
+}
+
+impl ProbeRecord {
+    pub(super) fn is_answered(&self) -> bool {
+        self.ended_at.is_some() && self.failures == 0
+    }
+
+    fn interval(&self, is_in_doubt: impl FnOnce() -> bool) -> Duration {
+        match self.failures.checked_sub(1) {
+            Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(INTERVAL),
+            None if is_in_doubt() => INTERVAL_IN_DOUBT,
+            None => INTERVAL,
+        }
+    }
 }
 
 /// Never returns.
-pub(super) async fn probe_new_versions(scoring: &Arc<Scoring>) {
-    let agreement = &scoring.engines().agreement;
-    let mut rounds: HashMap<ModelVersion, ProbeRound> = HashMap::new();
+pub(super) async fn probe_engines(scoring: &Arc<Scoring>) {
+    let mut tick = interval(TICK);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut rounds = FuturesUnordered::new();
+    let mut has_new_template = false;
+    let mut next_repeat = Instant::now();
     loop {
-        let served = scoring.engines().served();
-        let versions = engines_by_version(&served);
-
-        // The findings about a version end with its last engine.
-        for (gone, _) in rounds.extract_if(|key, _| !versions.contains_key(key)) {
-            agreement.probed(&gone.model, gone.rules, &gone.version, Vec::new());
-        }
-
-        for (key, engines) in versions {
-            let last = rounds.get(&key);
-            if is_probe_due(scoring, &key, last) {
-                let number = last.map_or(0, |last| last.number + 1);
-                let round = probe(scoring, &key, engines[number % engines.len()], number).await;
-                rounds.insert(key, round);
+        tokio::select! {
+            Some(is_new) = rounds.next() => {
+                has_new_template |= is_new;
+                continue;
             }
+            _ = tick.tick() => {}
         }
-        sleep(TICK).await;
+
+        if std::mem::take(&mut has_new_template) {
+            scoring.regroup_engines();
+        }
+        // The findings about a rendering end with its last engine.
+        let agreement = &scoring.engines().agreement;
+        agreement.retain(|model, id| scoring.renderings_in_use(model).contains(&id));
+
+        let budget = ROUNDS_PER_TICK.min(ROUNDS_IN_FLIGHT - rounds.len());
+        for (urgency, engine) in due_engines(scoring).into_iter().take(budget) {
+            if let Urgency::Repeat(_) = urgency {
+                if Instant::now() < next_repeat {
+                    break;
+                }
+                next_repeat = Instant::now() + REPEAT_GAP;
+            }
+            engine.probes.lock().is_running = true;
+            rounds.push(probe(scoring, engine));
+        }
     }
 }
 
-fn engines_by_version(served: &ServedModels) -> HashMap<ModelVersion, Vec<&EngineDescription>> {
-    let mut versions = HashMap::<_, Vec<&EngineDescription>>::new();
+/// The most urgent first.
+fn due_engines(scoring: &Scoring) -> Vec<(Urgency, Arc<ModelEngine>)> {
+    let served = scoring.engines().served();
+    let now = Instant::now();
+
+    let mut due = Vec::new();
     for (model, base) in served.bases() {
+        let has_tokenizer = scoring.library().loaded(model).is_some();
+        if !has_tokenizer && !is_left_to_engines(scoring, model, base) {
+            continue;
+        }
+        let doubted = scoring.engines().agreement.in_doubt(model);
+
+        let mut revisions = HashSet::new();
         for engine in &base.engines {
-            if let Some(version) = &engine.version
-                && let Some(rules) = base
-                    .renderings
-                    .rules_at(&engine.location.address.to_string())
-            {
-                let key = ModelVersion {
-                    model: model.to_owned(),
-                    version: format!("{} {version}", engine.kind),
-                    rules,
-                };
-                versions.entry(key).or_default().push(engine);
+            let revision = &engine.description.revision;
+            let is_first_of_revision = revisions.insert(revision);
+            let record = engine.probes.lock();
+            if record.is_running || revision.version.is_none() {
+                continue;
+            }
+
+            let is_in_doubt = || {
+                let id = base.renderings.id_at(&engine.address);
+                id.is_some_and(|id| doubted.contains(&id))
+            };
+            let urgency = match record.ended_at {
+                Some(ended_at) if record.had_tokenizer || !has_tokenizer => {
+                    let due_at = ended_at + record.interval(is_in_doubt);
+                    if due_at <= now && (1..=URGENT_RETRIES).contains(&record.failures) {
+                        Urgency::Retry
+                    } else {
+                        Urgency::Repeat(due_at)
+                    }
+                }
+                _ if is_first_of_revision => Urgency::FirstOfRevision,
+                _ => Urgency::Joined(Reverse(engine.joined_at)),
+            };
+            if urgency <= Urgency::Repeat(now) {
+                due.push((urgency, Arc::clone(engine)));
             }
         }
     }
-    versions
+
+    due.sort_by_key(|(urgency, _)| *urgency);
+    due
 }
 
-fn is_probe_due(scoring: &Scoring, key: &ModelVersion, last: Option<&ProbeRound>) -> bool {
-    if scoring.library().loaded(&key.model).is_none() {
+/// Whether engines are asked for the tokens of a model whose tokenizer is not loaded. Probes then find
+/// the engines that can answer for each other.
+fn is_left_to_engines(scoring: &Scoring, model: &str, base: &BaseModel) -> bool {
+    let engines = scoring.engines();
+    if !engines.settings.asks_about_prompts() || scoring.library().is_loading(model) {
         return false;
     }
-    let Some(last) = last else {
+    if scoring.catalog().find(model).is_some() || engines.agreement.has_answers(model) {
         return true;
-    };
+    }
 
-    let agreement = &scoring.engines().agreement;
-    let is_in_doubt = !last.is_answered || agreement.has_finding(&key.model, key.rules);
-    is_in_doubt && last.ended_at.elapsed() >= PROBE_INTERVAL
+    let view = View::of(scoring.replicas());
+    let directories = view.directories();
+    base.names.iter().any(|name| directories.know_model(name))
 }
 
-/// Sends all probes to one engine, and records which of them differ.
-async fn probe(
-    scoring: &Arc<Scoring>,
-    ModelVersion {
-        model,
-        version,
-        rules,
-    }: &ModelVersion,
-    engine: &EngineDescription,
-    number: usize,
-) -> ProbeRound {
-    let compared = compare(scoring, model, *rules, engine).await;
-    let round = ProbeRound {
-        ended_at: Instant::now(),
-        is_answered: compared.is_ok(),
-        number,
-    };
+/// Sends all probes to one engine. Returns whether it has another template than was assumed.
+async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
+    let model = &engine.model;
+    let rules = scoring.rules_at(model, &engine.address);
+    let mut round = ProbeRound::new(scoring, &engine, rules);
+    let answered = round.run().await;
 
-    match compared {
-        Ok(differences) => scoring
-            .engines()
-            .agreement
-            .probed(model, *rules, version, differences),
+    let assumed = scoring.rendering_at(model, &engine.address).template;
+    let template = answered.as_ref().map_or(assumed, |result| result.template);
+    if let Ok(result) = &answered
+        && let Some(difference) = &result.difference
+        && template != assumed
+    {
+        tracing::warn!(model, %difference, "the engine tokenizes a request differently from KVAtlas");
+    }
+
+    let is_repeat = engine.probes.lock().is_answered();
+    if is_repeat && template != assumed {
+        probe_again(scoring, model, assumed);
+    }
+
+    let mut record = engine.probes.lock();
+    record.is_running = false;
+    record.ended_at = Some(Instant::now());
+    record.had_tokenizer = round.has_tokenizer();
+    let readiness = match answered {
+        Ok(result) => {
+            record.failures = 0;
+            record.result = Some(result);
+            engine.client.resume(engine.version, round.render)
+        }
         Err(error) => {
-            let error = with_causes(&error);
-            tracing::debug!(engine = &engine.name, error, "probes have no response");
+            tracing::debug!(
+                engine = engine.address,
+                error = with_causes(&error),
+                "probes have no response"
+            );
+            record.failures = record.failures.saturating_add(1);
+            if error.is_missing_route() {
+                record.failures = record.failures.max(URGENT_RETRIES + 1);
+            }
+            engine.client.pause(&error);
+            Err(error)
         }
+    };
+    drop(record);
+
+    let engines = scoring.engines();
+    let needs_engines = round.has_untokenized || template.differs();
+    if needs_engines && engines.settings.asks_about_prompts() {
+        let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error));
+        let id = RenderingId { rules, template };
+        engines
+            .agreement
+            .answers(model, id)
+            .note_probes(model, answer);
     }
-    round
+    template != assumed
 }
 
-/// The probes that differ. A probe that either side refuses says nothing.
-async fn compare(
-    scoring: &Arc<Scoring>,
-    model: &str,
-    rules: Engine,
-    engine: &EngineDescription,
-) -> Result<Vec<ProbeDifference>, TokenizeError> {
-    let mut differences = Vec::new();
-    let version = rules_of(engine.kind, engine.version.as_deref());
-    let (Some(version), Some(Ok(loaded))) = (version, scoring.library().known(model)) else {
-        return Ok(differences);
-    };
-
-    // Before 0.33, vLLM's `/tokenize` does not know the format of gpt-oss.
-    let rendering = scoring.library().try_get_for(model, rules);
-    let is_harmony = rendering.is_ok_and(|rendering| rendering.is_harmony());
-    let knows_chats = !is_harmony || version.since(0, 33, 0);
-    let client = EngineClient::new(engine.location.clone(), scoring.engines().key_for(engine));
-
-    // The probes must have a name that this engine knows.
+/// A template that prints the date changes its answers at all its engines at once.
+fn probe_again(scoring: &Scoring, model: &str, template: ProbedTemplate) {
     let served = scoring.engines().served();
-    let is_ours = |id: &&str| served.find(id).is_some_and(|(base, ..)| base == model);
-    let listed = engine.models.iter().flat_map(|list| list.base_models());
-    let name = listed.map(|listed| listed.id.as_str()).find(is_ours);
-
-    for probe in Probe::all(name.unwrap_or(model)) {
-        if probe.is_chat && !knows_chats {
-            continue;
-        }
-        let Some(ours) = own_tokens(scoring, model, rules, &probe).await else {
-            continue;
-        };
-        let theirs = match probe.ask(&client).await {
-            Ok(theirs) => theirs,
-            Err(error) if error.is_refusal() => continue,
-            // The engine has no such route.
-            Err(
-                TokenizeError::NoTokens(_)
-                | TokenizeError::Status(StatusCode::NOT_FOUND | StatusCode::FORBIDDEN),
-            ) => break,
-            Err(error) => return Err(error),
-        };
-
-        let identified = IdentifiedEngine::new(engine.location.address, version);
-        let template = template_of(scoring, model, &loaded);
-        let difference = Difference::first(&ours, &theirs, identified, template);
-        differences.extend(difference.map(|difference| ProbeDifference {
-            is_chat: probe.is_chat,
-            text: format!("{difference}, in the probe \"{}\"", probe.name),
-        }));
-    }
-    Ok(differences)
-}
-
-async fn own_tokens(
-    scoring: &Arc<Scoring>,
-    model: &str,
-    rules: Engine,
-    probe: &Probe,
-) -> Option<Vec<TokenId>> {
-    let scoring = Arc::clone(scoring);
-    let model = model.to_owned();
-    let input = probe.input();
-
-    let tokenize = move || {
-        let parsed = scoring.prompts().parse(input, &Default::default()).ok()?;
-        let prepared = scoring
-            .prompts()
-            .prepare(&model, rules, parsed, Default::default());
-        let Ok(Prepared::Tokens(mut prompt)) = prepared else {
-            return None;
-        };
-        prompt.tokenize(usize::MAX).ok()?;
-        Some(prompt.text.into_ids())
+    let Some((_, base, _)) = served.find(model) else {
+        return;
     };
-    spawn_blocking(tokenize).await.ok()?
+
+    for engine in &base.engines {
+        if engine.template() == Some(template) {
+            engine.probes.lock().ended_at = None;
+        }
+    }
 }

@@ -1,21 +1,30 @@
 //! The request that makes an engine tokenise a prompt, and the engine's response.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hash, RandomState};
 
 use axum::body::Bytes;
 use proto_api::Input;
-use proto_model::{CacheSalt, MediaItem, TokenId};
+use proto_model::{MediaItem, TokenId};
 use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::ModelEngines;
 use crate::tokenize::{Parsed, Prompts};
 
 pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";
 const MESSAGES: &str = "/v1/messages/render";
+
+/// vLLM's route for an input of this kind.
+pub(super) fn render_route(api: &str) -> &'static str {
+    match api {
+        "chat" => "/v1/chat/completions/render",
+        "responses" => RESPONSES,
+        "messages" => MESSAGES,
+        _ => "/v1/completions/render",
+    }
+}
 
 /// The client's request as it is sent to engines: the same fields, except for model name and salt.
 #[derive(Debug)]
@@ -30,6 +39,8 @@ pub(super) struct RenderRequest {
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
     pub(super) has_media: bool,
+    /// Whether the engine computes the whole prompt, whatever its cache holds.
+    pub(super) bypasses_cache: bool,
     /// Whether `/tokenize` ignores a field that the prompt depends on.
     needs_render: bool,
     /// Whether `/tokenize` ignores such a field up to vLLM 0.34.
@@ -40,25 +51,31 @@ pub(super) struct RenderRequest {
 
 impl RenderRequest {
     /// `None` for inputs that engines are not asked about. `parsed` is the parsed `input`. `model`
-    /// is the client's name for the model, and is sent only where the API requires one.
+    /// is the engines' name for the model, and is sent only where the API requires one.
     pub(super) fn of(
         prompts: &Prompts,
+        rules: Engine,
         input: Input,
         parsed: Parsed,
         model: &str,
         adapter: Option<&str>,
     ) -> Option<Self> {
-        let (render, original) = match input {
-            Input::Chat(_) => ("/v1/chat/completions/render", None),
-            Input::Responses(body) => (RESPONSES, Some(body)),
-            Input::Messages(body) => (MESSAGES, Some(body)),
-            Input::Completion(body) => ("/v1/completions/render", Some(body)),
-            Input::Text(_) => ("/v1/completions/render", None),
+        let render = render_route(input.kind());
+        let original = match input {
+            Input::Responses(body) | Input::Messages(body) | Input::Completion(body) => Some(body),
+            Input::Chat(_) | Input::Text(_) => None,
             Input::Tokens(_) | Input::Keys(_) => return None,
+        };
+        let mut bypasses_cache = matches!(&parsed, Parsed::Completion(request)
+            if request.prompt_logprobs().bypass_cache_of(rules));
+
+        let vllm = match rules {
+            Engine::Vllm(_) => rules,
+            Engine::Sglang(_) => Engine::default(),
         };
         let mut original = original.and_then(|body| serde_json::from_slice(&body).ok());
         let mut fields = match parsed {
-            Parsed::Chat(_, chat) => chat.into_completions_body(Engine::default()).ok()?,
+            Parsed::Chat(_, chat) => chat.into_completions_body(vllm).ok()?,
             Parsed::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
             Parsed::Completion(_) => one_prompt(original.take()?)?,
             Parsed::Tokens(_) | Parsed::Keys(_) => return None,
@@ -75,10 +92,15 @@ impl RenderRequest {
 
         fields.shift_remove("model");
         let plain = body(fields, adapter)?;
-        let has_media = match prompts.parse(Input::Chat(plain.clone()), &Default::default()) {
-            Ok(Parsed::Chat(_, chat)) => chat.into_chat().is_ok_and(|chat| chat.has_media()),
-            _ => false,
-        };
+        // A chat that cannot be read here may have media.
+        let mut has_media = render != render_route("completion");
+        if let Ok(Parsed::Chat(_, chat)) =
+            prompts.parse(Input::Chat(plain.clone()), &Default::default())
+            && let Ok(chat) = chat.into_chat()
+        {
+            has_media = chat.has_media();
+            bypasses_cache |= chat.prompt_logprobs().bypass_cache_of(rules);
+        }
 
         Some(Self {
             render,
@@ -90,6 +112,7 @@ impl RenderRequest {
             plain,
             limits: prompts.limits(),
             has_media,
+            bypasses_cache,
             needs_render,
             needs_new_tokenize,
             is_approximate: forbids_tools || matches!(render, RESPONSES | MESSAGES),
@@ -174,16 +197,10 @@ impl RenderRequest {
         engine.since(0, if self.has_media { 32 } else { 18 }, 0)
     }
 
-    /// The cache key, which covers request, model and salt. Its 128 bits come from secret seeds, so
+    /// The cache key, which covers the request and its `scope`. Its 128 bits come from secret seeds, so
     /// clients cannot construct a collision.
-    pub(super) fn hash(
-        &self,
-        served: &ModelEngines,
-        salt: Option<&CacheSalt>,
-        seeds: &[RandomState; 2],
-    ) -> u128 {
-        let model = (&served.base, &served.adapter, served.rules);
-        let all = (model, self.render, &self.body, salt.map(CacheSalt::expose));
+    pub(super) fn hash(&self, scope: impl Hash, seeds: &[RandomState; 2]) -> u128 {
+        let all = (&scope, self.render, &self.body);
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
         (u128::from(one) << 64) | u128::from(other)
     }
@@ -250,14 +267,7 @@ pub(crate) struct EngineTokens {
     pub(crate) items: Vec<MediaItem>,
 }
 
-/// vLLM's `GenerateRequest`, a list of one, or the answer of `/tokenize`.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RenderResponse {
-    One(Rendered),
-    Each([Rendered; 1]),
-}
-
+/// vLLM's `GenerateRequest`, or the answer of `/tokenize`.
 #[derive(Deserialize)]
 struct Rendered {
     #[serde(alias = "tokens")]
@@ -280,8 +290,12 @@ struct Placeholder {
 
 impl EngineTokens {
     pub(super) fn read(answer: &[u8]) -> Result<Self, serde_json::Error> {
-        let (RenderResponse::One(rendered) | RenderResponse::Each([rendered])) =
-            serde_json::from_slice(answer)?;
+        // The route for completions answers with a list.
+        let [rendered]: [Rendered; 1] = if answer.trim_ascii_start().starts_with(b"[") {
+            serde_json::from_slice(answer)?
+        } else {
+            [serde_json::from_slice(answer)?]
+        };
 
         let mut items = Vec::new();
         if let Some(mut features) = rendered.features {

@@ -1,8 +1,8 @@
 //! By whose rules each engine of a model renders prompts.
 //!
-//! The kinds and versions of engines make different tokens of some requests. A *rendering* is one
-//! set of rules with the engines that follow it. A pool has several during an upgrade, or if it
-//! mixes vLLM and SGLang.
+//! The kinds and versions of engines make different tokens of some requests, and so do their chat
+//! templates. A *rendering* is one set of rules and one template, with the engines that have both. A
+//! pool has several during a rollout, or if it mixes vLLM and SGLang.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,73 +13,96 @@ use common_engine::EngineKind;
 use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
+use super::template::ProbedTemplate;
 use crate::scoring::Scoring;
 
 /// Bounds the work for one prompt. Engines of rarer versions get the most common rules of their kind.
-const RENDERINGS_MAX: usize = 8;
+pub(super) const RENDERINGS_MAX: usize = 8;
+
+/// What the engines of one rendering share.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RenderingId {
+    pub(crate) rules: Engine,
+    pub(crate) template: ProbedTemplate,
+}
 
 /// The renderings of one model.
 #[derive(Debug, Default)]
 pub(crate) struct Renderings {
     /// Those of the most engines first. Empty if no engine is of a known kind.
-    rules: Vec<Engine>,
+    ids: Vec<RenderingId>,
     /// By `ip:port` and by `ip`, because events may have either form.
-    by_address: HashMap<String, Engine>,
+    by_address: HashMap<String, RenderingId>,
 }
 
 /// One of a model's several renderings.
 #[derive(Debug, Clone)]
 pub(crate) struct Rendering {
     pub(crate) rules: Engine,
+    pub(super) template: ProbedTemplate,
     all: Arc<Renderings>,
+}
+
+impl From<Engine> for RenderingId {
+    /// With the scorer's own template.
+    fn from(rules: Engine) -> Self {
+        let template = ProbedTemplate::default();
+        Self { rules, template }
+    }
 }
 
 impl Renderings {
     /// `engines` have the rules that they describe. Among several kinds, `configured` applies only
     /// to its own kind.
-    pub(super) fn new(mut engines: Vec<(SocketAddr, Engine)>, configured: Engine) -> Self {
+    pub(super) fn new(mut engines: Vec<(SocketAddr, RenderingId)>, configured: Engine) -> Self {
         let is_one_kind = engines
             .windows(2)
-            .all(|pair| pair[0].1.is_same_kind(pair[1].1));
-        let mut counts = BTreeMap::<Engine, usize>::new();
-        for (_, rules) in &mut engines {
-            if is_one_kind || rules.is_same_kind(configured) {
-                *rules = rules.unless_configured(configured);
+            .all(|pair| pair[0].1.rules.is_same_kind(pair[1].1.rules));
+        let mut counts = BTreeMap::<RenderingId, usize>::new();
+        for (_, id) in &mut engines {
+            if is_one_kind || id.rules.is_same_kind(configured) {
+                id.rules = id.rules.unless_configured(configured);
             }
-            *counts.entry(*rules).or_default() += 1;
+            *counts.entry(*id).or_default() += 1;
         }
 
-        let mut rules: Vec<_> = counts.keys().copied().collect();
-        rules.sort_by_key(|rules| Reverse(counts[rules]));
-        rules.truncate(RENDERINGS_MAX);
+        let mut ids: Vec<_> = counts.keys().copied().collect();
+        ids.sort_by_key(|id| Reverse(counts[id]));
+        ids.truncate(RENDERINGS_MAX);
 
         let mut by_address = HashMap::new();
         for (address, own) in engines {
-            let of_kind = rules.iter().filter(|kept| kept.is_same_kind(own));
-            if let Some(nearest) = of_kind.min_by_key(|kept| **kept != own) {
+            let of_kind = ids.iter().filter(|kept| kept.rules.is_same_kind(own.rules));
+            let distance =
+                |kept: &&RenderingId| (kept.template != own.template, kept.rules != own.rules);
+            if let Some(nearest) = of_kind.min_by_key(distance) {
                 by_address.entry(address.to_string()).or_insert(*nearest);
                 by_address
                     .entry(address.ip().to_string())
                     .or_insert(*nearest);
             }
         }
-        Self { rules, by_address }
+        Self { ids, by_address }
     }
 
-    pub(super) fn most_common(&self) -> Option<Engine> {
-        self.rules.first().copied()
+    pub(super) fn most_common(&self) -> Option<RenderingId> {
+        self.ids.first().copied()
     }
 
-    /// An address that no pool describes gets the most common rules.
-    pub(super) fn rules_at(&self, address: &str) -> Option<Engine> {
+    /// An address that no pool describes gets the most common rendering.
+    pub(crate) fn id_at(&self, address: &str) -> Option<RenderingId> {
         self.by_address
             .get(address)
             .copied()
             .or_else(|| self.most_common())
     }
 
+    pub(crate) fn rules_at(&self, address: &str) -> Option<Engine> {
+        self.id_at(address).map(|id| id.rules)
+    }
+
     pub(super) fn are_several(&self) -> bool {
-        self.rules.len() > 1
+        self.ids.len() > 1
     }
 
     /// The most common first. Empty if all engines render alike.
@@ -88,21 +111,29 @@ impl Renderings {
             return Vec::new();
         }
 
-        let rendering = |rules: &Engine| Rendering {
-            rules: *rules,
+        let rendering = |id: &RenderingId| Rendering {
+            rules: id.rules,
+            template: id.template,
             all: Arc::clone(self),
         };
-        self.rules.iter().map(rendering).collect()
+        self.ids.iter().map(rendering).collect()
     }
 }
 
 impl Rendering {
-    /// Whether the engine at `ip` or `ip:port` renders by these rules.
+    /// Whether the engine at `ip` or `ip:port` has this rendering.
     pub(crate) fn covers(&self, address: &str) -> bool {
-        self.all.rules_at(address) == Some(self.rules)
+        self.all
+            .id_at(address)
+            .is_some_and(|id| id.rules == self.rules && id.template == self.template)
     }
 
-    /// The same for any version of this kind.
+    /// The same, but false for an address that no pool describes.
+    pub(crate) fn has_engine_at(&self, address: &str) -> bool {
+        self.all.by_address.contains_key(address) && self.covers(address)
+    }
+
+    /// As [`covers`](Self::covers), for any version of this kind.
     pub(crate) fn is_kind_at(&self, address: &str) -> bool {
         self.all
             .rules_at(address)
@@ -111,17 +142,29 @@ impl Rendering {
 }
 
 impl Scoring {
-    /// The rules by which prompts of `model` are rendered for the engine at `address`.
-    pub(super) fn rules_at(&self, model: &str, address: &str) -> Engine {
-        let rules = self.engines().renderings(model).rules_at(address);
-        rules.unwrap_or_else(|| self.library().engine(model))
+    /// How prompts of `model` are rendered for the engine at `address`.
+    pub(crate) fn rendering_at(&self, model: &str, address: &str) -> RenderingId {
+        let id = self.engines().renderings(model).id_at(address);
+        id.unwrap_or_else(|| self.library().engine(model).into())
+    }
+
+    pub(crate) fn rules_at(&self, model: &str, address: &str) -> Engine {
+        self.rendering_at(model, address).rules
     }
 
     /// Never empty.
-    pub(crate) fn rules_in_use(&self, model: &str) -> Vec<Engine> {
-        match &self.engines().renderings(model).rules[..] {
-            [] => vec![self.library().engine(model)],
-            rules => rules.to_vec(),
+    pub(crate) fn renderings_in_use(&self, model: &str) -> Vec<RenderingId> {
+        match &self.engines().renderings(model).ids[..] {
+            [] => vec![self.library().engine(model).into()],
+            ids => ids.to_vec(),
+        }
+    }
+
+    /// `rendering`, or else that of most of the model's engines.
+    pub(crate) fn rendering_for(&self, model: &str, rendering: Option<&Rendering>) -> RenderingId {
+        RenderingId {
+            rules: self.rules_for(model, rendering),
+            template: self.engines().template(model, rendering),
         }
     }
 
@@ -151,11 +194,13 @@ mod tests {
     /// The rules that each of these engines gets.
     fn assigned(engines: &[&str], configured: &str) -> Vec<String> {
         let address = |number| SocketAddr::from(([10, 0, 0, number], 8000));
-        let rules = engines.iter().map(|engine| engine.parse().unwrap());
+        let rules = engines
+            .iter()
+            .map(|engine| RenderingId::from(engine.parse::<Engine>().unwrap()));
         let engines: Vec<_> = (1..).map(address).zip(rules).collect();
         let renderings = Renderings::new(engines.clone(), configured.parse().unwrap());
 
-        let rules_at = |(address, _): (SocketAddr, Engine)| {
+        let rules_at = |(address, _): (SocketAddr, RenderingId)| {
             let rules = renderings.rules_at(&address.to_string());
             assert_eq!(renderings.rules_at(&address.ip().to_string()), rules);
             rules.unwrap().to_string()

@@ -1,13 +1,16 @@
 //! The models that a pool's engines list, and the names under which requests reach them.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use common_engine::{EngineDescription, ModelList, ServedModel};
-use scorer_prompt::ModelLibrary;
 
-use super::renderings::{Renderings, rules_of};
-use crate::models::ModelCatalog;
+use super::follow::DescribedEngines;
+use super::model_engine::{ModelEngine, differences_of, renderings_of};
+use super::renderings::Renderings;
+use crate::scoring::Scoring;
+use crate::trust::HybridCaches;
 
 #[derive(Debug, Default)]
 pub(crate) struct ServedModels {
@@ -17,6 +20,8 @@ pub(crate) struct ServedModels {
     names: HashMap<String, Option<Meaning>>,
     /// Whether any model has several renderings.
     pub(super) is_mixed: bool,
+    /// Whether a probe of any model differs.
+    pub(super) has_differences: bool,
 }
 
 #[derive(Debug, Default)]
@@ -25,8 +30,12 @@ pub(crate) struct BaseModel {
     pub(crate) names: Vec<String>,
     /// Where its first engine has the weights from.
     pub(super) root: Option<String>,
-    pub(super) engines: Vec<Arc<EngineDescription>>,
+    /// Sorted by address.
+    pub(super) engines: Vec<Arc<ModelEngine>>,
+    /// The probes that differ, as the texts of a finding.
+    pub(super) differences: Vec<String>,
     pub(crate) renderings: Arc<Renderings>,
+    pub(crate) hybrid_caches: Arc<HybridCaches>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,41 +44,75 @@ struct Meaning {
     is_adapter: bool,
 }
 
+impl BaseModel {
+    /// The engines at `ip:port`, or at any port of `ip`.
+    pub(super) fn engines_at(&self, address: &str) -> &[Arc<ModelEngine>] {
+        if let Ok(ip) = address.parse::<IpAddr>() {
+            return self.engines_between((ip, 0).into(), (ip, u16::MAX).into());
+        }
+        match address.parse() {
+            Ok(address) => self.engines_between(address, address),
+            Err(_) => &[],
+        }
+    }
+
+    fn engine(
+        &self,
+        EngineDescription { location, .. }: &EngineDescription,
+    ) -> Option<&Arc<ModelEngine>> {
+        let at_address = self.engines_between(location.address, location.address);
+        at_address
+            .iter()
+            .find(|engine| engine.description.location == *location)
+    }
+
+    fn engines_between(&self, first: SocketAddr, last: SocketAddr) -> &[Arc<ModelEngine>] {
+        let start = self
+            .engines
+            .partition_point(|engine| engine.client.address() < first);
+        let end = self
+            .engines
+            .partition_point(|engine| engine.client.address() <= last);
+        &self.engines[start..end]
+    }
+}
+
 impl ServedModels {
-    pub(super) fn new(
-        engines: &[Arc<EngineDescription>],
-        catalog: &ModelCatalog,
-        library: &ModelLibrary,
-    ) -> Self {
+    /// Keeps the records of the engines that `scoring` knows already.
+    pub(super) fn new(engines: &DescribedEngines, scoring: &Scoring) -> Self {
         let mut served = Self::default();
-        for engine in engines {
+        for (engine, is_trusted) in engines.all() {
             if let Some(list) = &engine.models {
-                served.add(engine, list, catalog);
+                served.add(engine, is_trusted, list, scoring);
             }
         }
 
+        let library = scoring.library();
         for (name, base) in &mut served.bases {
-            // Until an engine has told its version, it is taken to be like the others of its kind.
-            let version_of = |kind| {
-                let mut of_kind = base.engines.iter().filter(|engine| engine.kind == kind);
-                of_kind.find_map(|engine| engine.version.as_deref())
-            };
-            let with_rules = |engine: &Arc<EngineDescription>| {
-                let version = engine
-                    .version
-                    .as_deref()
-                    .or_else(|| version_of(engine.kind));
-                Some((engine.location.address, rules_of(engine.kind, version)?))
-            };
+            base.engines.sort_by_key(|engine| engine.client.address());
+            base.differences = differences_of(&base.engines);
+            served.has_differences |= !base.differences.is_empty();
 
-            let engines = base.engines.iter().filter_map(with_rules).collect();
+            let engines = renderings_of(&base.engines);
             base.renderings = Arc::new(Renderings::new(engines, library.configured_engine(name)));
             served.is_mixed |= base.renderings.are_several();
+
+            let descriptions = base.engines.iter().map(|engine| &*engine.description);
+            base.hybrid_caches = Arc::new(HybridCaches::of(descriptions));
         }
         served
     }
 
-    fn add(&mut self, engine: &Arc<EngineDescription>, list: &ModelList, catalog: &ModelCatalog) {
+    fn add(
+        &mut self,
+        engine: &Arc<EngineDescription>,
+        is_trusted: bool,
+        list: &ModelList,
+        scoring: &Scoring,
+    ) {
+        let catalog = scoring.catalog();
+        let before = scoring.engines().served();
+
         // Names with the same root are one model. A name without a root is a model of its own.
         let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
         for model in list.base_models() {
@@ -86,7 +129,21 @@ impl ServedModels {
             if base.root.is_none() {
                 base.root = root.map(str::to_owned);
             }
-            base.engines.push(Arc::clone(engine));
+
+            let known = before
+                .bases
+                .get(name)
+                .and_then(|known| known.engine(engine));
+            let record = ModelEngine::keep_or_new(
+                known,
+                engine,
+                is_trusted,
+                name,
+                &group[0].id,
+                scoring.engines(),
+            );
+            base.engines.extend(record);
+
             for model in group {
                 if !base.names.contains(&model.id) {
                     base.names.push(model.id.clone());

@@ -1,6 +1,7 @@
 //! `kvatlas.v1.LiveView`.
 
 use common_live::ScorerStream;
+use common_server::audit::Caller;
 use proto_api::v1::ProcessMessage;
 use proto_api::v1::live_view_server::LiveView;
 use tonic::{Request, Response, Status, Streaming};
@@ -15,7 +16,11 @@ impl LiveView for GrpcService {
         &self,
         request: Request<Streaming<ProcessMessage>>,
     ) -> Result<Response<ScorerStream>, Status> {
-        let stream = self.scorer.hub().join(request.into_inner(), &self.stop);
+        let caller = Caller::of(request.extensions());
+        let stream = self
+            .scorer
+            .hub()
+            .join_from(caller, request.into_inner(), &self.stop);
         Ok(Response::new(stream))
     }
 }

@@ -4,7 +4,7 @@
 //! small ones, so they neither delay the answers for other engines nor are ever given up.
 
 use std::cell::OnceCell;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -51,24 +51,29 @@ impl Stage {
     }
 }
 
-/// The first blocks of a chain, which answer a publisher's questions.
+/// The blocks of a chain that answer a publisher's questions.
 pub(super) struct Answer {
     pub(super) store: usize,
     publisher: Arc<Publisher>,
     scope: Scope,
     /// All engines of a fleet may ask about one system prompt, and then share its chain.
     chain: Arc<PromptChain>,
-    depth: usize,
+    blocks: Range<usize>,
 }
 
 impl Answer {
     pub(super) fn bytes(&self) -> usize {
-        self.depth * 2 * size_of::<u64>()
+        self.blocks.len() * 2 * size_of::<u64>()
     }
 
     pub(super) fn ancestry(&self) -> Ancestry {
-        self.chain
-            .ancestry((*self.publisher).clone(), self.scope, self.depth)
+        let hashes = self.chain.hashes.get(self.blocks.clone());
+        Ancestry {
+            publisher: (*self.publisher).clone(),
+            scope: self.scope,
+            keys: self.chain.keys[self.blocks.clone()].to_vec(),
+            hashes: hashes.unwrap_or_default().to_vec(),
+        }
     }
 }
 
@@ -355,7 +360,20 @@ impl<'a> SpaceSearch<'a> {
     }
 
     fn likely_schemes(&self) -> Vec<HashScheme> {
+        let space = &self.asked.space;
         let mut schemes = HashScheme::likely(self.configured);
+
+        // vLLM chains its hashes at a size that divides those of all groups.
+        for layout in self.content.directory().layouts(&space.model) {
+            let unit = layout.hash_unit(space.anchor().unwrap_or(space.block_size));
+            for scheme in HashScheme::likely(self.configured) {
+                let scheme = scheme.with_unit(unit, space.block_size);
+                if !schemes.contains(&scheme) {
+                    schemes.push(scheme);
+                }
+            }
+        }
+
         schemes.retain(|scheme| !self.found_schemes.contains(scheme));
         schemes.extend_from_slice(self.found_schemes);
         schemes
@@ -469,12 +487,12 @@ impl<'a> SpaceSearch<'a> {
         slice.schemes.extend(scheme.cloned());
         slice
             .answers
-            .extend(found.into_iter().map(|(publisher, depth)| Answer {
+            .extend(found.into_iter().map(|(publisher, blocks)| Answer {
                 store: self.store,
                 publisher,
                 scope,
                 chain: Arc::clone(chain),
-                depth,
+                blocks,
             }));
     }
 }

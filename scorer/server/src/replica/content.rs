@@ -188,9 +188,11 @@ impl Content {
                     self.directory.write().apply(delta);
                 }
                 Delta::QuestionAsked(question) => {
+                    self.directory.write().apply(delta);
                     self.change_questions(&question.publisher, |all, slot| all.ask(slot, question));
                 }
                 Delta::QuestionClosed { publisher, parent } => {
+                    self.directory.write().apply(delta);
                     self.change_questions(publisher, |all, slot| all.close(slot, *parent));
                 }
                 Delta::DrainBegan(record) => self.drains.lock().begin(record),

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    Delta, Endpoint, Holder, IngestorId, KeySpace, Learning, LeaseTerm, LeasedPublisher, Publisher,
-    PublisherStatus, Source, SpaceAnnounced,
+    CacheLayout, Delta, Endpoint, Holder, IngestorId, KeySpace, Learning, LeaseTerm,
+    LeasedPublisher, Publisher, PublisherStatus, Source, SpaceAnnounced,
 };
 use slab::Slab;
 use tokio::time::Instant;
 
 use super::hosts::Hosts;
+use super::layouts::AnnouncedGroups;
 use super::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.
@@ -31,8 +32,7 @@ pub struct KnownPublisher {
     /// The holder of its estimated routes.
     pub estimated: Option<Holder>,
     pub spaces: BTreeSet<Arc<KeySpace>>,
-    /// The spaces of its KV-cache groups that need not hold every block.
-    pub groups: Vec<KeySpace>,
+    pub(super) groups: AnnouncedGroups,
     /// `None` if the index has missed none of its events, or cannot recover from that.
     pub learning: Option<Learning>,
     /// How many statuses in a row have had parked blocks.
@@ -88,13 +88,12 @@ pub struct Directory {
     leases: ReplicatedLeases,
 }
 
-/// A base model's spaces and groups, each with the number of publishers that use it.
+/// A base model's spaces and layouts, each with the number of publishers that use it.
 #[derive(Debug, Default)]
 struct KnownModel {
     serving: usize,
     spaces: BTreeMap<Arc<KeySpace>, usize>,
-    /// The KV-cache groups that need not hold every block, by their numbers.
-    groups: BTreeMap<u16, usize>,
+    layouts: BTreeMap<Arc<CacheLayout>, usize>,
 }
 
 impl Directory {
@@ -180,24 +179,10 @@ impl Directory {
         (cluster == last.endpoint.cluster()).then_some(cluster)
     }
 
-    /// Whether any publisher of the model has announced a KV-cache group.
-    pub fn is_hybrid(&self, model: &str) -> bool {
-        let known = self.models.get(model);
-        known.is_some_and(|known| !known.groups.is_empty())
-    }
-
-    /// Whether another publisher of the model has announced a group that `known` has not.
-    pub(crate) fn lacks_group(&self, known: &KnownPublisher, model: &str) -> bool {
-        let Some(of_model) = self.models.get(model) else {
-            return false;
-        };
-        let has_group = |number: &u16| {
-            let spaces = known.groups.iter().filter(|space| space.model == model);
-            spaces
-                .filter_map(KeySpace::group)
-                .any(|group| group.number == *number)
-        };
-        !of_model.groups.keys().all(has_group)
+    /// The different layouts of the model's publishers.
+    pub(crate) fn layouts(&self, model: &str) -> impl Iterator<Item = &Arc<CacheLayout>> {
+        let known = self.models.get(model).into_iter();
+        known.flat_map(|known| known.layouts.keys())
     }
 
     pub fn len(&self) -> usize {
@@ -255,13 +240,24 @@ impl Directory {
                 }
             }
             Delta::PublisherRemoved { publisher } => self.remove(publisher),
+            Delta::QuestionAsked(question) if question.space.anchor().is_some() => {
+                if let Some(slot) = self.slot_of(&question.publisher) {
+                    let questions = &mut self.publishers[slot].groups.questions;
+                    questions.push_back((question.parent, Instant::now()));
+                }
+            }
+            Delta::QuestionClosed { publisher, parent } => {
+                if let Some(slot) = self.slot_of(publisher) {
+                    let questions = &mut self.publishers[slot].groups.questions;
+                    questions.retain(|(asked, _)| asked != parent);
+                }
+            }
             Delta::Stored { .. }
             | Delta::Removed { .. }
             | Delta::DrainBegan(_)
             | Delta::DrainEnded { .. }
             | Delta::LeaseRenewed { .. }
             | Delta::QuestionAsked(_)
-            | Delta::QuestionClosed { .. }
             | Delta::LeaseEnded { .. } => {}
         }
     }
@@ -300,8 +296,8 @@ impl Directory {
 
         if source == Source::Confirmed {
             // The engine may have restarted with other groups.
-            let groups = std::mem::take(&mut known.groups);
-            self.forget_groups(&groups);
+            let slot = known.slot;
+            self.change_groups(slot, Vec::clear);
         }
 
         if let Some(replaced) = replaced {
@@ -360,7 +356,7 @@ impl Directory {
                 speculative: None,
                 estimated: None,
                 spaces: BTreeSet::new(),
-                groups: Vec::new(),
+                groups: AnnouncedGroups::default(),
                 learning: None,
                 statuses_while_parked: 0,
                 slot,
@@ -382,12 +378,9 @@ impl Directory {
     fn announce(&mut self, announced: &SpaceAnnounced) {
         let space = &announced.space;
         let key = self.key(&announced.publisher);
-        if let Some(number) = space.group().map(|group| group.number) {
-            self.entry(&key).groups.push(space.clone());
-            self.change_model(&space.model, |model| {
-                *model.groups.entry(number).or_default() += 1;
-            });
-            return;
+        if space.holds_markers() {
+            let slot = self.entry(&key).slot;
+            return self.change_groups(slot, |spaces| spaces.push(space.clone()));
         }
 
         // There is one copy of a space, however many publishers use it.
@@ -404,21 +397,38 @@ impl Directory {
     }
 
     fn end_space(&mut self, ended: &SpaceAnnounced) {
-        if let Some(slot) = self.slot_of(&ended.publisher)
-            && let Some(space) = self.publishers[slot].spaces.take(&ended.space)
-        {
+        let Some(slot) = self.slot_of(&ended.publisher) else {
+            return;
+        };
+
+        if ended.space.holds_markers() {
+            self.change_groups(slot, |spaces| spaces.retain(|space| *space != ended.space));
+        } else if let Some(space) = self.publishers[slot].spaces.take(&ended.space) {
             self.change_model(&space.model, |model| decrement(&mut model.spaces, &space));
         }
     }
 
-    fn forget_groups(&mut self, spaces: &[KeySpace]) {
-        for space in spaces {
-            if let Some(group) = space.group() {
-                self.change_model(&space.model, |model| {
-                    decrement(&mut model.groups, &group.number);
-                });
-            }
+    /// Changes a publisher's spaces of markers, and derives its layout from them.
+    fn change_groups(&mut self, slot: usize, change: impl FnOnce(&mut Vec<KeySpace>)) {
+        if let Some((name, layout)) = self.publishers[slot].groups.layout.take() {
+            self.change_model(&name, |model| decrement(&mut model.layouts, &layout));
         }
+
+        let spaces = &mut self.publishers[slot].groups.spaces;
+        change(spaces);
+        let Some(name) = spaces.last().map(|space| space.model.clone()) else {
+            return;
+        };
+
+        let mut layout = Arc::new(CacheLayout::of(
+            spaces.iter().filter(|space| space.model == name),
+        ));
+        self.change_model(&name, |model| {
+            let entry = model.layouts.entry(Arc::clone(&layout));
+            layout = Arc::clone(entry.key());
+            *entry.or_default() += 1;
+        });
+        self.publishers[slot].groups.layout = Some((name, layout));
     }
 
     /// Updates a model's entry, and removes the entry if no publisher uses it afterwards.
@@ -429,7 +439,7 @@ impl Directory {
         }
         let model = self.models.entry(name.to_owned()).or_default();
         change(model);
-        if model.serving == 0 && model.spaces.is_empty() && model.groups.is_empty() {
+        if model.serving == 0 && model.spaces.is_empty() && model.layouts.is_empty() {
             self.models.remove(name);
         }
     }
@@ -439,6 +449,7 @@ impl Directory {
         let Some(slot) = self.by_name.remove(&key) else {
             return;
         };
+        self.change_groups(slot, Vec::clear);
         let known = self.publishers.remove(slot);
         self.hosts.remove(key.0.endpoint.address(), slot);
         if let Some(cluster) = &known.own_cluster {
@@ -451,7 +462,6 @@ impl Directory {
         }
 
         self.change_model(known.model(), |model| model.serving -= 1);
-        self.forget_groups(&known.groups);
         for space in &known.spaces {
             self.change_model(&space.model, |model| decrement(&mut model.spaces, space));
         }

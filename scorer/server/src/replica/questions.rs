@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -41,7 +42,10 @@ struct AskedPublisher {
     /// Its name in the store, whatever label it is listed under.
     name: Arc<Publisher>,
     open: HashMap<EngineHash, OpenQuestion>,
+    /// For blocks of one hash unit.
     scheme: Option<HashScheme>,
+    /// The tokens that each of its hashes adds.
+    unit: u32,
     /// When no scheme gave the hash of a block that was found by its key.
     base_mismatch_at: Option<Instant>,
     /// The same for an adapter's block, which may be due to the adapter alone.
@@ -52,6 +56,8 @@ struct AskedPublisher {
 struct OpenQuestion {
     space: Arc<KeySpace>,
     key: Option<BlockKey>,
+    /// As in [`Question`].
+    blocks: u32,
     /// The version of its space's questions that it came with.
     version: QuestionsVersion,
     answers: u32,
@@ -144,12 +150,14 @@ impl Questions {
                 name: Arc::new(question.publisher.clone()),
                 open: HashMap::new(),
                 scheme: None,
+                unit: 0,
                 base_mismatch_at: None,
                 adapter_mismatch_at: None,
             });
         let open = OpenQuestion {
             space,
             key,
+            blocks: question.blocks,
             version: of_space.news.version,
             answers: 0,
             retry_at: None,
@@ -249,29 +257,29 @@ impl Questions {
             has_keys: !of_space.by_key.is_empty(),
         };
         for slot in of_space.attempts.keys() {
-            match &self.publishers[slot].scheme {
+            match self.publishers[slot].scheme_in(space) {
                 None => asked.has_unproven = true,
-                Some(scheme) if asked.proven.contains(scheme) => {}
-                Some(scheme) => asked.proven.push(scheme.clone()),
+                Some(scheme) if asked.proven.contains(&scheme) => {}
+                Some(scheme) => asked.proven.push(scheme),
             }
         }
         asked
     }
 
-    /// Marks the questions along a chain as answered, and returns the deepest of each publisher.
+    /// Marks the questions along a chain as answered, and returns the blocks that each publisher needs.
     /// `scheme` is the one that gave the chain's hashes, if it has any.
     pub(crate) fn answer(
         &mut self,
         asked: &AskedSpace,
         chain: &PromptChain,
         scheme: Option<&HashScheme>,
-    ) -> Vec<(Arc<Publisher>, usize)> {
+    ) -> Vec<(Arc<Publisher>, Range<usize>)> {
         let Some(of_space) = self.spaces.get_mut(&asked.space) else {
             return Vec::new();
         };
 
         let now = Instant::now();
-        let mut deepest = BTreeMap::new();
+        let mut needed = BTreeMap::new();
         for (depth, (slot, parent)) in of_space.along(chain) {
             let Some(publisher) = self.publishers.get_mut(&slot) else {
                 continue;
@@ -285,19 +293,23 @@ impl Questions {
                 continue;
             }
             if question.begin_answer(now) {
-                deepest.insert(slot, (Arc::clone(&publisher.name), depth));
+                let (_, blocks) = needed
+                    .entry(slot)
+                    .or_insert_with(|| (Arc::clone(&publisher.name), depth..depth));
+                *blocks = blocks.start.min(question.first_block(depth))..depth;
             }
             of_space.retry_at = of_space.retry_at.into_iter().chain(question.retry_at).min();
 
-            if scheme.is_some() {
+            if let Some(scheme) = scheme {
                 of_space.note_link(slot);
-                if publisher.scheme.as_ref() != scheme {
-                    publisher.scheme = scheme.cloned();
+                if publisher.scheme_in(&asked.space).as_ref() != Some(scheme) {
+                    publisher.unit = asked.space.block_size / scheme.hashes_per_block();
+                    publisher.scheme = Some(scheme.with_unit(publisher.unit, publisher.unit));
                     of_space.news.renew_all();
                 }
             }
         }
-        deepest.into_values().collect()
+        needed.into_values().collect()
     }
 
     /// The depth up to which a chain of keys has questions of publishers whose scheme is worth a search.
@@ -374,7 +386,7 @@ impl Questions {
         for (space, of_space) in &self.spaces {
             for (slot, attempts) in &of_space.attempts {
                 let publisher = &self.publishers[slot];
-                if attempts.keyless > 0 {
+                if attempts.keyless > 0 && space.anchor().is_none() {
                     found.push(Unlinked {
                         slot: *slot,
                         space: Arc::clone(space),
@@ -390,6 +402,10 @@ impl Questions {
 }
 
 impl AskedPublisher {
+    fn scheme_in(&self, space: &KeySpace) -> Option<HashScheme> {
+        Some(self.scheme.as_ref()?.with_unit(self.unit, space.block_size))
+    }
+
     fn is_worth_a_search(&self, space: &KeySpace) -> bool {
         let mismatch_at = match space.lora {
             None => self.base_mismatch_at,
@@ -400,6 +416,14 @@ impl AskedPublisher {
 }
 
 impl OpenQuestion {
+    /// Where the answer begins if the parent is at this depth.
+    fn first_block(&self, depth: usize) -> usize {
+        match self.blocks {
+            0 => 0,
+            blocks => depth.saturating_sub(blocks as usize),
+        }
+    }
+
     /// Returns `false` while an earlier answer may be on its way.
     fn begin_answer(&mut self, now: Instant) -> bool {
         if self.retry_at.is_some_and(|due| now < due) {
@@ -561,6 +585,7 @@ mod tests {
                 extras: Extras::Published,
             },
             key: parent.is_multiple_of(2).then_some(BlockKey(parent)),
+            blocks: 0,
         }
     }
 
@@ -576,7 +601,7 @@ mod tests {
         let space = questions.spaces_of("m", None).remove(0);
         let chain = PromptChain::new(vec![BlockKey(0); 3], (1..=3).map(EngineHash).collect());
         let mut answer = || questions.answer(&space, &chain, Some(&HashScheme::Sglang));
-        let depths: Vec<_> = answer().into_iter().map(|(_, depth)| depth).collect();
+        let depths: Vec<_> = answer().into_iter().map(|(_, blocks)| blocks.end).collect();
         assert_eq!(depths, [2; 1000]);
         assert!(answer().is_empty());
 

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
 use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
-use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher, Trust};
+use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use super::lookup::{HolderMatch, hybrid};
+use super::lookup::HolderMatch;
 use super::resolve::CandidateSet;
 use super::{Scoring, View, Warnings};
 use crate::engines::Rendering;
 use crate::replica::{Content, Directory, KnownPublisher};
+use crate::trust::{EngineTrust, TrustBasis};
 use matched::{EndpointMatch, MatchedBlocks};
 
 #[derive(Debug)]
@@ -55,7 +55,8 @@ pub struct Row {
     /// The publisher's place in its directory, if the row is about its events.
     pub(crate) slot: Option<usize>,
     pub(crate) learning: Option<LearningPhase>,
-    pub(crate) unheard_ms: u64,
+    /// Set when the row is added to a [`Listing`].
+    pub(crate) trust: EngineTrust,
     /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
     pub(crate) score: f64,
@@ -96,7 +97,8 @@ impl Row {
 
     /// Tokens that the engine will not compute again.
     pub fn reusable_tokens(&self) -> u32 {
-        self.held.reusable.saturating_mul(self.block_size())
+        let whole = self.held.reusable.saturating_mul(self.block_size());
+        whole.saturating_add(self.held.tail_tokens)
     }
 
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
@@ -106,11 +108,11 @@ impl Row {
 
     /// The fields that say how far the row can be believed.
     fn trust_only(&self) -> EndpointScore {
-        // Without a cursor, no event of the publisher is known.
-        let trust = self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
         let learning = self.learning.map(v1::LearningPhase::from);
         EndpointScore {
-            trust: v1::Trust::from(trust).into(),
+            trust: self.trust.level.into(),
+            trust_reason: self.trust.reason.into(),
+            unheard_ms: self.trust.unheard_ms,
             learning: learning.unwrap_or_default().into(),
             ..EndpointScore::default()
         }
@@ -132,10 +134,10 @@ impl Row {
             address: self.publisher.endpoint.address().to_owned(),
             rank: self.publisher.rank.0,
             matched_blocks: self.held.matched,
-            matched_tokens: tokens(self.held.matched),
+            matched_tokens: tokens(self.held.matched).saturating_add(self.held.tail_tokens),
             reusable_tokens: self.reusable_tokens(),
             by_medium: Some(MediumTokens {
-                gpu,
+                gpu: gpu.saturating_add(self.held.tail_tokens),
                 cpu,
                 disk,
                 remote,
@@ -147,7 +149,6 @@ impl Row {
             last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
-            unheard_ms: self.unheard_ms,
             ..self.trust_only()
         }
     }
@@ -157,12 +158,6 @@ impl Row {
         self.score = 0.0;
     }
 
-    pub(crate) fn cap_trust(&mut self, most: Trust) {
-        if let Some(cursor) = &mut self.cursor {
-            cursor.trust = cursor.trust.min(most);
-        }
-    }
-
     pub(crate) fn unmatched(known: &KnownPublisher, format: Option<BlockFormat>) -> Self {
         Self {
             publisher: Arc::clone(&known.name),
@@ -170,7 +165,7 @@ impl Row {
             cursor: known.status.as_ref().map(|status| status.cursor),
             slot: Some(known.slot),
             learning: known.learning.map(|learning| learning.phase),
-            unheard_ms: 0,
+            trust: EngineTrust::NO_EVENTS,
             format,
             score: 0.0,
         }
@@ -189,7 +184,7 @@ impl Row {
             cursor: None,
             slot: None,
             learning: None,
-            unheard_ms: 0,
+            trust: EngineTrust::NO_EVENTS,
             format: Some(format),
             score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
         }
@@ -217,7 +212,8 @@ impl ScoreBasis<'_> {
         let weighted =
             |medium| self.weights.get(medium) * f64::from(held.reusable_on[medium as usize]) * size;
         let sum: f64 = Medium::ALL.into_iter().map(weighted).sum();
-        (sum / prompt.max(1.0)).clamp(0.0, 1.0)
+        let tail = self.weights.gpu * f64::from(held.tail_tokens);
+        ((sum + tail) / prompt.max(1.0)).clamp(0.0, 1.0)
     }
 }
 
@@ -233,15 +229,11 @@ pub(crate) fn matched_rows(
 ) -> Vec<Row> {
     let row = |best: EndpointMatch<'_>| {
         let format = BlockFormat::from(best.space);
-        let mut row = Row {
+        Row {
             held: best.held,
             score: basis.score(&best.held, format.block_size),
             ..Row::unmatched(best.known, Some(format))
-        };
-        if hybrid::is_doubtful(directory, best.known, best.space) {
-            row.cap_trust(Trust::Suspect);
         }
-        row
     };
     let best = matched::best_of_each(directory, found, one_plan);
     best.into_iter().map(row).collect()
@@ -250,6 +242,8 @@ pub(crate) fn matched_rows(
 /// The endpoints of all stores that an answer lists.
 pub(crate) struct Listing<'a> {
     candidates: &'a CandidateSet<'a>,
+    /// `None` for estimates, which rest on no events.
+    trust: Option<&'a TrustBasis<'a>>,
     /// Whether endpoints that hold nothing are listed, too.
     lists_unmatched: bool,
     /// For each candidate, whether any store knows it.
@@ -261,11 +255,13 @@ pub(crate) struct Listing<'a> {
 impl<'a> Listing<'a> {
     pub(crate) fn new(
         candidates: &'a CandidateSet<'a>,
+        trust: Option<&'a TrustBasis<'a>>,
         query: &ScoreQuery,
         warnings: Warnings,
     ) -> Self {
         Self {
             candidates,
+            trust,
             lists_unmatched: (query.include_unmatched && query.best_holders == 0)
                 || !candidates.is_all(),
             seen: vec![false; candidates.len()],
@@ -290,12 +286,15 @@ impl<'a> Listing<'a> {
         if content.has_overflowed() {
             let text = "the index has reached its memory limit; matches may be short";
             self.warnings.push(text);
-            for row in &mut rows {
-                row.cap_trust(Trust::Suspect);
-            }
         }
 
-        doubt_unheard(directory, &mut rows);
+        if let Some(basis) = self.trust {
+            for row in &mut rows {
+                if let Some(known) = row.slot.and_then(|slot| directory.in_slot(slot)) {
+                    row.trust = basis.trust_of(content, directory, known);
+                }
+            }
+        }
         self.rows.append(&mut rows);
     }
 
@@ -313,7 +312,7 @@ impl<'a> Listing<'a> {
         let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
         rows.reserve(self.candidates.len());
         for known in self.candidates.known(directory) {
-            let Some(row) = unmatched(known) else {
+            let Some(row) = unmatched(known).filter(|_| !known.name.endpoint.is_storage()) else {
                 continue;
             };
             self.set_seen(&known.name);
@@ -361,16 +360,6 @@ impl<'a> Listing<'a> {
                 prompt_extent: PromptExtent::Whole.into(),
                 ..ScoreResponse::default()
             },
-        }
-    }
-}
-
-fn doubt_unheard(directory: &Directory, rows: &mut [Row]) {
-    let now = Instant::now();
-    for row in rows {
-        row.unheard_ms = row.slot.map_or(0, |slot| directory.unheard_ms(slot, now));
-        if row.unheard_ms > 0 {
-            row.cap_trust(Trust::Suspect);
         }
     }
 }

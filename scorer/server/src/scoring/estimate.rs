@@ -101,7 +101,7 @@ impl Scoring {
             block_size: block_bytes,
         };
         let prompt_blocks = u32::try_from(keys.len()).unwrap_or(u32::MAX);
-        let mut listing = Listing::new(&candidates, query, warnings);
+        let mut listing = Listing::new(&candidates, None, query, warnings);
         for (content, found) in view.contents().iter().zip(found) {
             let directory = content.directory();
             let row =

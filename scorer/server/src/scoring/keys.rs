@@ -14,6 +14,7 @@ use proto_model::{
     BlockKey, ContentChain, Coverage, Extras, ItemForm, KeySpace, LocalHash, Profile, content_keys,
     engine_keys,
 };
+use scorer_prompt::ModelLibrary;
 
 use super::{ScoreError, Target, Warnings};
 use crate::tokenize::{Prepared, TokenPrompt};
@@ -22,7 +23,7 @@ use crate::tokenize::{Prepared, TokenPrompt};
 #[derive(Debug, Clone)]
 pub(crate) struct KeyPlan {
     pub(crate) space: Arc<KeySpace>,
-    form: ItemForm,
+    pub(super) form: ItemForm,
 }
 
 /// All ways in which endpoints may have keyed the prompt.
@@ -100,7 +101,8 @@ fn key_list_plans(
         .iter()
         .filter(|space| are_finished || space.profile == Profile::Content);
     let sizes = usable.clone().map(|space| space.block_size).collect();
-    let block_size = block_size_of_keys(&target.model, keys.block_size, sizes)?;
+    let given = keys.block_size.or_else(|| gpu_block_size(usable.clone()));
+    let block_size = block_size_of_keys(&target.model, given, sizes)?;
 
     let mut scopes = BTreeSet::new();
     let mut plans = Vec::new();
@@ -115,6 +117,15 @@ fn key_list_plans(
         }
     }
     Ok(plans)
+}
+
+/// The only block size of the spaces with published extra keys, which a tier's chunks lack.
+pub(super) fn gpu_block_size<'a>(spaces: impl Iterator<Item = &'a Arc<KeySpace>>) -> Option<u32> {
+    let mut published = spaces.filter(|space| space.extras != Extras::Hidden);
+    let size = published.next()?.block_size;
+    published
+        .all(|space| space.block_size == size)
+        .then_some(size)
 }
 
 /// The block size that a caller's keys mean: the given one, or else the only one in use.
@@ -146,6 +157,7 @@ pub(crate) struct KeySource<'a> {
     pub(crate) target: &'a Target<'a>,
     pub(crate) prepared: &'a Prepared,
     pub(crate) cache: &'a KeyCache,
+    pub(crate) library: &'a ModelLibrary,
 }
 
 impl KeySource<'_> {

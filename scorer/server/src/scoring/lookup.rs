@@ -1,7 +1,8 @@
 //! From a prepared prompt to the best match of every holder.
 
 mod best_holders;
-pub(super) mod hybrid;
+mod layout;
+mod markers;
 mod peers;
 mod tiers;
 mod trace;
@@ -22,6 +23,7 @@ use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
 use super::keys::{KeyPlan, KeySource, RouteKeyLists};
 use super::{CandidateSet, View, Warnings};
 use crate::replica::{Content, KnownPublisher};
+use layout::LayoutLookup;
 use trace::Traced;
 
 /// The largest key buffer that a thread keeps between queries.
@@ -55,6 +57,8 @@ pub(crate) struct HolderMatch {
     pub(crate) full: Match,
     /// The matched blocks that the engine will reuse; `None` if there are none.
     pub(crate) reusable: Option<Match>,
+    /// Reusable tokens after the last whole block.
+    pub(crate) tail_tokens: u32,
 }
 
 impl HolderMatch {
@@ -65,7 +69,9 @@ impl HolderMatch {
 
     /// Reusable and matched tokens, by which matches are compared.
     pub(super) fn tokens(&self) -> (u64, u64) {
-        let tokens = |blocks: u32| u64::from(blocks) * u64::from(self.space.block_size);
+        let tokens = |blocks: u32| {
+            u64::from(blocks) * u64::from(self.space.block_size) + u64::from(self.tail_tokens)
+        };
         (tokens(self.reusable_blocks()), tokens(self.full.blocks))
     }
 }
@@ -128,13 +134,14 @@ pub(crate) fn lookup(
             for (store, (query, found)) in queries.iter().zip(&mut found).enumerate() {
                 let reuse = ReuseLimits::of(source, plan, &workspace.keys);
                 let first = found.len();
-                add_matches(query, plan, &reuse, workspace, found);
+                add_matches(query, plan, source, workspace, found);
 
                 if let Some(tracer) = &mut tracer {
                     let traced = Traced {
                         store,
                         query,
                         plan,
+                        source,
                         reuse: &reuse,
                         matches: &found[first..],
                     };
@@ -163,7 +170,7 @@ pub(crate) fn knows_last(
             let last = &keys[keys.len().saturating_sub(1)..];
             let is_held = queries.iter().any(|IndexQuery { content, filter }| {
                 let found = content.index().lookup(last, scratch, filter.as_ref());
-                !found.is_empty()
+                !found.is_empty() || content.directory().has_markers_only(&plan.space.model)
             });
             is_held || tracer.is_some_and(|tracer| tracer.may_know_more(keys))
         })
@@ -179,11 +186,22 @@ impl BestHolders<'_> {
         source: &KeySource<'_>,
     ) -> Self {
         let stores = self.named(view);
-        WORKSPACE.with_borrow_mut(|Workspace { keys, scratch }| {
+        WORKSPACE.with_borrow_mut(|workspace| {
             for plan in plans {
-                source.fill(plan, &mut Warnings::default(), keys);
+                source.fill(plan, &mut Warnings::default(), &mut workspace.keys);
                 for store in &stores {
-                    self.add(store, keys, plan.space.block_size, scratch);
+                    if store
+                        .content
+                        .directory()
+                        .has_markers_only(&plan.space.model)
+                    {
+                        let mut found = Vec::new();
+                        add_matches(&store.among_all(), plan, source, workspace, &mut found);
+                        self.add_matches(store, &found);
+                    } else {
+                        let Workspace { keys, scratch } = workspace;
+                        self.add(store, keys, plan.space.block_size, scratch);
+                    }
                 }
             }
         });
@@ -291,7 +309,7 @@ impl ReuseLimits {
 fn add_matches(
     query: &IndexQuery<'_>,
     plan: &KeyPlan,
-    reuse: &ReuseLimits,
+    source: &KeySource<'_>,
     workspace: &mut Workspace,
     found: &mut Vec<HolderMatch>,
 ) {
@@ -306,17 +324,27 @@ fn add_matches(
             space: Arc::clone(&plan.space),
             full,
             reusable: Some(full),
+            tail_tokens: 0,
         });
     }
 
     // Where the reuse of each holder ends, if that may be before the end of its match.
+    let reuse = ReuseLimits::of(source, plan, keys);
     let mut ends = reuse.ends(index, keys, &found[first..]);
-    let reused = found[first..].iter().map(|found| {
-        let end = ends.get(&found.holder).copied();
-        (found.holder, end.unwrap_or(found.full.blocks as usize))
-    });
-    let hybrid_ends = hybrid::reusable_prefixes(query.content, &plan.space, keys, reused, scratch);
-    ends.extend(&hybrid_ends);
+    let layouts = LayoutLookup {
+        query,
+        plan,
+        source,
+        keys,
+        reuse,
+    };
+    let hits = layouts.hits(&found[first..], &ends, scratch);
+
+    let block_size = plan.space.block_size.max(1) as usize;
+    ends.extend(
+        hits.iter()
+            .map(|(holder, tokens)| (*holder, tokens / block_size)),
+    );
     if ends.is_empty() {
         return;
     }
@@ -334,14 +362,8 @@ fn add_matches(
         found.reusable = matches.get(&found.holder).copied();
     }
 
-    // For a hybrid model, only blocks that it can continue from count as matched.
-    if !hybrid_ends.is_empty() {
-        for added in found.split_off(first) {
-            if !hybrid_ends.contains_key(&added.holder) {
-                found.push(added);
-            } else if let Some(full) = added.reusable {
-                found.push(HolderMatch { full, ..added });
-            }
-        }
+    if !hits.is_empty() {
+        let matches = found.split_off(first);
+        layouts.cut_to_hits(matches, hits, found);
     }
 }

@@ -66,7 +66,7 @@ impl Scoring {
     }
 }
 
-fn model_in_body(input: &Input) -> Option<String> {
+pub(crate) fn model_in_body(input: &Input) -> Option<String> {
     #[derive(Deserialize)]
     struct Body {
         model: String,
@@ -131,13 +131,18 @@ pub(crate) fn block_sizes(
 
 /// Makes one outcome of the results of all renderings.
 ///
-/// A rendering without tokens becomes a warning. If it is the most common one, a query with a
-/// fallback fails instead, so that its engines are compared by text.
+/// A rendering without tokens becomes a warning. If it is the most common one that has a candidate, a
+/// query with a fallback fails instead, so that its engines are compared by text.
 pub(crate) fn merge_renderings<'a>(
     query: &ScoreQuery,
     results: impl Iterator<Item = (&'a Rendering, Result<Outcome, ScoreError>)>,
 ) -> Result<Outcome, ScoreError> {
-    let mut outcomes = Vec::new();
+    let has_candidate = |rendering: &Rendering| {
+        let mut addresses = query.candidates.iter().map(Candidate::address);
+        query.candidates.is_empty() || addresses.any(|address| rendering.has_engine_at(address))
+    };
+
+    let mut outcomes: Vec<(&Rendering, Outcome)> = Vec::new();
     let mut warnings = Warnings::default();
     let mut first_error = None;
     for (rendering, result) in results {
@@ -145,7 +150,8 @@ pub(crate) fn merge_renderings<'a>(
             Ok(outcome) => outcomes.push((rendering, outcome)),
             Err(error) => {
                 let failure = Failure::from(&error);
-                let is_most_common = outcomes.is_empty();
+                let is_most_common = has_candidate(rendering)
+                    && !outcomes.iter().any(|(earlier, _)| has_candidate(earlier));
                 if (query.fallback.is_some() && is_most_common) || failure.retryable() {
                     return Err(error);
                 }

@@ -1,9 +1,11 @@
 //! A scorer on an embedded store, fed by hand.
 
+pub(crate) mod fleet;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod routes;
 pub(crate) mod several;
+pub(crate) mod trust;
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -3,8 +3,10 @@
 mod described;
 mod findings;
 mod hits;
+mod pools;
 mod renderings;
 mod tokenize;
+mod upper_bound;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -132,7 +134,7 @@ async fn answer(
 
 fn settings() -> EngineSettings {
     EngineSettings {
-        prompts: true,
+        prompts: Some(true),
         ..EngineSettings::default()
     }
 }

@@ -10,6 +10,7 @@ use proto_model::{
 };
 use scorer_server::{ModelsSettings, ScorerSettings, index_listing};
 
+use crate::common::trust::{agreed_trust, reason_of_miss};
 use crate::common::{World, publisher, space, stored, tokens};
 
 const ENGINES: [&str; 3] = ["c/a:1", "c/b:1", "c/c:1"];
@@ -84,6 +85,7 @@ async fn a_publisher_that_a_lease_names_is_exact_only_while_some_lease_hears_it(
 
     let answer = world.score_tokens("m", tokens(1, 9)).await;
     assert!(answer.endpoints[1].unheard_ms >= 60_000);
+    assert_eq!(agreed_trust(&world.scorer, &answer)[1], "suspect unheard");
 }
 
 #[tokio::test]
@@ -103,4 +105,25 @@ async fn a_lease_that_lapsed_before_the_scorer_started_counts_as_lapsed() {
     replica.reached(Revision(0)).await;
     fill(&world).await;
     assert_eq!(exact(&world).await, [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prefix_is_lost_with_its_engine_if_only_that_engine_is_unheard() {
+    for (is_holder_heard, is_other_heard, expected) in [
+        (true, true, "ineligible_holder"),
+        (false, true, "engine_ended"),
+        (false, false, "ineligible_holder"),
+    ] {
+        let world = World::new().await;
+        fill(&world).await;
+        let space = space("m", None, 4);
+        let changes = vec![stored(&space, &tokens(2, 8), Medium::Gpu)];
+        world
+            .publish(&publisher(ENGINES[0], 0), &space, changes)
+            .await;
+
+        let heard = renewal(1, 1, &[(0, is_holder_heard), (1, is_other_heard)]);
+        world.append(Command::RenewLease(heard)).await;
+        assert_eq!(reason_of_miss(&world, tokens(2, 9), "b:1").await, expected);
+    }
 }

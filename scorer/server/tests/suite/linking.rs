@@ -20,6 +20,7 @@ use scorer_server::{
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::common::fleet::{descriptions, start_fleet};
 use crate::common::routes::Route;
 use crate::common::several::{Several, named};
 use crate::common::{World, publisher, recorded_model, reusable, space, tokens};
@@ -414,4 +415,25 @@ async fn findings_name_the_cause() {
     later().await;
     assert_eq!(engine.predicted(&chat(1)).await, 28);
     assert!(findings().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_from_an_engine_link_blocks_even_if_they_come_too_late_for_their_query() {
+    for (delay, is_in_time) in [(Duration::ZERO, true), (Duration::from_millis(4500), false)] {
+        let pool = start_fleet::<1>().await;
+        pool[0].state().delay = delay;
+        let input = Input::Text("one two three ".repeat(20));
+        let prompt = pool[0].tokens(input.clone()).await;
+
+        let world = linking(World::new().await);
+        world.scorer.scoring().describe(&descriptions(&pool));
+        let address = pool[0].address.to_string();
+        let mut engine = WarmEngine::join(&world, &address, HashScheme::VLLM_DEFAULT).await;
+        engine.compute(&prompt[..28], 5).await;
+
+        let answer = world.score(ScoreQuery::new("m", input)).await;
+        assert_eq!(answer.is_ok(), is_in_time);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(engine.predicted(&prompt).await, 28);
+    }
 }

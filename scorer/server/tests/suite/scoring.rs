@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::common::http::get;
+use crate::common::trust::agreed_trust;
 use crate::common::{World, publisher, reusable, space, stored, tokens};
 use proto_api::v1::Trust;
 use proto_api::{Candidate, Input, MediumWeights, ReplicaState, ScoreQuery};
@@ -328,6 +329,10 @@ async fn trust_is_told() {
     let answer = world.score_tokens("m", prompt.clone()).await;
     let trust: Vec<_> = answer.endpoints.iter().map(|e| e.trust()).collect();
     assert_eq!(trust, [Trust::Exact, Trust::Partial, Trust::Suspect]);
+    assert_eq!(
+        agreed_trust(&world.scorer, &answer),
+        ["exact none", "partial learning", "suspect lost_events"]
+    );
 }
 
 #[tokio::test]
@@ -363,6 +368,7 @@ async fn with_a_full_index_nobody_is_exact() {
     };
     let answer = world.score(query).await.expect("an answer");
     assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
+    assert_eq!(agreed_trust(&world.scorer, &answer), ["suspect index_full"]);
     assert!(answer.warnings[0].contains("memory limit"));
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
     let (_, page) = get(&routes, "/v1/endpoints").await;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::common::several::{Several, named};
+use crate::common::trust::agreed_trust;
 use crate::common::{publisher, tokens};
 use proto_api::v1::Trust;
 use proto_api::{FailureKind, Input, ReplicaState, ScoreQuery};
@@ -127,6 +128,10 @@ async fn of_a_name_that_two_stores_list_the_least_is_told() {
     assert_eq!(named(&answer), all(&expected), "never 16, never 24");
     let trust: Vec<_> = answer.endpoints.iter().map(|of| of.trust()).collect();
     assert_eq!(trust, [Trust::Exact, Trust::Suspect]);
+    assert_eq!(
+        agreed_trust(&several.scorer, &answer),
+        ["exact none", "suspect shared_name"]
+    );
     assert!(
         answer.warnings[0].contains("default/10.0.0.1:8000#0"),
         "{:?}",

@@ -137,7 +137,7 @@ pub(super) async fn compare(
         tokens: theirs,
     } in answers
     {
-        let input = if probe.is_chat {
+        let input = if probe.api == "chat" {
             Input::Chat(probe.body)
         } else {
             Input::Completion(probe.body)

@@ -67,7 +67,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let routes = ingestor.routes().merge(indexer_ingest::claims_route());
     process.serve_http(http, routes.merge(page));
     if config.epp.is_used() {
-        let following = pool_engines::follow_pool(config.clone(), ingestor.monitor());
+        let following = pool_engines::follow_pool(config.clone(), ingestor.monitor(), overview);
         process.spawn_until_stop("engines' event sources", following);
     }
 

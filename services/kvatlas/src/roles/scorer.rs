@@ -14,6 +14,7 @@ use common_server::admin::ReadyGate;
 use common_server::config::ByteSize;
 use common_server::listener::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
+use ipnet::IpNet;
 use proto_model::Revision;
 use router_decision::ScorerApi;
 use router_discovery::PeerSettings;
@@ -24,7 +25,7 @@ use scorer_server::{
     Replicas, RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
-use services_overview::{RelayAdmission, add_relay_service, follow_pickers_engines};
+use services_overview::{RelayAdmission, add_relay_service, follow_remote_engines};
 
 use self::in_process::InProcess;
 use super::Process;
@@ -98,6 +99,8 @@ pub(crate) struct ScorerRole {
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
     admission: RelayAdmission,
+    /// `epp.operator_networks`.
+    operators: Vec<IpNet>,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -128,9 +131,10 @@ impl ScorerRole {
             scoring.register(registry);
         });
         let scorer = Scorer::new(scoring, config.scorer.clone(), scorer_metrics);
-        process
-            .metrics
-            .register(|registry| scorer.register_live_view(registry));
+        process.metrics.register(|registry| {
+            scorer.register_live_view(registry);
+            scorer.register_trust(registry);
+        });
 
         scorer
             .counter
@@ -159,6 +163,7 @@ impl ScorerRole {
             routes,
             route_writing,
             admission,
+            operators: config.epp.operator_networks.clone(),
             replica_gates,
             models_gate: process.readiness.gate("models"),
             descriptions: None,
@@ -234,8 +239,8 @@ impl ScorerRole {
             self.descriptions,
         );
         process.spawn_until_stop("models", loading);
-        let following = follow_pickers_engines(Arc::clone(&self.scorer));
-        process.spawn_until_stop("pickers' engines", following);
+        let following = follow_remote_engines(Arc::clone(&self.scorer), self.operators);
+        process.spawn_until_stop("other processes' engines", following);
         let relaying = self.scorer.hub().relay_drains(self.routes.drains());
         process.spawn_until_stop("drains of the store", relaying);
         if let Some(writing) = self.route_writing {
@@ -321,9 +326,11 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     let prompts = Prompts::new(Arc::new(library), section.request_limits());
 
     let mut engines = section.engines.clone();
-    if engines.key_file.is_none() {
-        engines.key_file.clone_from(&config.gateway.engine_key);
-    }
+    engines.cluster.clone_from(&config.cluster);
+    engines.key_file = engines
+        .key_file
+        .or_else(|| config.gateway.engine_key.clone())
+        .or_else(|| config.epp.scrape.key_file.clone());
 
     let mut scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
         .with_key_cache(section.key_cache.as_usize())

@@ -134,7 +134,7 @@ scorer:
     blocks: null
     keep_format: false
   engines:
-    prompts: false
+    prompts: null
     media: false
     compared: 0.0
     port: 8000

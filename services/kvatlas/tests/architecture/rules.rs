@@ -37,9 +37,10 @@ pub(crate) const DECISION_STEPS: [&str; 6] =
     ["admit", "filter", "prefix", "hold", "choose", "commit"];
 
 /// The modules of `services/overview`. Each imports only those before it.
-pub(crate) const OVERVIEW_MODULES: [&str; 13] = [
+pub(crate) const OVERVIEW_MODULES: [&str; 14] = [
     "compat",
     "names",
+    "trust",
     "learning",
     "cluster",
     "findings",

@@ -13,6 +13,7 @@ mod epp;
 mod gateway;
 mod guard;
 mod hybrid;
+mod layouts;
 mod metrics;
 mod openapi;
 mod peers;

@@ -1,5 +1,5 @@
-//! Pickers tell scorers what their engines are, so that a separate scorer renders prompts as a scorer
-//! beside the pool would.
+//! Pickers and ingestors tell scorers what the engines of their pools are, so that a separate scorer
+//! renders prompts as a scorer beside the pool would.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,10 +9,13 @@ use std::time::Duration;
 use axum::http::Uri;
 use bytes::Bytes;
 use common_engine::{
-    BaseUrl, Descriptions, EngineDescription, EngineKind, EngineLocation, ModelList,
+    BaseUrl, Descriptions, EngineDescription, EngineKind, EngineLocation, EngineRevision,
+    ModelList, WeightsRevision,
 };
-use common_live::{Hub, Member, StatusSections};
+use common_live::{Hub, KnownProcess, Member, StatusSections};
+use common_server::access::check_operator;
 use futures::future::BoxFuture;
+use ipnet::IpNet;
 use scorer_server::Scorer;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -20,8 +23,11 @@ use tokio::time::sleep;
 
 use super::adapters;
 
-/// The section of a picker's status. It is a list of [`EngineGroup`].
+/// The section of a process's status. It is a list of [`EngineGroup`].
 const SECTION: &str = "engines";
+
+/// Says that the process names no candidate outside a request's regions. Release 110cea05 lacks it.
+const KEEPS_REGIONS: &str = "keeps_regions";
 
 /// How often a scorer looks for changes, and the shortest pause between two lists of a picker.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -51,6 +57,10 @@ struct EngineTraits {
     /// Without adapters, which change often and which events name.
     models: Vec<ListedModel>,
     only_decodes: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    weights_label: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    has_hybrid_cache: Option<bool>,
 }
 
 /// As in an engine's own list.
@@ -66,10 +76,16 @@ struct ListedLocation {
     /// `None` for plain HTTP at the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
+    /// `None` until the process has seen the engine restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    run: Option<u64>,
 }
 
-/// A picker's side. Never returns.
+/// The side of a process with a pool. Never returns.
 pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<Member>) {
+    let marker = (KEEPS_REGIONS.to_owned(), Bytes::from_static(b"true"));
+    member.set_status(StatusSections::from([marker]));
+
     let of_adapters = adapters::publish(descriptions.clone(), Arc::clone(&member));
     tokio::join!(publish(descriptions, member), of_adapters);
     std::future::pending::<()>().await;
@@ -86,20 +102,30 @@ async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
     }
 }
 
-/// A scorer's side. Never returns.
-pub fn follow_pickers_engines(scorer: Arc<Scorer>) -> BoxFuture<'static, ()> {
+/// A scorer's side. `operators` is `epp.operator_networks`. Never returns.
+pub fn follow_remote_engines(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut known = Vec::new();
+        let mut known = [Vec::new(), Vec::new()];
         let mut known_adapters = Vec::new();
         loop {
-            let lists = distinct_lists(scorer.hub(), SECTION);
+            let processes = recent_processes(scorer.hub());
+            scorer
+                .scoring()
+                .set_older_pickers(processes.iter().any(is_older_picker));
+
+            let (trusted, others): (Vec<_>, Vec<_>) = processes
+                .iter()
+                .partition(|process| is_trusted(process, &operators));
+            let lists = [trusted, others].map(|processes| distinct_lists(processes, SECTION));
             if lists != known {
-                let engines = lists.iter().flat_map(|list| decode(list)).collect();
-                scorer.scoring().describe_remote(engines);
+                let [trusted, others] = lists
+                    .each_ref()
+                    .map(|lists| lists.iter().flat_map(|list| decode(list)).collect());
+                scorer.scoring().describe_remote(trusted, others);
                 known = lists;
             }
 
-            let lists = distinct_lists(scorer.hub(), adapters::SECTION);
+            let lists = distinct_lists(&processes, adapters::SECTION);
             if lists != known_adapters {
                 scorer
                     .scoring()
@@ -111,8 +137,18 @@ pub fn follow_pickers_engines(scorer: Arc<Scorer>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Those of present pickers first, in the same order at every scorer.
-fn distinct_lists(hub: &Hub, section: &str) -> Vec<Bytes> {
+/// Without a list of clients anybody may report to a scorer. Only operators may then name the addresses
+/// that get the engines' key and other callers' prompts.
+fn is_trusted(process: &KnownProcess, operators: &[IpNet]) -> bool {
+    process.caller.right().is_some() || check_operator(&process.caller, operators).is_ok()
+}
+
+fn is_older_picker(process: &KnownProcess) -> bool {
+    process.status.contains_key(SECTION) && !process.status.contains_key(KEEPS_REGIONS)
+}
+
+/// The present ones first, in the same order at every scorer.
+fn recent_processes(hub: &Hub) -> Vec<KnownProcess> {
     let mut processes = hub.processes();
     processes.retain(|process| {
         process
@@ -120,10 +156,16 @@ fn distinct_lists(hub: &Hub, section: &str) -> Vec<Bytes> {
             .is_none_or(|end| end.at.elapsed() < DEPARTED_TTL)
     });
     processes.sort_by_key(|process| process.departure.is_some());
+    processes
+}
 
+fn distinct_lists<'a>(
+    processes: impl IntoIterator<Item = &'a KnownProcess>,
+    section: &str,
+) -> Vec<Bytes> {
     let mut lists = Vec::new();
     for list in processes
-        .iter()
+        .into_iter()
         .filter_map(|process| process.status.get(section))
     {
         if !lists.contains(list) {
@@ -146,15 +188,17 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
             root: model.root.clone(),
         });
         let traits = EngineTraits {
-            kind: engine.kind.to_string(),
-            version: engine.version.clone(),
+            kind: engine.revision.kind.to_string(),
+            version: engine.revision.version.clone(),
             models: models.collect(),
             only_decodes: engine.only_decodes,
+            weights_label: engine.revision.weights.label.clone(),
+            has_hybrid_cache: engine.revision.has_hybrid_cache,
         };
         groups
             .entry(traits)
             .or_default()
-            .push(ListedLocation::of(&engine.location));
+            .push(ListedLocation::of(engine));
     }
 
     let groups: Vec<_> = groups
@@ -181,17 +225,22 @@ impl EngineGroup {
             .find(|kind| kind.traits().name == traits.kind);
         let list = json!({ "data": traits.models }).to_string();
         let models = ModelList::read(list.as_bytes()).map(Arc::new);
+        let revision = EngineRevision {
+            kind: kind.unwrap_or_default(),
+            version: traits.version,
+            weights: WeightsRevision::new(models.as_deref(), traits.weights_label),
+            has_hybrid_cache: traits.has_hybrid_cache,
+        };
 
         engines.into_iter().filter_map(move |listed| {
             Some(Arc::new(EngineDescription {
                 name: listed.address.to_string(),
+                run: listed.run.unwrap_or(0),
                 location: listed.into_location()?,
-                kind: kind.unwrap_or_default(),
-                version: traits.version.clone(),
+                revision: revision.clone(),
                 models: models.clone(),
                 ranks: Vec::new(),
                 event_sources: None,
-                run: 0,
                 only_decodes: traits.only_decodes,
             }))
         })
@@ -199,10 +248,12 @@ impl EngineGroup {
 }
 
 impl ListedLocation {
-    fn of(EngineLocation { address, url }: &EngineLocation) -> Self {
+    fn of(engine: &EngineDescription) -> Self {
+        let EngineLocation { address, url } = &engine.location;
         Self {
             address: *address,
             url: (*url != BaseUrl::of(*address)).then(|| url.to_string()),
+            run: (engine.run > 0).then_some(engine.run),
         }
     }
 
@@ -220,16 +271,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_process_that_nothing_identifies_is_not_trusted() {
+        let process = KnownProcess {
+            id: 1,
+            host: "localhost".to_owned(),
+            caller: Default::default(),
+            status: StatusSections::new(),
+            departure: None,
+        };
+        assert!(!is_trusted(&process, &[]));
+    }
+
+    #[test]
     fn a_list_is_read_as_it_is_written() {
         let list = json!([
             {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "only_decodes": true,
-                "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one"}]},
+                "weights_label": "b", "has_hybrid_cache": true,
+                "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one", "run": 2}]},
             {"kind": "vllm", "version": null, "models": [{"id": "q", "root": null}], "only_decodes": false,
                 "engines": [{"address": "10.0.0.2:80"}, {"address": "[fd00::3]:80"}]},
         ]);
         let engines: Vec<_> = decode(list.to_string().as_bytes()).collect();
 
-        let kinds: Vec<_> = engines.iter().map(|engine| engine.kind).collect();
+        let kinds: Vec<_> = engines.iter().map(|engine| engine.revision.kind).collect();
         assert_eq!(
             kinds,
             [EngineKind::Sglang, EngineKind::Vllm, EngineKind::Vllm]

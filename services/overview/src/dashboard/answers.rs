@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{ClusterProcess, Processes};
 use crate::learning::FleetLearning;
 use crate::relay::NoScorer;
+use crate::trust::TrustSummary;
 
 /// Whether an answer covers the cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -98,6 +99,8 @@ impl ListedProcess {
 pub struct IndexSummary {
     pub endpoints: usize,
     pub models: Vec<ModelSummary>,
+    #[serde(default)]
+    pub trust: Vec<TrustSummary>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -116,6 +119,7 @@ impl IndexSummary {
         Self {
             endpoints: endpoints.len(),
             models: models.collect(),
+            trust: TrustSummary::of_all(endpoints),
         }
     }
 }

@@ -13,9 +13,12 @@ import { alike, article } from './trouble.js';
  * An entry of `GET /v1/pools`, and one of `GET /v1/endpoints` with it; `openapi.yaml` describes both.
  * @typedef {{kind: string, version: string | null, role?: string, models: string[], requests: number, conversations: number,
  *   load: {kv_usage: number} | null, disagreement?: string, peer?: {region: string | null}}} PooledEngine
- * @typedef {{pooled?: PooledEngine, rank?: number, model?: string, trust?: string, last_event_us?: number | null, blocks?: Record<string, number>,
+ * @typedef {{pooled?: PooledEngine, rank?: number, model?: string, trust?: string, trust_reason?: string, last_event_us?: number | null, blocks?: Record<string, number>,
  *   learning?: {phase: string} | null, progress?: string}} Rank
  */
+
+/** Such as `suspect (upper_bound)`. @param {Rank} rank */
+export const trustOf = ({ trust, trust_reason: reason }) => (reason ? `${trust} (${reason})` : trust);
 
 /** The address of the engine whose data the view has. @type {string | undefined} */
 let shownAddress;
@@ -84,7 +87,7 @@ function cacheFacts(ranks) {
     const blocks = ranks.reduce((sum, rank) => sum + (rank.blocks?.[tier] ?? 0), 0);
     return blocks && `${count(blocks)} on ${tier.replace(/^.pu$/, (name) => name.toUpperCase())}`;
   });
-  const trust = joined(...new Set(ranks.map((rank) => rank.trust)));
+  const trust = joined(...new Set(ranks.map(trustOf)));
   const rankCount = new Set(ranks.map((row) => row.rank ?? 0)).size;
   const lastEventUs = Math.max(...ranks.map((rank) => rank.last_event_us ?? 0));
   const learning = ranks.filter((row) => row.learning)
@@ -92,7 +95,7 @@ function cacheFacts(ranks) {
 
   return [
     ['Cached blocks', joined(...tiers) || 'none known'],
-    ['KV events', lastEventUs ? `last one ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago (trust: ${trust})` : 'none received'],
+    ['KV events', lastEventUs ? `last one ${ago(Date.now() / 1e3 - lastEventUs / 1e6)} ago, trust ${trust}` : 'none received'],
     ['Learning', plain(learning.join('; '), 600)],
     ['Data-parallel ranks', rankCount > 1 && count(rankCount)],
   ];

@@ -1,5 +1,5 @@
 import { address, changed, engineView, hostOf, place, rankOf, toneOf } from './draw.js';
-import { enterEngineView, showEngine, showEngineFacts } from './engine.js';
+import { enterEngineView, showEngine, showEngineFacts, trustOf } from './engine.js';
 import { showOverview } from './overview.js';
 import { ago, bar, count, find, make, MEDIA, plain, some, Table } from './table.js';
 import { showTrouble, showVerdict } from './trouble.js';
@@ -73,7 +73,7 @@ const fleet = new Table(find('#endpoints .rows'), [
   { name: 'state', of: (row) => stateOf(row) && `${rankOf(stateOf(row))} ${row.pooled?.name ?? ''} ${nameOf(row)}`, text: (row) => stateOf(row) ?? '', look: 'state', paint: (cell, row) => (cell.className = `state ${toneOf(stateOf(row))}`) },
   { name: 'name', of: (row) => (row.pooled?.name === row.pooled?.address ? undefined : row.pooled.name) },
   { name: 'blocks', of: blocksOf, look: 'bar', paint: (cell, row) => bar(cell, row.blocks, largest) },
-  { name: 'trust', of: (row) => row.trust, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: events were lost; estimated: known from requests only' },
+  { name: 'trust', of: trustOf, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: it may reuse less; estimated: known from requests only' },
   { name: 'learning', of: learningOf, look: 'long', hint: 'KVAtlas has missed KV events. checking: listed blocks may be gone; linking: blocks may be missing; done: the index has recovered' },
   { name: 'last event', of: secondsSince, text: (row) => (row.last_event_us ? ago(secondsSince(row)) : '') },
   { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the engine' },
@@ -129,7 +129,7 @@ async function followEngine(overview) {
 
 function filter() {
   const wanted = (place().wanted.get('q') ?? '').toLowerCase();
-  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${row.trust ?? ''} ${row.progress ? `learning ${row.learning?.phase}` : ''}`.toLowerCase().includes(wanted));
+  const rows = endpoints.filter((row) => `${nameOf(row)} ${row.cluster ?? ''}/${row.pooled?.name ?? ''} ${hasSeveralPools ? row.pooled?.pool : ''} ${stateOf(row) ?? ''} ${modelOf(row) ?? ''} ${trustOf(row) ?? ''} ${row.progress ? `learning ${row.learning?.phase}` : ''}`.toLowerCase().includes(wanted));
   find('#endpoints .faint').textContent = `${count(rows.length)} of ${count(endpoints.length)}${endpoints.some((row) => row.rank) ? ' data-parallel ranks' : ''}`;
   fleet.show(rows);
 }
@@ -184,8 +184,8 @@ const wholeBlocks = (row) => (row.block_size ? Math.floor(row.prompt_tokens / ro
 // Where the match ends, and why.
 function ending(row) {
   const notes = {
-    partial: row.learning === 'done' ? '' : '. KVAtlas has not learned all of its cache: it may hold more',
-    suspect: '. Events of it were lost: this may be gone',
+    partial: row.trust_reason === 'learned' ? '' : `. Its trust is ${trustOf(row)}: it may reuse more`,
+    suspect: `. Its trust is ${trustOf(row)}: it may reuse less`,
     estimated: '. Known only from requests that were sent there',
   };
   const note = notes[row.trust] ?? '';

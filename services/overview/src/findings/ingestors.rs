@@ -20,6 +20,9 @@ const EXPLAINS_TRUST: [&str; 5] = [
 /// The kind of an ingestor's finding about messages that it could not recover.
 const LOST: &str = "lost";
 
+/// The kind of finding about an offload tier's events, which leave the other tiers' entries right.
+const ODD_TIER: &str = "odd_tier";
+
 /// What all ingestors together know of publishers.
 pub(super) fn publisher_context(
     reports: &[Arc<IngestReport>],
@@ -78,8 +81,13 @@ pub(super) fn diagnose(reports: &[Arc<IngestReport>], is_index_known: bool) -> V
         }
 
         if listed.insert((&finding.kind, &finding.subject)) {
+            let level = if finding.kind == ODD_TIER {
+                Level::Warning
+            } else {
+                Level::Error
+            };
             found.push(Diagnosis {
-                level: Level::Error,
+                level,
                 subject: format!(
                     "{} ({}, {} times)",
                     finding.subject, finding.kind, finding.count

@@ -101,6 +101,10 @@ fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
         groups.push((sizes, String::new()));
     }
 
+    for (sizes, _) in &mut groups {
+        sizes.retain(|size| !is_chunk_size(model, *size));
+    }
+
     groups
         .iter()
         .filter(|(sizes, _)| sizes.len() > 1)
@@ -113,6 +117,13 @@ fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
                 .to_owned(),
         })
         .collect()
+}
+
+/// An offload tier's chunks have a size of their own. Unlike the GPU's blocks, they hide their extra keys.
+fn is_chunk_size(model: &ModelInfo, size: u32) -> bool {
+    let mut of_size = model.spaces.iter().filter(|space| space.block_size == size);
+    model.spaces.iter().any(|space| !space.extras_hidden)
+        && of_size.all(|space| space.extras_hidden)
 }
 
 fn two_names(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
@@ -138,32 +149,49 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
 
     let name = &model.name;
     let subject = format!("model {name}");
+    let engines = engines_advice(model);
     Some(match model.tokenizer_error.as_str() {
         "" => Diagnosis {
             level: Level::Warning,
             subject,
             seen: "no tokenizer: only token ids and block keys can be scored".to_owned(),
             expected: "a source for its tokenizer and chat template".to_owned(),
-            advice: format!("--model {name}=DIRECTORY, or models[].source in the configuration"),
+            advice: format!(
+                "--model {name}=DIRECTORY, or models[].source in the configuration; or {engines}"
+            ),
         },
         error if model.tokenizer => Diagnosis {
             level: Level::Warning,
             subject,
             seen: error.to_owned(),
             expected: "the tokens of its chats, from its files or from its engines".to_owned(),
-            advice: "fix the reported problem; until then chats are routed by their text"
-                .to_owned(),
+            advice: format!("{engines}; until then chats are routed by their text"),
         },
         error => Diagnosis {
             level: Level::Error,
             subject,
             seen: error.to_owned(),
             expected: "a tokenizer and chat template that can be loaded".to_owned(),
-            advice: "fix the reported problem; the scorer retries with the next request for the \
-                     model"
-                .to_owned(),
+            advice: format!(
+                "fix the reported problem, and the scorer retries with the next request for the \
+                 model; or {engines}"
+            ),
         },
     })
+}
+
+/// What it takes for the model's engines to tokenise in the scorer's place.
+fn engines_advice(model: &ModelInfo) -> String {
+    match model.engine_error.as_str() {
+        "" if model.tokens_from_engines => {
+            "leave its requests to the engines, which tokenize them meanwhile".to_owned()
+        }
+        "" => "let its vLLM or SGLang engines tokenize: they are asked if they are in a pool \
+               (--endpoint) and scorer.engines.prompts is not false"
+            .to_owned(),
+        error if error == model.tokenizer_error => "fix the reported problem".to_owned(),
+        error => format!("let its engines tokenize, which fails ({error})"),
+    }
 }
 
 fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
@@ -171,17 +199,40 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         return None;
     }
 
+    let check = "check that models[].source has the engines' tokenizer, that models[].chat_template and \
+                 chat_template_kwargs equal the engines' own, and that models[].server names no other version";
+    let compare = format!(
+        "`kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
+        model.name
+    );
+    let has_other_hits = model.token_difference.contains(scorer_server::OTHER_HITS);
+
+    let (level, advice) = match model.engine_error.as_str() {
+        "" if model.tokens_from_engines && has_other_hits => (
+            Level::Error,
+            "where the engines give the tokens, the tokenizer is not the cause; check whether \
+             docs/reference/engines.md lists this model and engine as exact"
+                .to_owned(),
+        ),
+        "" if model.tokens_from_engines => (
+            Level::Warning,
+            format!(
+                "these engines tokenize such requests for KVAtlas, which adds delay; to avoid it, {check}"
+            ),
+        ),
+        "" => (Level::Error, format!("{check}; {compare}")),
+        error => (
+            Level::Error,
+            format!("the engines cannot tokenize for KVAtlas instead ({error}); {check}"),
+        ),
+    };
+
     Some(Diagnosis {
-        level: Level::Error,
+        level,
         subject: format!("model {}", model.name),
         seen: model.token_difference.clone(),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),
-        advice: format!(
-            "check that models[].source has the engines' tokenizer, that models[].chat_template and \
-             chat_template_kwargs equal the engines' own, and that models[].server names no other version; \
-             `kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
-            model.name
-        ),
+        advice,
     })
 }
 
@@ -272,6 +323,25 @@ mod tests {
         };
         assert_eq!(seen(&[16]), "");
         assert_eq!(seen(&[16, 32]), "block sizes {16, 32} at vllm");
+    }
+
+    #[test]
+    fn a_tiers_chunks_are_no_second_block_size() {
+        let findings = |spaces: [(u32, bool); 2]| {
+            let spaces = spaces.map(|(block_size, extras_hidden)| proto_api::v1::Space {
+                block_size,
+                extras_hidden,
+                ..Default::default()
+            });
+            mixed_block_sizes(&ModelInfo {
+                spaces: spaces.into(),
+                ..Default::default()
+            })
+            .len()
+        };
+        assert_eq!(findings([(16, false), (256, true)]), 0);
+        assert_eq!(findings([(16, false), (32, false)]), 1);
+        assert_eq!(findings([(16, true), (32, true)]), 1);
     }
 
     #[test]

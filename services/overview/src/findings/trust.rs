@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use common_server::diagnosis::Diagnosis;
-use proto_api::v1::{EndpointInfo, LearningPhase, Trust};
+use proto_api::v1::{EndpointInfo, LearningPhase, Trust, TrustReason};
 
 use super::publishers::{PublisherContext, warning};
 use crate::learning::phase_of;
 use crate::names::{NAMES_MAX, publisher_name, some_names};
+use crate::trust::meaning_of;
 
 const NO_GAP: &str = "no gap that the replay socket cannot fill";
 
@@ -43,13 +44,63 @@ fn lack_of_trust(
     subject: &str,
     context: &PublisherContext<'_>,
 ) -> Option<Diagnosis> {
+    let reason = endpoint.trust_reason();
+    let (expected, advice) = match reason {
+        // Older scorers give no reason, and list only the trust of the events.
+        TrustReason::LostEvents | TrustReason::Unspecified => {
+            return incomplete_events(endpoint, subject, context);
+        }
+        TrustReason::MissedEvents => {
+            let is_left_out = endpoint.lost == 0 && context.is_index_full;
+            return (!is_left_out).then(|| stays_incomplete(endpoint, subject));
+        }
+
+        TrustReason::SharedName => (
+            "one engine for each name",
+            "give each entry of scorer.stores a cluster of its own",
+        ),
+        TrustReason::UnknownGroup => (
+            "full attention, sliding windows, chunked attention or Mamba states",
+            "hits may be shorter than predicted. Upgrade KVAtlas, and see the known gaps in the KV \
+             events guide",
+        ),
+        TrustReason::MissingGroup => (
+            "the same KV-cache groups at all engines of a model",
+            "if this lasts while the engine serves long prompts, start the model's engines with the \
+             same version and flags",
+        ),
+
+        // The first four have findings of their own, and the others need no operator.
+        TrustReason::Stale
+        | TrustReason::Unheard
+        | TrustReason::IndexFull
+        | TrustReason::OtherTokens
+        | TrustReason::UpperBound
+        | TrustReason::Learning
+        | TrustReason::WholeBlocks
+        | TrustReason::Learned => return None,
+    };
+
+    let seen = format!(
+        "trust {}: {}",
+        endpoint.trust().as_str(),
+        meaning_of(reason)
+    );
+    Some(warning(subject, &seen, expected, advice))
+}
+
+fn incomplete_events(
+    endpoint: &EndpointInfo,
+    subject: &str,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
     // The full index is the finding, unless there is also a loss that nothing repairs.
     if (endpoint.lost == 0 || endpoint.learning.is_some()) && context.is_index_full {
         return None;
     }
 
     match (endpoint.trust(), phase_of(endpoint)) {
-        (Trust::Partial, LearningPhase::Unspecified) => Some(stays_partial(endpoint, subject)),
+        (Trust::Partial, LearningPhase::Unspecified) => Some(stays_incomplete(endpoint, subject)),
         // The lost connection is the finding, unless the engine is back.
         (Trust::Suspect, _) if context.disconnected.contains(subject) => None,
         (Trust::Suspect, LearningPhase::Checking) => avoidable_loss(subject, context),
@@ -58,11 +109,12 @@ fn lack_of_trust(
     }
 }
 
-fn stays_partial(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
+fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
+    let trust = endpoint.trust().as_str();
     if endpoint.lost == 0 {
         return warning(
             subject,
-            "trust partial: some of its blocks were left out",
+            &format!("trust {trust}: some of its blocks were left out"),
             "trust exact",
             "raise store.blocks if the store was full. KVAtlas learns the missing blocks once the \
              store's format has switched",
@@ -71,7 +123,7 @@ fn stays_partial(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
 
     warning(
         subject,
-        "trust partial: its first messages were not seen",
+        &format!("trust {trust}: its first messages were not seen"),
         "an index that learns what the engine has cached",
         SWITCH_FORMAT,
     )
@@ -254,6 +306,28 @@ mod tests {
             assert!(found[0].subject.ends_with("and 997 more"));
             assert_eq!(found[0].advice.contains("replay"), !has_replay);
             assert!(!found[0].advice.contains("buffer_steps"));
+        }
+    }
+
+    #[test]
+    fn lost_events_are_not_blamed_where_the_scorer_gives_another_reason() {
+        for (reason, findings) in [
+            (TrustReason::UpperBound, 0),
+            (TrustReason::OtherTokens, 0),
+            (TrustReason::UnknownGroup, 1),
+            (TrustReason::MissingGroup, 1),
+            (TrustReason::SharedName, 1),
+        ] {
+            let mut engine = lossy(Trust::Suspect, Some(LearningPhase::Done));
+            engine.set_trust_reason(reason);
+
+            let found = of_fleet(&engine, false);
+            assert_eq!(found.len(), findings, "{reason:?}");
+            assert!(
+                found
+                    .iter()
+                    .all(|found| found.seen.ends_with(meaning_of(reason)))
+            );
         }
     }
 

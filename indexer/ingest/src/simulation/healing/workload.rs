@@ -220,6 +220,5 @@ impl Request {
 
 /// The blocks that a group must hold for a hit of this length.
 pub(super) fn needed_blocks(group: CacheGroup, hit: usize) -> Range<usize> {
-    let blocks = group.needs.blocks(BLOCK_TOKENS as u32);
-    hit.saturating_sub(blocks.expect("known needs") as usize)..hit
+    group.needs.blocks(hit, BLOCK_TOKENS as u32)
 }

@@ -1,7 +1,7 @@
 //! One event of the tree, in any form.
 
 use indexer_ingest::decode::{
-    BlockRemoved, BlockStored, EventProblem, ExtraKeys, FieldError, Limits, SpecKind,
+    BlockRemoved, BlockStored, EventProblem, ExtraKeys, FieldError, Limits, SpecKind, TierEvent,
 };
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmpv::ValueRef;
@@ -78,6 +78,36 @@ pub(super) fn event(
         ValueRef::Map(pairs) => from_map(pairs, limits, unknown),
         _ => Err(EventProblem::NotAnEvent { found: kind(value) }),
     }
+}
+
+/// The tier of an invalid event.
+pub(super) fn tier(value: &ValueRef<'_>) -> Option<TierEvent> {
+    let text = |value: &ValueRef<'_>| String::from_utf8(key(value)?.to_vec()).ok();
+    let (found, name) = match value {
+        ValueRef::Array(values) => {
+            let position = match tag(values.first()?, &Limits::DEFAULT).ok()? {
+                "stored" => 6,
+                "removed" => 2,
+                _ => 1,
+            };
+            (text(&values[0]), text(values.get(position)?)?)
+        }
+        ValueRef::Map(pairs) => {
+            let found = pairs
+                .iter()
+                .filter(|(name, _)| matches!(key(name), Some(b"type" | b"event_type")))
+                .find_map(|(_, value)| text(value));
+            let (_, medium) = pairs
+                .iter()
+                .rfind(|(name, _)| matches!(key(name), Some(b"medium")))?;
+            (found, text(medium)?)
+        }
+        _ => return None,
+    };
+
+    let medium = name.parse().ok();
+    let is_store = matches!(found.as_deref(), Some("BlockStored" | "stored"));
+    (medium != Some(Medium::Gpu)).then_some(TierEvent { medium, is_store })
 }
 
 fn tag(value: &ValueRef<'_>, limits: &Limits) -> Result<&'static str, EventProblem> {

@@ -3,14 +3,15 @@
 use std::fmt::Display;
 
 use proto_model::{
-    Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, Incarnation,
-    KeySpace, LeaseRenewal, LeasedPublisher, LocalHash, Message, Publisher, Rank, RouteRecorded,
-    Scope, StoredBlock, StreamId, Timestamp,
+    Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, GroupStore,
+    Incarnation, KeySpace, LeaseRenewal, LeasedPublisher, LocalHash, Message, Placement, Publisher,
+    Rank, RouteRecorded, Scope, StoredBlock, StreamId, Timestamp,
 };
 
 use super::InvalidBatch;
 use crate::v1::change::Change as WireChange;
 use crate::v1::command::Command as WireCommand;
+use crate::v1::stored_in_group::Placement as WirePlacement;
 use crate::{limits, names, v1};
 
 const MISSING: &str = "missing, or of a kind that this version does not know";
@@ -184,12 +185,13 @@ fn name(field: &str, name: String) -> Result<String, InvalidBatch> {
 }
 
 fn space(wire: v1::Space) -> Result<KeySpace, InvalidBatch> {
+    let extras = names::extras(&wire)?;
     Ok(KeySpace {
         profile: names::profile(wire.profile)?,
         model: name("model", wire.model)?,
         lora: wire.lora.map(|lora| name("lora", lora)).transpose()?,
         block_size: wire.block_size,
-        extras: names::extras(wire.extras_hidden, wire.lookahead, wire.group)?,
+        extras,
     })
 }
 
@@ -222,6 +224,7 @@ fn change(wire: v1::Change) -> Result<Change, InvalidBatch> {
     match change {
         WireChange::Stored(wire) => within("stored", stored(wire)),
         WireChange::StoredByHash(wire) => within("stored_by_hash", stored_by_hash(wire)),
+        WireChange::StoredInGroup(wire) => within("stored_in_group", stored_in_group(wire)),
         WireChange::Removed(wire) => within("removed", removed(wire)),
         WireChange::Cleared(wire) => within("cleared", cleared(wire)),
         WireChange::GroupExcluded(wire) => Ok(Change::GroupExcluded {
@@ -231,25 +234,48 @@ fn change(wire: v1::Change) -> Result<Change, InvalidBatch> {
     }
 }
 
-fn stored(wire: v1::Stored) -> Result<Change, InvalidBatch> {
-    let found = wire.locals.len();
-    let expected = wire.hashes.len();
+fn stored_blocks(hashes: Vec<u64>, locals: Vec<u64>) -> Result<Vec<StoredBlock>, InvalidBatch> {
+    let found = locals.len();
+    let expected = hashes.len();
     if found != expected {
         let problem = format!("{found} elements; as many as hashes are expected, {expected}");
         return Err(InvalidBatch::of("locals", problem));
     }
 
-    let blocks = std::iter::zip(wire.hashes, wire.locals).map(|(hash, local)| StoredBlock {
+    let blocks = std::iter::zip(hashes, locals).map(|(hash, local)| StoredBlock {
         hash: EngineHash(hash),
         local: LocalHash(local),
     });
+    Ok(blocks.collect())
+}
+
+fn stored(wire: v1::Stored) -> Result<Change, InvalidBatch> {
+    let blocks = stored_blocks(wire.hashes, wire.locals)?;
     Ok(Change::Stored {
         space: number16("space", wire.space)?,
         medium: names::medium(wire.medium)?,
         group: number16("group", wire.group)?,
         parent: wire.parent.map(EngineHash),
-        blocks: blocks.collect(),
+        blocks,
     })
+}
+
+fn stored_in_group(wire: v1::StoredInGroup) -> Result<Change, InvalidBatch> {
+    let group = wire
+        .group
+        .ok_or_else(|| InvalidBatch::of("group", MISSING))?;
+    Ok(Change::StoredInGroup(Box::new(GroupStore {
+        space: number16("space", wire.space)?,
+        group: names::cache_group(group)?,
+        parent: wire.parent.map(EngineHash),
+        skipped: wire.skipped.into_iter().map(LocalHash).collect(),
+        blocks: stored_blocks(wire.hashes, wire.locals)?,
+        placement: match wire.placement {
+            None => Placement::Stated,
+            Some(WirePlacement::Inferred(span)) => Placement::Inferred { span },
+            Some(WirePlacement::Unknown(span)) => Placement::Unknown { span },
+        },
+    })))
 }
 
 fn stored_by_hash(wire: v1::StoredByHash) -> Result<Change, InvalidBatch> {

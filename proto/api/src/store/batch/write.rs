@@ -1,10 +1,14 @@
 //! Commands as protobuf messages.
 
-use proto_model::{Change, Command, EngineHash, EventsCommand, Medium, Message, RouteRecorded};
+use proto_model::{
+    Change, Command, EngineHash, EventsCommand, GroupStore, Medium, Message, Placement,
+    RouteRecorded,
+};
 
 use crate::v1;
 use crate::v1::change::Change as WireChange;
 use crate::v1::command::Command as WireCommand;
+use crate::v1::stored_in_group::Placement as WirePlacement;
 
 impl From<&Command> for v1::Command {
     fn from(command: &Command) -> Self {
@@ -133,12 +137,29 @@ impl From<&Change> for v1::Change {
             Change::GroupExcluded { group } => WireChange::GroupExcluded(v1::GroupExcluded {
                 group: (*group).into(),
             }),
+            Change::StoredInGroup(store) => WireChange::StoredInGroup(stored_in_group(store)),
             Change::Unreadable => WireChange::Unreadable(v1::Unreadable {}),
         };
 
         Self {
             change: Some(change),
         }
+    }
+}
+
+fn stored_in_group(store: &GroupStore) -> v1::StoredInGroup {
+    v1::StoredInGroup {
+        space: store.space.into(),
+        group: Some(store.group.into()),
+        parent: store.parent.map(|parent| parent.0),
+        skipped: store.skipped.iter().map(|local| local.0).collect(),
+        hashes: store.blocks.iter().map(|block| block.hash.0).collect(),
+        locals: store.blocks.iter().map(|block| block.local.0).collect(),
+        placement: match store.placement {
+            Placement::Stated => None,
+            Placement::Inferred { span } => Some(WirePlacement::Inferred(span)),
+            Placement::Unknown { span } => Some(WirePlacement::Unknown(span)),
+        },
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, Transfers};
 use router_monitor::{Engine, Outcome, Path, PathFault};
-use router_openai::{TransferBodies, UsageTap};
+use router_openai::{TransferBodies, TransferId, UsageTap};
 use tokio::time::{Instant, timeout};
 
 use super::{STEP_MAX, until_first_token, watched, with_prefill_half};
@@ -20,6 +20,12 @@ use crate::send::{Answered, EngineTry, Sender, Tried};
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
 /// until then, and has taken it in after this time.
 const INTAKE_TIME: Duration = Duration::from_secs(5);
+
+struct ComputedPrompt {
+    /// The body of the prefill engine's answer.
+    answer: Vec<u8>,
+    transfer_id: Option<TransferId>,
+}
 
 impl Sender<'_> {
     pub(super) async fn fetch_at_vllm(
@@ -53,8 +59,11 @@ impl Sender<'_> {
             None => self.compute_prompt(&mut prefill, None, bodies).await,
         };
         let prefill = transfers.prefill.insert(prefill);
-        let answer = match computed {
-            Ok(answer) => answer,
+        let ComputedPrompt {
+            answer,
+            transfer_id,
+        } = match computed {
+            Ok(computed) => computed,
             Err(failed) => return *failed,
         };
 
@@ -62,7 +71,7 @@ impl Sender<'_> {
             predicted: prefill.computed(true),
             cached: cached_tokens_in(&answer),
         });
-        let Some(body) = bodies.decode(&answer) else {
+        let Some(body) = bodies.decode(&answer, transfer_id) else {
             self.drop_planned_transfer();
             let unannounced = RequestEvent::PrefilledUnannounced(&prefill.engine);
             self.routed.observer.on(unannounced);
@@ -81,9 +90,9 @@ impl Sender<'_> {
         prefill: &mut Prefill,
         source: &P2pSource,
         bodies: &TransferBodies,
-    ) -> Result<Vec<u8>, Box<Tried>> {
+    ) -> Result<ComputedPrompt, Box<Tried>> {
         let failed = match self.compute_prompt(prefill, Some(source), bodies).await {
-            Ok(answer) => return Ok(answer),
+            Ok(computed) => return Ok(computed),
             Err(failed) => failed,
         };
         self.routed.observer.on(RequestEvent::TransferDropped);
@@ -94,24 +103,25 @@ impl Sender<'_> {
         };
         drop(failed);
 
-        let answer = self.compute_prompt(prefill, None, bodies).await?;
+        let computed = self.compute_prompt(prefill, None, bodies).await?;
         Path::fetch(&source.engine, &prefill.engine).failed(fault, Outcome::FailedAlone);
-        Ok(answer)
+        Ok(computed)
     }
 
-    /// Returns the body of the prefill engine's answer.
     async fn compute_prompt(
         &self,
         prefill: &mut Prefill,
         source: Option<&P2pSource>,
         bodies: &TransferBodies,
-    ) -> Result<Vec<u8>, Box<Tried>> {
+    ) -> Result<ComputedPrompt, Box<Tried>> {
         let mut attempt = prefill.attempt();
         attempt.abandon_on_drop();
         let engine = &prefill.engine;
         engine.asked_for_prefill();
 
-        let body = bodies.prefill(source.map(P2pSource::params));
+        // Each try has its own id, because an engine may still keep the blocks of an earlier one.
+        let transfer_id = engine.takes_transfer_id().then(TransferId::random);
+        let body = bodies.prefill(source.map(P2pSource::params), transfer_id);
         let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
 
         // A connection that does not open must say so itself, because then the try does not count.
@@ -124,7 +134,10 @@ impl Sender<'_> {
             Some(Ok(answer)) => {
                 engine.answered_prefill();
                 attempt.progressed();
-                return Ok(answer);
+                return Ok(ComputedPrompt {
+                    answer,
+                    transfer_id,
+                });
             }
             _ if is_source_lost() => {
                 attempt.stop_timing();

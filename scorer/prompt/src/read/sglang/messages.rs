@@ -7,6 +7,7 @@ use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::{ObjectFields, Path, within};
 use crate::read::messages::{call, content_of, image};
+use crate::render::{EffortStyle, THINK_TAGS};
 
 /// Prefixes of the types of tools that Anthropic's servers define. The model is not shown them.
 const SERVER_TOOLS: [&str; 4] = ["web_search_", "computer_", "bash_", "text_editor_"];
@@ -24,10 +25,11 @@ pub(in crate::read) fn to_chat(
 
     let mut chat = Map::new();
     if let Some(thinking) = body.take("thinking") {
-        let variables = json!({ rules.thinking_switch: thinking["type"] != "disabled" });
-        chat.insert("chat_template_kwargs".to_owned(), variables);
+        switch_thinking(&mut chat, thinking["type"] != "disabled", rules);
     }
-    if let Some(mut output) = body.take("output_config") {
+    if let Some(mut output) = body.take("output_config")
+        && !output["effort"].is_null()
+    {
         let mut effort = take(&mut output, "effort");
         if effort == "xhigh" {
             effort = "max".into();
@@ -51,6 +53,24 @@ pub(in crate::read) fn to_chat(
     }
 
     into_fields(chat, messages)
+}
+
+fn switch_thinking(chat: &mut Map<String, Value>, is_on: bool, rules: SglangRules) {
+    let effort_if_on = match rules.reasoning.efforts {
+        EffortStyle::Mistral => Some("medium"),
+        EffortStyle::Hunyuan => Some("high"),
+        EffortStyle::Usual | EffortStyle::Nemotron => None,
+    };
+
+    if let Some(effort) = effort_if_on
+        && rules.engine.since(1, 0, 0)
+    {
+        let effort = if is_on { effort } else { "none" };
+        chat.insert("reasoning_effort".to_owned(), effort.into());
+    } else {
+        let variables = json!({ rules.reasoning.switch: is_on });
+        chat.insert("chat_template_kwargs".to_owned(), variables);
+    }
 }
 
 fn convert_turns(
@@ -137,10 +157,17 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Val
 
     let thinking = lines(blocks.iter().filter_map(|block| block["thinking"].as_str()));
     if role == "assistant" && !thinking.is_empty() {
-        if rules.reads_reasoning && rules.engine.since(1, 0, 0) {
-            message["reasoning_content"] = thinking.into();
+        let since_1_0 = rules.engine.since(1, 0, 0);
+        let tags = if since_1_0 {
+            rules.reasoning.tags
         } else {
-            parts.push(text_part(format!("<think>{thinking}\n</think>")));
+            Some(THINK_TAGS)
+        };
+
+        if rules.reasoning.reads_field && since_1_0 {
+            message["reasoning_content"] = thinking.into();
+        } else if let Some([start, end]) = tags {
+            parts.push(text_part(format!("{start}{thinking}\n{end}")));
         }
     }
 
@@ -171,7 +198,9 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Val
         if !parts.is_empty() {
             message["content"] = content_of(parts);
         }
-        message["tool_calls"] = calls.into();
+        if !calls.is_empty() {
+            message["tool_calls"] = calls.into();
+        }
         messages.push(message);
     }
     messages

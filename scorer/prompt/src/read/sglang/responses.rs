@@ -7,7 +7,7 @@ use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::ObjectFields;
 use crate::read::responses::{called, input_items};
-use crate::read::responses_tools::custom_schema;
+use crate::read::responses_tools::{FREEFORM_INPUT, custom_schema};
 
 /// The first line of a developer's message, which becomes a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:";
@@ -191,7 +191,7 @@ fn tool(mut tool: Value) -> Option<Value> {
             take(&mut tool, "description"),
             take(&mut tool, "parameters"),
         ),
-        "custom" => (custom_description(&tool), custom_schema()),
+        "custom" => (custom_description(&tool), custom_schema(FREEFORM_INPUT)),
         _ => return None,
     };
 

@@ -2,7 +2,7 @@
 //!
 //! One endpoint may have several holders, and may match in several key spaces. Within a space,
 //! confirmed and speculative blocks are combined. Among spaces, the one that saves the most tokens
-//! counts.
+//! counts. An offload tier's larger chunks continue the match of smaller blocks.
 
 use std::sync::Arc;
 
@@ -31,6 +31,8 @@ pub(crate) struct MatchedBlocks {
     pub(crate) speculative: u32,
     /// The leading reusable blocks that have a copy in host memory; 0 unless they were asked for.
     pub(crate) servable: u32,
+    /// Reusable tokens on the GPU after the last whole block.
+    pub(crate) tail_tokens: u32,
 }
 
 impl MatchedBlocks {
@@ -59,6 +61,7 @@ impl MatchedBlocks {
             on: by_medium(&found.full),
             within: Medium::ALL.map(|medium| found.full.prefix_within(medium)),
             reusable: found.reusable_blocks(),
+            tail_tokens: found.tail_tokens,
             reusable_on: found.reusable.as_ref().map(by_medium).unwrap_or_default(),
             ..Self::default()
         }
@@ -88,9 +91,28 @@ impl MatchedBlocks {
         }
     }
 
+    /// The match with the blocks that offloaded chunks add to it. `None` if no chunk is offloaded.
+    fn continued_by(mut self, chunks: &Self, blocks_per_chunk: u32) -> Option<Self> {
+        let has_chunks =
+            |medium: &Medium| *medium != Medium::Gpu && chunks.on[*medium as usize] > 0;
+        let slowest = Medium::ALL.into_iter().rfind(has_chunks)?;
+
+        let reusable = chunks.reusable.saturating_mul(blocks_per_chunk);
+        if reusable > self.reusable {
+            self.tail_tokens = 0;
+        }
+        self.extend(
+            slowest,
+            chunks.matched.saturating_mul(blocks_per_chunk),
+            reusable,
+        );
+        Some(self)
+    }
+
     /// Reusable and matched tokens, by which matches are compared.
     pub(crate) fn tokens(&self, block_size: u32) -> (u64, u64) {
-        let tokens = |blocks: u32| u64::from(blocks) * u64::from(block_size);
+        let tokens =
+            |blocks: u32| u64::from(blocks) * u64::from(block_size) + u64::from(self.tail_tokens);
         (tokens(self.reusable), tokens(self.matched))
     }
 }
@@ -104,6 +126,29 @@ pub(crate) struct EndpointMatch<'a> {
 }
 
 impl EndpointMatch<'_> {
+    /// Combines the matches of one endpoint in two key spaces.
+    fn merged(self, other: Self) -> Self {
+        let (fine, coarse) = if self.space.block_size < other.space.block_size {
+            (self, other)
+        } else {
+            (other, self)
+        };
+
+        let size = fine.space.block_size;
+        let chunk_size = coarse.space.block_size;
+        if chunk_size > size
+            && chunk_size.is_multiple_of(size)
+            && let Some(held) = fine.held.continued_by(&coarse.held, chunk_size / size)
+        {
+            return Self { held, ..fine };
+        }
+        if self.rank() >= other.rank() {
+            self
+        } else {
+            other
+        }
+    }
+
     /// Orders the matches of one endpoint. The scope breaks ties deterministically.
     fn rank(&self) -> ((u64, u64), u64) {
         (
@@ -128,7 +173,7 @@ pub(crate) fn best_of_each<'a>(
         .filter_map(|found| {
             let (known, source) = directory.holder(found.holder)?;
             let counts = match source {
-                Source::Confirmed => true,
+                Source::Confirmed => !known.name.endpoint.is_storage(),
                 Source::Speculative => may_store_in(known, &found.space),
                 Source::Estimated => false,
             };
@@ -163,8 +208,7 @@ pub(crate) fn best_of_each<'a>(
         // The groups of one endpoint follow each other, and the best one stays.
         let last = best.last_mut();
         match last.filter(|last| Arc::ptr_eq(&last.known.name, &known.name)) {
-            Some(last) if last.rank() >= next.rank() => {}
-            Some(last) => *last = next,
+            Some(last) => *last = last.merged(next),
             None => best.push(next),
         }
     }
@@ -205,6 +249,19 @@ mod tests {
         assert_eq!(held.reusable_on, [3, 1, 0, 0]);
         // The block on the CPU is still there: nothing on the GPU alone is longer.
         assert_eq!(held.within, [2, 5, 5, 5]);
+    }
+
+    #[test]
+    fn offloaded_chunks_add_only_what_the_gpu_lacks() {
+        let mut chunks = MatchedBlocks::default();
+        chunks.extend(Medium::Cpu, 2, 2);
+
+        for (on_gpu, on_cpu) in [(3, 5), (8, 0), (9, 0)] {
+            let mut blocks = MatchedBlocks::default();
+            blocks.extend(Medium::Gpu, on_gpu, on_gpu);
+            let held = blocks.continued_by(&chunks, 4).unwrap();
+            assert_eq!(held.reusable_on, [on_gpu, on_cpu, 0, 0]);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use proto_model::{Endpoint, Publisher, Trust};
+use proto_model::{Endpoint, Publisher};
 
 use super::Row;
 use crate::replica::Directory;
@@ -80,8 +80,11 @@ fn by_score(a: &&Row, b: &&Row) -> Ordering {
 /// The best of one engine's rows, with the cursor of its events if it has one.
 fn best(same: &[Row]) -> Option<Row> {
     let mut row = same.iter().max_by(by_score)?.clone();
-    row.cursor = same.iter().find_map(|row| row.cursor);
-    row.learning = same.iter().find_map(|row| row.learning);
+    if let Some(by_events) = same.iter().find(|row| row.cursor.is_some()) {
+        row.cursor = by_events.cursor;
+        row.learning = by_events.learning;
+        row.trust = by_events.trust;
+    }
     Some(row)
 }
 
@@ -92,7 +95,7 @@ fn worst(same: &[Row], listed: usize) -> Option<Row> {
     if same.len() < listed {
         row.clear_match();
     }
-    row.cap_trust(Trust::Suspect);
+    row.trust.note_shared_name();
     Some(row)
 }
 

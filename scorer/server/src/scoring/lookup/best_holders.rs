@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use scorer_index::{Match, Scratch};
 
-use super::IndexQuery;
+use super::{HolderMatch, IndexQuery};
 use crate::engines::Rendering;
 use crate::replica::Directory;
 use crate::scoring::{CandidateSet, View, Weights};
@@ -95,10 +95,23 @@ impl<'a> BestHolders<'a> {
         for (found, holders) in index.lookup(keys, scratch, None).runs() {
             runs.push((self.rate(&found, block_size, false), holders));
         }
-        // The sort is stable, so the named ones stay first among equals.
-        runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
+        self.draw(runs, &content.directory());
+    }
 
-        self.draw(&runs, &content.directory());
+    /// As [`Self::add`], from the matches of all holders.
+    pub(super) fn add_matches(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch]) {
+        let mut runs = Vec::new();
+        for found in matches {
+            let is_named = named
+                .filter
+                .as_ref()
+                .is_some_and(|filter| filter.contains(&found.holder));
+            let rating = self.rate(&found.full, found.space.block_size, is_named);
+            runs.push((rating, std::slice::from_ref(&found.holder)));
+        }
+
+        runs.sort_by_key(|(rating, _)| !rating.is_named);
+        self.draw(runs, &named.content.directory());
     }
 
     fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> Rating {
@@ -111,9 +124,12 @@ impl<'a> BestHolders<'a> {
         }
     }
 
-    /// Takes endpoints from sorted runs of holders, at random among equals, until there is one more
+    /// Takes endpoints from the best runs of holders, at random among equals, until there is one more
     /// than was asked for.
-    fn draw(&mut self, runs: &[(Rating, &[Holder])], directory: &Directory) {
+    fn draw(&mut self, mut runs: Vec<(Rating, &[Holder])>, directory: &Directory) {
+        // The sort is stable, so the named ones stay first among equals.
+        runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
+
         let mut listed = HashSet::new();
         let mut tied = Vec::<Holder>::new();
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
@@ -131,6 +147,7 @@ impl<'a> BestHolders<'a> {
                     && self
                         .rendering
                         .is_none_or(|rendering| rendering.covers(known.name.endpoint.address()))
+                    && !known.name.endpoint.is_storage()
                     && listed.insert(&known.name.endpoint)
                 {
                     self.found.push(Holding {

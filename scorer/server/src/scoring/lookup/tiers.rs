@@ -15,6 +15,7 @@ use crate::replica::{Directory, KnownPublisher};
 use crate::scoring::answer::{BlockFormat, ScoreBasis};
 use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::scoring::{CandidateSet, Row, Warnings, serves};
+use crate::trust::EngineTrust;
 
 /// A folder or store that several engines write and read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +113,8 @@ impl TierLookup<'_> {
     ) {
         let is_writer = |holder| {
             let writer = self.directory.holder(holder);
-            writer.is_some_and(|(known, _)| tier.has(&known.name))
+            writer
+                .is_some_and(|(known, _)| tier.has(&known.name) || known.name.endpoint.is_storage())
         };
         let index = self.query.content.index();
         let ranges = index.ranges_on(keys, tier.medium, is_writer);
@@ -162,7 +164,9 @@ impl TierLookup<'_> {
         let model = &plan.space.model;
         let format = BlockFormat::from(&*plan.space);
         let listed: HashSet<_> = rows.iter().map(|row| Arc::clone(&row.publisher)).collect();
-        let is_new_reader = |name: &Publisher| tier.has(name) && !listed.contains(name);
+        let is_new_reader = |name: &Publisher| {
+            tier.has(name) && !name.endpoint.is_storage() && !listed.contains(name)
+        };
 
         for known in self.candidates.known(self.directory) {
             if may_read(known, model, format) && is_new_reader(&known.name) {
@@ -187,7 +191,7 @@ impl TierLookup<'_> {
             cursor: None,
             slot: None,
             learning: None,
-            unheard_ms: 0,
+            trust: EngineTrust::NO_EVENTS,
             format: Some(format),
             score: 0.0,
         }));

@@ -11,7 +11,7 @@ use scorer_analytics::BlockHistory;
 
 use super::{HolderMatch, IndexQuery, ReuseLimits, Workspace, add_matches};
 use crate::replica::{Content, Replicas};
-use crate::scoring::keys::KeyPlan;
+use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 
 /// So many of the last tokenised blocks decide whether tokenising goes on.
@@ -45,6 +45,7 @@ pub(super) struct Traced<'a> {
     pub(super) store: usize,
     pub(super) query: &'a IndexQuery<'a>,
     pub(super) plan: &'a KeyPlan,
+    pub(super) source: &'a KeySource<'a>,
     pub(super) reuse: &'a ReuseLimits,
     pub(super) matches: &'a [HolderMatch],
 }
@@ -79,7 +80,7 @@ impl<'a> Tracer<'a> {
             add_matches(
                 &among_all,
                 traced.plan,
-                traced.reuse,
+                traced.source,
                 workspace,
                 &mut matches,
             );

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineDescription, EngineKind, EngineLocation, ModelList};
+use common_engine::{EngineDescription, EngineKind, EngineLocation, EngineRevision, ModelList};
 use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
@@ -28,8 +28,11 @@ pub(super) fn described(
     Arc::new([Arc::new(EngineDescription {
         name: address.to_string(),
         location: EngineLocation::of(address),
-        kind,
-        version: version.map(str::to_owned),
+        revision: EngineRevision {
+            kind,
+            version: version.map(str::to_owned),
+            ..EngineRevision::default()
+        },
         models: ModelList::read(list.as_bytes()).map(Arc::new),
         ranks: Vec::new(),
         event_sources: None,
@@ -43,7 +46,15 @@ pub(super) async fn following(
     models: Vec<ModelSettings>,
     engines: Described,
 ) -> (World, watch::Sender<Described>) {
-    let world = World::with_engines(models, EngineSettings::default()).await;
+    following_with(models, engines, EngineSettings::default()).await
+}
+
+pub(super) async fn following_with(
+    models: Vec<ModelSettings>,
+    engines: Described,
+    settings: EngineSettings,
+) -> (World, watch::Sender<Described>) {
+    let world = World::with_engines(models, settings).await;
     let space = space("other", None, 16);
     let blocks = stored(&space, &tokens(1, 16), Medium::Gpu);
     let at = publisher("10.0.0.9:8000", 0);
@@ -153,7 +164,8 @@ async fn a_probe_that_differs_lowers_trust_while_that_version_runs() {
     for part in ["token 0 ", "vllm 0.32.0", "chat, one message"] {
         assert!(found.contains(part), "{found}");
     }
-    assert_eq!(engine.asked(), vec!["/tokenize"; Probe::all("m").len()]);
+    let probes = vec!["/tokenize"; Probe::all("m").len()];
+    assert_eq!(engine.asked(), [vec![super::RENDER], probes].concat());
     let query = ScoreQuery {
         include_unmatched: true,
         ..super::chat("hi")

@@ -5,9 +5,10 @@ use proto_api::v1::{EndpointScore, ScoreResponse, Trust};
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use scorer_prompt::{ChatRequest, Model, ModelLocation, RequestLimits, ServingSettings};
+use scorer_server::EngineSettings;
 use serde_json::{Value, json};
 
-use super::described::{Described, described, difference, following, until};
+use super::described::{Described, described, difference, following_with, until};
 use super::{Engine, hits, model, settings};
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 
@@ -189,7 +190,11 @@ async fn a_probe_that_differs_lowers_the_trust_of_its_rendering_only() {
     );
     let engines = [pool(&[&wrong]), without_version].concat();
 
-    let (world, _pool) = following(vec![model()], engines.into()).await;
+    let never_asking = EngineSettings {
+        prompts: Some(false),
+        ..EngineSettings::default()
+    };
+    let (world, _pool) = following_with(vec![model()], engines.into(), never_asking).await;
     for engine in [&wrong, &unprobed] {
         engine.holds(&world, &tokens(1, 16)).await;
     }

@@ -1,18 +1,20 @@
-//! Tells the ingestor what the engines of a pool say about their events.
+//! Tells the ingestor what the engines of a pool say about their events, and the scorers what they are.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{Descriptions, EngineDescription, EngineKind};
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
 use router_monitor::MonitorSettings;
 use services_config::Config;
+use services_overview::{Overview, publish_pool};
 
 use crate::roles::picker::Pool;
 
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 ///
 /// One file of settings may serve all roles, so a pool that cannot be read here is only a warning.
-pub(super) async fn follow_pool(mut config: Config, monitor: Monitor) {
+pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, overview: Arc<Overview>) {
     // An ingestor needs no other clusters and no load, only restarts and ranks.
     config.epp.peers.clear();
     config.epp.scrape = MonitorSettings {
@@ -39,6 +41,7 @@ pub(super) async fn follow_pool(mut config: Config, monitor: Monitor) {
     };
     tokio::join!(
         follow_engines(pool.descriptions(), monitor),
+        publish_pool(&overview, pool.descriptions()),
         discard_departures
     );
 }
@@ -75,7 +78,7 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
         address: engine.location.address,
         model: base_model.map(|model| model.id.clone()),
         can_publish: !matches!(
-            engine.kind,
+            engine.revision.kind,
             EngineKind::TensorrtLlm | EngineKind::LlamaServer | EngineKind::Ollama
         ),
         sockets: sockets.collect(),

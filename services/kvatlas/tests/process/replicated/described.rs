@@ -12,24 +12,31 @@ use crate::epp::FREE;
 use crate::running::{Running, recordings, run, text, wait_for};
 
 const ANY_PORT: &str = "127.0.0.1:0";
+const KEY: &str = "s3cret";
 
-/// An engine that answers everything with its version and its model `q`. Returns its address.
+/// An engine that answers everything with its version and its model `q`, and with three tokens if
+/// the request has the [`KEY`]. Returns its address.
 fn engine(kind: &str, version: &str, root: &Path) -> String {
     let models = json!([{"id": "q", "owned_by": kind, "root": root}]);
-    let body = json!({"version": version, "data": models}).to_string();
-    let answer = format!(
-        "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
+    let description = json!({"version": version, "data": models});
 
     let listener = TcpListener::bind(ANY_PORT).expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let mut head = BufReader::new(&stream).lines().map_while(Result::ok);
-            if head.any(|line| line.is_empty()) {
-                let _ = stream.write_all(answer.as_bytes());
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+
+            let mut body = description.clone();
+            if head.contains(KEY) {
+                body["tokens"] = json!([1, 2, 3]);
             }
+            let body = body.to_string();
+            let answer = format!(
+                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            let _ = stream.write_all(answer.as_bytes());
         }
     });
     address
@@ -85,6 +92,27 @@ fn every_process_renders_for_each_engine_as_a_standalone_does_from_its_first_ans
                 (engines.each_ref().map(length_at) == lengths).then_some(())
             });
         }
+    }
+}
+
+#[test]
+fn scorers_without_pickers_ask_the_engines_of_the_ingestors_pool_with_their_key() {
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(key.path(), KEY).expect("written");
+    let key = format!("epp.scrape.key_file={}", key.path().display());
+    let engine = engine("sglang", "1.0.1", Path::new("/absent"));
+
+    let store = Cluster::of(vec![free_port()], &[]);
+    let scorers = [(); 2].map(|()| store.scorer(&["--set", &key]));
+    let addresses = scorers.each_ref().map(|scorer| scorer.at("grpc"));
+    let addresses = format!("epp.scorers={}", json!(addresses));
+    let _ingestors =
+        [(); 2].map(|()| store.ingestor(&["--endpoint", &engine, "--set", &addresses]));
+
+    for scorer in &scorers {
+        wait_for("the engine's tokens", || {
+            (ask(&scorer.at("http"), "/v1/score", &engine)["prompt_tokens"] == 3).then_some(())
+        });
     }
 }
 

@@ -1,0 +1,348 @@
+//! Groups with smaller blocks than full attention, and tails. Whole blocks have 16 tokens, others 4.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+
+const WINDOW: CacheGroup = CacheGroup {
+    number: 2,
+    needs: GroupNeeds::Window(9),
+};
+const STATE: CacheGroup = CacheGroup {
+    number: STATES,
+    needs: GroupNeeds::State,
+};
+
+/// The index of [`small`] among a command's spaces.
+const SMALL: u16 = 4;
+
+fn sized(block_size: u32) -> KeySpace {
+    KeySpace {
+        block_size,
+        ..space(0)
+    }
+}
+
+fn small() -> KeySpace {
+    sized(4)
+}
+
+fn all_spaces() -> Vec<KeySpace> {
+    [spaces(), vec![small(), sized(24), sized(0)]].concat()
+}
+
+fn blocks(hashes: &[u64]) -> Vec<StoredBlock> {
+    hashes.iter().map(|hash| block(*hash, *hash)).collect()
+}
+
+fn in_group(group: CacheGroup, parent: Option<u64>, skipped: &[u64], hashes: &[u64]) -> Change {
+    Change::StoredInGroup(Box::new(GroupStore {
+        space: SMALL,
+        group,
+        parent: parent.map(EngineHash),
+        skipped: skipped.iter().copied().map(LocalHash).collect(),
+        blocks: blocks(hashes),
+        placement: Placement::Stated,
+    }))
+}
+
+fn full(space: u16, group: u16, parent: Option<u64>, hashes: &[u64]) -> Change {
+    Change::Stored {
+        space,
+        medium: Medium::Gpu,
+        group,
+        parent: parent.map(EngineHash),
+        blocks: blocks(hashes),
+    }
+}
+
+fn tail(parent: Option<u64>, hash: u64) -> [Change; 2] {
+    [
+        full(SMALL, 0, parent, &[hash]),
+        in_group(STATE, parent, &[], &[hash]),
+    ]
+}
+
+fn whole_blocks(hashes: &[u64]) -> [Change; 2] {
+    let no_states = Change::StoredByHash {
+        medium: Medium::Gpu,
+        group: STATES,
+        space: 3,
+        hashes: Vec::new(),
+    };
+    [chain(None, hashes), no_states]
+}
+
+fn evicted(group: u16, hashes: &[u64]) -> Change {
+    Change::Removed {
+        medium: Medium::Gpu,
+        group,
+        hashes: hashes.iter().copied().map(EngineHash).collect(),
+    }
+}
+
+/// The inner key after these whole and small blocks.
+fn inner_key(locals: &[u64]) -> BlockKey {
+    small().scope().key(space(0).scope().chain(key(locals)))
+}
+
+impl Bench {
+    fn publish(&mut self, changes: impl Into<Vec<Change>>) {
+        self.send_in(all_spaces(), changes.into());
+    }
+
+    fn has_inner(&self, group: u16, locals: &[u64]) -> bool {
+        self.holds(Medium::Gpu, inner_marker_key(group, inner_key(locals)))
+    }
+
+    fn place(&mut self, blocks: &[(u64, BlockKey)]) {
+        let scope = small().scope();
+        self.apply(&Command::Answer(Ancestry {
+            publisher: publisher(0),
+            scope,
+            keys: blocks.iter().map(|(_, key)| *key).collect(),
+            hashes: blocks
+                .iter()
+                .map(|(hash, _)| scope.inner_name(EngineHash(*hash)))
+                .collect(),
+        }));
+    }
+
+    fn assert_nothing_was_missed(&self) {
+        assert_eq!(self.cursor().map(|cursor| cursor.trust), Some(Trust::Exact));
+        assert_eq!(self.state.stats().parked, 0);
+        assert!(
+            !self
+                .state
+                .view()
+                .any(|delta| matches!(delta, Delta::Learning { .. }))
+        );
+    }
+}
+
+#[test]
+fn a_window_is_chained_from_the_last_whole_block_and_useless_tails_are_ignored() {
+    let mut bench = Bench::cold();
+    bench.publish([
+        chain(None, &[1, 2]),
+        full(SMALL, 0, Some(8), &[9]),
+        in_group(WINDOW, Some(1), &[21, 22], &[23, 2]),
+    ]);
+    assert!(bench.has_inner(WINDOW.number, &[1, 21, 22, 23]));
+    assert!(bench.asked().is_empty());
+
+    bench.publish([evicted(WINDOW.number, &[23]), evicted(0, &[9])]);
+    assert!(!bench.has_inner(WINDOW.number, &[1, 21, 22, 23]));
+    bench.assert_nothing_was_missed();
+}
+
+#[test]
+fn a_tail_is_placed_by_an_answer_and_begins_no_round() {
+    let mut bench = Bench::cold();
+    bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
+    assert_eq!(bench.asked().len(), 1);
+    bench.assert_nothing_was_missed();
+
+    let prompt = [1, 2, 31, 32];
+    bench.place(&[(32, inner_key(&prompt))]);
+    assert!(bench.has_inner(0, &prompt) && bench.has_inner(STATES, &prompt));
+
+    bench.publish([evicted(0, &[32])]);
+    assert!(!bench.has_inner(0, &prompt) && bench.has_inner(STATES, &prompt));
+    bench.assert_nothing_was_missed();
+}
+
+#[test]
+fn an_answer_does_not_bring_an_evicted_tail_back() {
+    let mut bench = Bench::cold();
+    bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
+    bench.publish([evicted(0, &[32]), evicted(STATES, &[32])]);
+    assert!(bench.asked().is_empty());
+
+    bench.place(&[(32, inner_key(&[1, 2, 31, 32]))]);
+    assert!(!bench.has_inner(STATES, &[1, 2, 31, 32]));
+}
+
+#[test]
+fn tails_before_the_first_whole_block_are_kept() {
+    let mut bench = Bench::cold();
+    bench.publish(tail(None, 11));
+    bench.publish(tail(Some(21), 22));
+    bench.publish(whole_blocks(&[1, 2]));
+    bench.place(&[(22, inner_key(&[21, 22]))]);
+
+    for group in [0, STATES] {
+        assert!(bench.has_inner(group, &[11]) && bench.has_inner(group, &[21, 22]));
+    }
+    assert_eq!(bench.matched(&[1, 2]), 2);
+    assert!(!bench.replica.spaces[&publisher(0)].contains(&small()));
+    bench.assert_nothing_was_missed();
+}
+
+#[test]
+fn a_warm_engines_window_is_learned_across_a_takeover() {
+    let mut bench = Bench::warm();
+    bench.publish([
+        chain(Some(1), &[2, 3]),
+        in_group(WINDOW, Some(2), &[], &[31, 32, 33, 3]),
+    ]);
+    bench.publish([
+        Change::GroupExcluded {
+            group: WINDOW.number,
+        },
+        chain(Some(1), &[4]),
+    ]);
+
+    bench.answer(&[1]);
+    bench.place(&[(13, inner_key(&[11, 12, 13])), (1, AT_BLOCK_END)]);
+    bench.place(&[(31, inner_key(&[1, 2, 31]))]);
+
+    assert!(bench.has_inner(WINDOW.number, &[11, 12, 13]));
+    assert!(bench.has_inner(WINDOW.number, &[1, 2, 31, 32, 33]));
+    for prompt in [&[1][..], &[1, 2, 3]] {
+        let marker = space(0).marker_key(space(0).scope(), WINDOW.number, key(prompt));
+        assert!(bench.holds(Medium::Gpu, marker));
+    }
+    assert!(bench.asked().is_empty());
+}
+
+#[test]
+fn a_group_that_an_older_format_left_out_becomes_known() {
+    let changes = vec![
+        chain(None, &[1, 2]),
+        in_group(WINDOW, Some(1), &[21, 22], &[23, 2]),
+    ];
+    let mut batch = Batch {
+        commands: vec![Command::Events(EventsCommand {
+            publisher: publisher(0),
+            model: "m".to_owned(),
+            spaces: all_spaces(),
+            messages: vec![message(0, 1, changes.clone())],
+        })],
+    };
+    assert_eq!(batch.rules_needed(), Rules::FOURTH);
+    batch.omit_inner_markers();
+    assert_eq!(batch.rules_needed(), Rules::FIRST);
+
+    let is_unknown = |bench: &Bench| {
+        CacheLayout::of(&bench.replica.spaces[&publisher(0)]).has(GroupNeeds::Unknown)
+    };
+    let mut bench = Bench::cold();
+    bench.apply(&batch.commands[0]);
+    assert!(is_unknown(&bench));
+
+    bench.publish(changes);
+    assert!(!is_unknown(&bench));
+    assert_eq!(
+        bench.cursor().map(|cursor| cursor.trust),
+        Some(Trust::Partial)
+    );
+}
+
+#[test]
+fn a_warm_engine_without_full_attention_is_learned() {
+    let mut bench = Bench::warm();
+    bench.publish([in_group(WINDOW, Some(2), &[], &[3, 4])]);
+    bench.publish([in_group(WINDOW, Some(2), &[], &[5, 6])]);
+
+    bench.place(&[
+        (1, inner_key(&[1])),
+        (2, inner_key(&[1, 2])),
+        (5, inner_key(&[1, 2, 5])),
+    ]);
+    for prompt in [&[1][..], &[1, 2], &[1, 2, 5, 6]] {
+        assert!(bench.has_inner(WINDOW.number, prompt), "{prompt:?}");
+    }
+}
+
+#[test]
+fn a_question_lasts_while_any_copy_waits_for_it() {
+    let mut bench = Bench::cold();
+    let on_cpu = Change::StoredByHash {
+        medium: Medium::Cpu,
+        group: STATES,
+        space: 3,
+        hashes: vec![EngineHash(3)],
+    };
+    bench.publish([in_group(STATE, Some(1), &[], &[2, 3]), on_cpu]);
+    bench.publish([evicted(STATES, &[2])]);
+
+    bench.place(&[(2, inner_key(&[1, 2]))]);
+    assert!(!bench.has_inner(STATES, &[1, 2]) && bench.has_inner(STATES, &[1, 2, 3]));
+    assert!(bench.holds(Medium::Cpu, inner_marker_key(STATES, inner_key(&[1, 2, 3]))));
+    bench.assert_nothing_was_missed();
+}
+
+#[test]
+fn a_lone_tail_or_one_odd_store_does_not_settle_the_block_size() {
+    let mut bench = Bench::cold();
+    bench.publish([chain(None, &[1])]);
+    bench.publish(tail(None, 11));
+    bench.publish(whole_blocks(&[2, 3]));
+    assert_eq!(bench.matched(&[1]), 1);
+
+    bench.publish([full(SMALL + 1, 0, None, &[9])]);
+    bench.publish(whole_blocks(&[4, 5, 6]));
+    assert_eq!(bench.matched(&[4, 5, 6]), 3);
+}
+
+#[test]
+fn the_inner_spaces_of_past_adapters_end() {
+    let mut bench = Bench::with(StateLimits {
+        spaces_per_publisher: 8,
+        ..healing_limits()
+    });
+    for number in 0..10 {
+        let mut spaces = all_spaces();
+        for index in [0, usize::from(SMALL)] {
+            spaces[index].lora = Some(number.to_string());
+        }
+        bench.send_in(
+            spaces,
+            vec![
+                chain(None, &[1]),
+                in_group(WINDOW, None, &[11, 12], &[13, 1]),
+            ],
+        );
+        bench.publish([evicted(0, &[1]), evicted(WINDOW.number, &[13, 1])]);
+    }
+    bench.assert_nothing_was_missed();
+}
+
+fn any_change() -> impl Strategy<Value = Change> {
+    let space = prop_oneof![4 => Just(0), 4 => Just(SMALL), 1 => 0..7_u16];
+    let store = (space, proptest::option::of(0..8_u64), vec(0..8_u64, 1..4));
+    (0..12, store).prop_map(|(kind, (space, parent, hashes))| match kind {
+        0..=2 => full(space, 0, parent, &hashes),
+        3 => full(space, 1, parent, &hashes),
+        4 => in_group(WINDOW, parent, &[], &hashes),
+        5 => in_group(STATE, parent, &[1], &hashes),
+        6 | 7 => Change::StoredInGroup(Box::new(GroupStore {
+            space,
+            group: STATE,
+            parent: parent.map(EngineHash),
+            skipped: Vec::new(),
+            blocks: blocks(&hashes),
+            placement: Placement::Inferred { span: 4 },
+        })),
+        8 => evicted(0, &hashes),
+        9 => evicted(WINDOW.number, &hashes),
+        10 => evicted(STATES, &hashes),
+        _ => Change::Unreadable,
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
+    #[test]
+    fn copies_and_readers_agree_on_any_layout(steps in vec((vec(any_change(), 1..4), 0..8_u64), 1..20)) {
+        let mut bench = Bench::cold();
+        for (changes, hash) in steps {
+            bench.publish(changes);
+            bench.answer(&[hash]);
+            bench.place(&[(hash / 2, AT_BLOCK_END), (hash, inner_key(&[hash]))]);
+        }
+    }
+}

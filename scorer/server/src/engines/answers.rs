@@ -1,0 +1,126 @@
+//! Whether the engines of a rendering give tokens, for `kvatlas doctor` and the log.
+
+use std::time::Duration;
+
+use scorer_prompt::with_causes;
+use tokio::time::Instant;
+
+use super::TokenizeError;
+use super::clients::TokenClient;
+
+/// Engines that have given tokens before are reported after this many requests in a row without any.
+const MISSES_MIN: u32 = 3;
+
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
+
+/// How long the failures of single queries are reported about engines that have given tokens before.
+const MISSES_TTL: Duration = Duration::from_secs(60);
+
+/// Why a prompt got no tokens from an engine.
+#[derive(Debug)]
+pub(super) struct NoAnswer {
+    reason: String,
+    fault: FaultOf,
+    at: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FaultOf {
+    /// The engine would refuse the request itself too.
+    Client,
+    /// The next query may well get tokens.
+    Query,
+    Engine,
+}
+
+impl NoAnswer {
+    pub(super) fn of_query(error: &TokenizeError) -> Self {
+        Self {
+            reason: with_causes(error),
+            fault: FaultOf::Query,
+            at: Instant::now(),
+        }
+    }
+
+    pub(super) fn of_engine(client: &TokenClient, error: &TokenizeError) -> Self {
+        let fault = if client.is_paused() {
+            FaultOf::Engine
+        } else if matches!(error, TokenizeError::Status(status) if status.is_client_error()) {
+            FaultOf::Client
+        } else {
+            FaultOf::Query
+        };
+        Self {
+            reason: format!("engine {}: {}", client.address(), with_causes(error)),
+            fault,
+            at: Instant::now(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EngineAnswers {
+    pub(super) has_answered: bool,
+    /// Ends with the next answer.
+    failure: Option<NoAnswer>,
+    misses: u32,
+    logged_at: Option<Instant>,
+}
+
+impl EngineAnswers {
+    pub(super) fn are_working(&self) -> bool {
+        self.has_answered && self.failure().is_none()
+    }
+
+    pub(super) fn failure(&self) -> Option<&str> {
+        let failure = self.failure.as_ref()?;
+        let is_over = self.has_answered
+            && failure.fault != FaultOf::Engine
+            && failure.at.elapsed() >= MISSES_TTL;
+        (!is_over).then_some(failure.reason.as_str())
+    }
+
+    pub(super) fn note(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+        let Err(failure) = answer else {
+            self.has_answered = true;
+            self.failure = None;
+            self.misses = 0;
+            return;
+        };
+
+        let is_reported = match failure.fault {
+            FaultOf::Client => false,
+            FaultOf::Query => {
+                self.misses = self.misses.saturating_add(1);
+                self.misses >= MISSES_MIN
+            }
+            FaultOf::Engine => true,
+        };
+        if is_reported || !self.has_answered {
+            self.log(model, &failure);
+            self.failure = Some(failure);
+        }
+    }
+
+    pub(super) fn log(&mut self, model: &str, failure: &NoAnswer) {
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            self.logged_at = Some(Instant::now());
+            tracing::warn!(
+                model,
+                reason = failure.reason,
+                "the engine cannot tokenize requests for KVAtlas"
+            );
+        }
+    }
+
+    /// Probes are short and go to every engine, so they do not overrule what clients' prompts have shown.
+    pub(super) fn note_probes(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+        if answer.is_ok() {
+            self.has_answered = true;
+            self.failure
+                .take_if(|failure| failure.fault != FaultOf::Query);
+        } else if !self.has_answered {
+            self.note(model, answer);
+        }
+    }
+}

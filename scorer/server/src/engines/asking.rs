@@ -1,0 +1,387 @@
+//! Gets a prompt's tokens from an engine, within a budget and a deadline.
+//!
+//! ```text
+//!  need ─ select engines ─ permit ─ read the body ─ cache, or engines ─┬─ in time: the query
+//!                                                                      └─ late: the healing
+//! ```
+
+use std::hash::RandomState;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use proto_api::{Input, PromptExtent, ScoreQuery};
+use proto_model::{CacheSalt, Lora, PromptExtras};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
+
+use super::answers::NoAnswer;
+use super::clients::TokenClient;
+use super::render::{EngineTokens, RenderRequest};
+use super::selection::EngineSelection;
+use super::{EngineBudget, Engines, Rendering, RenderingId, TokenizeError};
+use crate::linking::{ReadPrompt, SeenPrompt};
+use crate::metrics::Counters;
+use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body};
+use crate::tokenize::Prepared;
+
+/// The answer cache's memory limit and its initial number of entries.
+const CACHE_BYTES: u64 = 64 << 20;
+const CACHE_ENTRIES: usize = 1024;
+
+/// Why an engine is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TokenNeed {
+    /// The scorer has no tokens of the prompt, or probes have found its tokens wrong.
+    Prompt,
+    Media,
+    Comparison,
+}
+
+impl TokenNeed {
+    /// `None` if the scorer's own `result` for an input of this `api` stands.
+    pub(crate) fn of(
+        scoring: &Scoring,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        api: &str,
+        result: &Result<Outcome, ScoreError>,
+    ) -> Option<Self> {
+        if query.estimation.is_some() {
+            return None;
+        }
+
+        let engines = scoring.engines();
+        let is_needed = match result {
+            Ok(outcome) if outcome.answer.prompt_extent() == PromptExtent::UntilMedia => {
+                return engines.settings.media.then_some(Self::Media);
+            }
+            Ok(outcome) => engines
+                .template(&outcome.answer.model, rendering)
+                .differs_for(api),
+            Err(ScoreError::Prompt(error)) => error.engines_may_know(),
+            // Engines may list the model. It has no events, so a picker gains nothing over its text.
+            Err(ScoreError::UnknownModel { .. }) => query.fallback.is_none(),
+            Err(_) => false,
+        };
+        (is_needed && engines.settings.asks_about_prompts()).then_some(Self::Prompt)
+    }
+}
+
+/// The cache and the metric of the prompts that are sent to engines.
+#[derive(Debug)]
+pub(super) struct Asking {
+    cache: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
+    seeds: [RandomState; 2],
+    results: Counters<1>,
+}
+
+#[derive(Debug, Clone)]
+struct ByteWeighter;
+
+impl Weighter<u128, Arc<EngineTokens>> for ByteWeighter {
+    fn weight(&self, _: &u128, tokens: &Arc<EngineTokens>) -> u64 {
+        tokens.bytes()
+    }
+}
+
+impl Asking {
+    pub(super) fn new() -> Self {
+        Self {
+            cache: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
+            seeds: [RandomState::new(), RandomState::new()],
+            results: Counters::default(),
+        }
+    }
+
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "kvatlas_scorer_engine_prompts",
+            "Prompts for whose token ids a query waited for an engine, by result",
+            self.results.clone(),
+        );
+    }
+
+    fn count(&self, result: &'static str) {
+        self.results.get_or_create(&[("result", result)]).inc();
+    }
+}
+
+/// A query, and the engines that can be asked for its tokens.
+pub(crate) struct EngineQuery {
+    scoring: Arc<Scoring>,
+    query: Arc<ScoreQuery>,
+    rendering: Option<Rendering>,
+    rendering_id: RenderingId,
+    need: TokenNeed,
+    /// The base model.
+    model: String,
+    lora: Option<Lora>,
+    /// Never empty.
+    clients: Vec<Arc<TokenClient>>,
+}
+
+/// A prompt as it is sent to engines, and the other inputs of its block keys.
+pub(super) struct EnginePrompt {
+    request: RenderRequest,
+    lora: Option<Lora>,
+    salt: Option<CacheSalt>,
+    hash: u128,
+}
+
+impl EngineQuery {
+    /// `None` if no engine can be asked.
+    pub(crate) fn new(
+        scoring: &Arc<Scoring>,
+        query: &Arc<ScoreQuery>,
+        rendering: Option<&Rendering>,
+        input: &Input,
+        need: TokenNeed,
+    ) -> Option<Arc<Self>> {
+        let engines = scoring.engines();
+        let (model, lora) = base_model(scoring, query, rendering, input)?;
+        let rendering_id = scoring.rendering_for(&model, rendering);
+
+        let selection = EngineSelection {
+            scoring,
+            model: &model,
+            query,
+            rendering,
+            includes_publishers: need != TokenNeed::Prompt
+                || engines.settings.prompts == Some(true),
+        };
+        let clients = selection.clients().unwrap_or_else(|error| {
+            let failure = NoAnswer::of_query(&error);
+            engines
+                .agreement
+                .answers(&model, rendering_id)
+                .note(&model, Err(failure));
+            Vec::new()
+        });
+        if clients.is_empty() {
+            return None;
+        }
+
+        Some(Arc::new(Self {
+            scoring: Arc::clone(scoring),
+            query: Arc::clone(query),
+            rendering: rendering.cloned(),
+            rendering_id,
+            need,
+            model,
+            lora,
+            clients,
+        }))
+    }
+
+    /// The prompt with an engine's token ids. `None` if no engine gives them within `max_wait`.
+    pub(crate) async fn tokenize(
+        self: Arc<Self>,
+        input: Input,
+        budget: &EngineBudget,
+        max_wait: Duration,
+    ) -> Option<ReadPrompt> {
+        let deadline = Instant::now() + max_wait;
+        let asking = &self.scoring.engines().asking;
+        Engines::learn_version(&self.scoring, &self.model);
+
+        let Some(_waiting) = budget.queries.try_acquire(&self.model) else {
+            self.note_busy();
+            return None;
+        };
+        let Ok(permits) = timeout_at(deadline, budget.prompts.acquire(&self.model)).await else {
+            self.note_busy();
+            return None;
+        };
+
+        // A separate task, so that a late answer is still cached and still links blocks.
+        let (sender, receiver) = oneshot::channel();
+        let this = Arc::clone(&self);
+        tokio::spawn(async move {
+            let _permits = permits;
+            if let Some(prompt) = this.fetch(input, deadline).await
+                && let Err(late) = sender.send(prompt)
+            {
+                this.scoring.inbox().push(SeenPrompt::Read(late));
+            }
+        });
+
+        let answer = timeout_at(deadline, receiver).await;
+        asking.count(match &answer {
+            Ok(Ok(_)) => "answered",
+            Ok(Err(_)) => "failed",
+            Err(_) => "late",
+        });
+        answer.ok()?.ok()
+    }
+
+    fn note_busy(&self) {
+        let engines = self.scoring.engines();
+        engines.asking.count("busy");
+
+        let mut answers = engines.agreement.answers(&self.model, self.rendering_id);
+        answers.note(&self.model, Err(NoAnswer::of_query(&TokenizeError::Busy)));
+    }
+
+    /// Concurrent calls for the same prompt share one request to an engine.
+    async fn fetch(self: &Arc<Self>, input: Input, deadline: Instant) -> Option<ReadPrompt> {
+        let prompt = self.read(input).await?;
+
+        let ask = async {
+            let answer = self.ask(&prompt, deadline).await;
+            answer.map(|(_, tokens)| Arc::new(tokens)).ok_or(())
+        };
+        let cache = &self.scoring.engines().asking.cache;
+        let tokens = cache.get_or_insert_async(&prompt.hash, ask).await.ok()?;
+
+        let extras = PromptExtras {
+            lora: prompt.lora.clone(),
+            items: tokens.items.clone(),
+            salt: prompt.salt,
+        };
+        let prepared =
+            Prepared::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
+        Some(ReadPrompt {
+            model: self.model.clone(),
+            lora: prompt.lora,
+            prepared: prepared.ok()?,
+        })
+    }
+
+    /// `None` for a prompt that engines are not asked about.
+    pub(super) async fn read(self: &Arc<Self>, input: Input) -> Option<EnginePrompt> {
+        let this = Arc::clone(self);
+        spawn_blocking(move || this.read_blocking(input))
+            .await
+            .ok()?
+    }
+
+    fn read_blocking(&self, input: Input) -> Option<EnginePrompt> {
+        let engines = self.scoring.engines();
+        let prompts = self.scoring.prompts();
+        let api = input.kind();
+        let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
+
+        let selects_adapter = !matches!(input, Input::Responses(_));
+        let rendering = self.rendering.as_ref();
+        let target = self
+            .scoring
+            .resolve(&self.query, rendering, &parsed, selects_adapter);
+        let lora = target.map_or_else(|_| self.lora.clone(), |target| target.lora);
+        let salt = self
+            .query
+            .extras
+            .salt
+            .as_ref()
+            .or_else(|| parsed.salt())
+            .cloned();
+
+        let served = engines.served();
+        let listed_name = served
+            .find(&self.model)
+            .and_then(|(_, base, _)| base.names.first());
+        let name = match (listed_name, self.query.model.as_str()) {
+            (Some(listed), _) => listed.clone(),
+            (None, "") => parsed.model().unwrap_or(&self.model).to_owned(),
+            (None, named) => named.to_owned(),
+        };
+
+        let RenderingId { rules, template } = self.rendering_id;
+        let adapter = lora.as_ref().map(|lora| lora.name.as_str());
+        let mut request = RenderRequest::of(prompts, rules, input, parsed, &name, adapter)?;
+        if request.has_media && !engines.settings.media {
+            return None;
+        }
+        if self.need == TokenNeed::Comparison || template.has_other_conversion(api) {
+            request.require_exact();
+        }
+
+        let scope = (
+            &self.model,
+            self.rendering_id,
+            salt.as_ref().map(CacheSalt::expose),
+        );
+        let hash = request.hash(scope, &engines.asking.seeds);
+        Some(EnginePrompt {
+            request,
+            lora,
+            salt,
+            hash,
+        })
+    }
+
+    /// Tries the engines until one returns the tokens. No further one is tried after `deadline`.
+    pub(super) async fn ask(
+        &self,
+        prompt: &EnginePrompt,
+        deadline: Instant,
+    ) -> Option<(Arc<TokenClient>, EngineTokens)> {
+        let agreement = &self.scoring.engines().agreement;
+        let note = |answer: Result<(), NoAnswer>| {
+            let mut answers = agreement.answers(&self.model, self.rendering_id);
+            // Only answers in the scorer's place show that a model is left to its engines.
+            if self.need == TokenNeed::Prompt {
+                answers.note(&self.model, answer);
+            } else if let Err(failure) = answer {
+                answers.log(&self.model, &failure);
+            }
+        };
+
+        // An engine that hangs keeps its request in flight, and so gets no more while others are free.
+        let mut clients = self.clients.clone();
+        clients.retain(|client| !client.is_paused());
+        clients.sort_by_cached_key(|client| client.in_flight());
+
+        for client in clients {
+            let began = Instant::now();
+            let answer = client.ask(&prompt.request).await;
+            let is_late = Instant::now() > deadline;
+
+            match answer {
+                Ok(tokens) if is_late => {
+                    let error = TokenizeError::Late(began.elapsed());
+                    note(Err(NoAnswer::of_engine(&client, &error)));
+                    return Some((client, tokens));
+                }
+                Ok(tokens) => {
+                    note(Ok(()));
+                    return Some((client, tokens));
+                }
+                Err(error) => {
+                    note(Err(NoAnswer::of_engine(&client, &error)));
+                    // Other engines would refuse the request too.
+                    if is_late || error.is_refusal() {
+                        break;
+                    }
+                }
+            }
+        }
+        None
+    }
+}
+
+/// The base model and adapter of the query's model name, also if only the engines' lists have it.
+fn base_model(
+    scoring: &Scoring,
+    query: &ScoreQuery,
+    rendering: Option<&Rendering>,
+    input: &Input,
+) -> Option<(String, Option<Lora>)> {
+    let name = match query.model.as_str() {
+        "" => model_in_body(input).unwrap_or_default(),
+        name => name.to_owned(),
+    };
+
+    let view = View::of(scoring.replicas());
+    let rules = rendering.map(|rendering| rendering.rules);
+    if let Ok(target) = Target::of_body(scoring, &view.directories(), &name, None, false, rules) {
+        return Some((target.model, target.lora));
+    }
+
+    let served = scoring.engines().served();
+    let (base, _, is_adapter) = served.find(&name)?;
+    Some((base.to_owned(), is_adapter.then(|| Lora::named(&name))))
+}

@@ -1,0 +1,63 @@
+//! Limits the prompts at engines, and the queries that wait for them. Each model has a share of both.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::agreement;
+
+/// The prompts that may be at engines at once. Further ones wait until their deadline.
+const IN_FLIGHT: usize = 128;
+const IN_FLIGHT_PER_MODEL: usize = 32;
+
+#[derive(Debug)]
+pub(crate) struct EngineBudget {
+    pub(super) prompts: SharedLimit,
+    pub(super) queries: SharedLimit,
+}
+
+#[derive(Debug)]
+pub(super) struct SharedLimit {
+    all: Arc<Semaphore>,
+    by_model: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    per_model: usize,
+}
+
+impl EngineBudget {
+    /// Half of the scorer's `queries_max` stay free for queries that need no engine.
+    pub(crate) fn new(queries_max: usize) -> Self {
+        Self {
+            prompts: SharedLimit::new(IN_FLIGHT, IN_FLIGHT_PER_MODEL),
+            queries: SharedLimit::new(queries_max.div_ceil(2), queries_max.div_ceil(4)),
+        }
+    }
+}
+
+impl SharedLimit {
+    fn new(all: usize, per_model: usize) -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(all)),
+            by_model: Mutex::default(),
+            per_model,
+        }
+    }
+
+    pub(super) async fn acquire(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        let of_model = self.of_model(model).acquire_owned().await.ok()?;
+        let of_all = Arc::clone(&self.all).acquire_owned().await.ok()?;
+        Some([of_model, of_all])
+    }
+
+    pub(super) fn try_acquire(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        let of_model = self.of_model(model).try_acquire_owned().ok()?;
+        let of_all = Arc::clone(&self.all).try_acquire_owned().ok()?;
+        Some([of_model, of_all])
+    }
+
+    fn of_model(&self, model: &str) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(self.per_model));
+        Arc::clone(agreement::entry(&mut self.by_model.lock(), model, new))
+    }
+}

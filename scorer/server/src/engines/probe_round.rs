@@ -1,0 +1,159 @@
+//! Sends all probes to one engine, and compares its tokens with the scorer's own.
+
+use std::sync::Arc;
+
+use proto_model::TokenId;
+use scorer_prompt::{Engine, LoadedModel};
+use tokio::task::spawn_blocking;
+
+use super::clients::RenderRoutes;
+use super::comparisons::{Difference, IdentifiedEngine, template_of};
+use super::model_engine::ModelEngine;
+use super::template::ProbedTemplate;
+use super::{Probe, TokenizeError};
+use crate::scoring::Scoring;
+use crate::tokenize::Prepared;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct ProbeResult {
+    pub(super) template: ProbedTemplate,
+    /// The first probe that differs, as the text of a finding.
+    pub(super) difference: Option<String>,
+}
+
+pub(super) struct ProbeRound<'a> {
+    scoring: &'a Arc<Scoring>,
+    engine: &'a ModelEngine,
+    /// The rules by which the scorer renders its side. Settings can make them another version's.
+    rules: Engine,
+    loaded: Option<LoadedModel>,
+    pub(super) render: RenderRoutes,
+    /// Whether the scorer has failed to tokenise a probe.
+    pub(super) has_untokenized: bool,
+}
+
+impl<'a> ProbeRound<'a> {
+    pub(super) fn new(scoring: &'a Arc<Scoring>, engine: &'a ModelEngine, rules: Engine) -> Self {
+        let render = match engine.version {
+            Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderRoutes::Open,
+            _ => RenderRoutes::Missing,
+        };
+        Self {
+            scoring,
+            engine,
+            rules,
+            loaded: scoring.library().known(&engine.model).and_then(Result::ok),
+            render,
+            has_untokenized: false,
+        }
+    }
+
+    pub(super) fn has_tokenizer(&self) -> bool {
+        self.loaded.is_some()
+    }
+
+    /// A probe that the engine refuses says nothing, but a round needs one answer.
+    pub(super) async fn run(&mut self) -> Result<ProbeResult, TokenizeError> {
+        let name = &self.engine.listed_name;
+        let mut probes = Probe::all(name);
+        probes.extend(Probe::of_render_routes(name));
+
+        let mut result = None;
+        let mut refusal = TokenizeError::NoEndpoint(self.engine.version);
+        for probe in probes {
+            let ours = self.own_tokens(&probe).await;
+            self.has_untokenized |= ours.is_none();
+
+            match self.engine_tokens(&probe).await {
+                Ok(Some(theirs)) => {
+                    self.compare(
+                        &probe,
+                        ours.as_deref(),
+                        &theirs,
+                        result.get_or_insert_default(),
+                    );
+                }
+                Ok(None) => {}
+                Err(error) if error.is_refusal() => refusal = error,
+                Err(error) => return Err(error),
+            }
+        }
+        result.ok_or(refusal)
+    }
+
+    fn compare(
+        &self,
+        probe: &Probe,
+        ours: Option<&[TokenId]>,
+        theirs: &[TokenId],
+        result: &mut ProbeResult,
+    ) {
+        result.template.add(probe, ours, theirs);
+
+        if let (None, Some(ours), Some(loaded)) = (&result.difference, ours, &self.loaded) {
+            let identified =
+                IdentifiedEngine::new(self.engine.client.address(), self.engine.version);
+            let template = template_of(self.scoring, &self.engine.model, loaded);
+            result.difference = Difference::first(ours, theirs, identified, template)
+                .map(|difference| format!("{difference}, in the probe \"{}\"", probe.name));
+        }
+    }
+
+    /// Prefers the render routes, as clients' prompts do. `None` if the engine has no route for the API.
+    async fn engine_tokens(
+        &mut self,
+        probe: &Probe,
+    ) -> Result<Option<Vec<TokenId>>, TokenizeError> {
+        let http = &self.engine.client.http;
+        if self.render == RenderRoutes::Open {
+            let error = match probe.render(http).await {
+                Ok(tokens) => return Ok(Some(tokens)),
+                Err(error) => error,
+            };
+            match RenderRoutes::after(&error) {
+                RenderRoutes::Open => return Err(error),
+                closed if probe.api == "chat" => self.render = closed,
+                // The routes of the other APIs came with later versions.
+                _ => {}
+            }
+        }
+
+        match probe.api {
+            "chat" if self.tokenize_knows_chats() => probe.ask(http).await.map(Some),
+            "completion" => probe.ask(http).await.map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// Before 0.33, vLLM's `/tokenize` does not know the format of gpt-oss.
+    fn tokenize_knows_chats(&self) -> bool {
+        let is_harmony = |loaded: &LoadedModel| {
+            let rendering = Arc::clone(&loaded.model).rendered_by(self.rules);
+            rendering.is_ok_and(|rendering| rendering.is_harmony())
+        };
+        self.engine.version.since(0, 33, 0) || !self.loaded.as_ref().is_some_and(is_harmony)
+    }
+
+    async fn own_tokens(&self, probe: &Probe) -> Option<Vec<TokenId>> {
+        if !self.has_tokenizer() {
+            return None;
+        }
+
+        let scoring = Arc::clone(self.scoring);
+        let model = self.engine.model.clone();
+        let rules = self.rules;
+        let input = probe.input();
+
+        let tokenize = move || {
+            let prompts = scoring.prompts();
+            let parsed = prompts.parse(input, &Default::default()).ok()?;
+            let prepared = prompts.prepare(&model, rules, parsed, Default::default());
+            let Ok(Prepared::Tokens(mut prompt)) = prepared else {
+                return None;
+            };
+            prompt.tokenize(usize::MAX).ok()?;
+            Some(prompt.text.into_ids())
+        };
+        spawn_blocking(tokenize).await.ok()?
+    }
+}

@@ -1,0 +1,156 @@
+//! Which engines may be sent a client's prompt.
+//!
+//! A query's candidates are the engines that may serve its request. Asking only candidates therefore
+//! keeps a prompt in its pool and in its regions. A scorer that knows several clusters asks only
+//! candidates in its own.
+//!
+//! | the engine is known from | as a candidate | in a query without candidates |
+//! |---|---|---|
+//! | the pool of this process, or of a trusted one | asked | asked |
+//! | the pool of any other process | asked; the API key only by a setting | not asked |
+//! | its events alone | only by a setting | only by a setting |
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use proto_api::{Candidate, ScoreQuery};
+
+use super::clients::TokenClient;
+use super::model_engine::ModelEngine;
+use super::served::BaseModel;
+use super::{Rendering, TokenizeError, publishers};
+use crate::scoring::{Scoring, View};
+
+/// The most engines among which one prompt's engine is chosen.
+const CHOICES_MAX: usize = 4;
+
+pub(super) struct EngineSelection<'a> {
+    pub(super) scoring: &'a Scoring,
+    /// The base model.
+    pub(super) model: &'a str,
+    pub(super) query: &'a ScoreQuery,
+    pub(super) rendering: Option<&'a Rendering>,
+    /// Whether a setting allows the addresses that events name.
+    pub(super) includes_publishers: bool,
+}
+
+impl EngineSelection<'_> {
+    /// The next engines of a round-robin that are not paused. An error says why none may be asked.
+    pub(super) fn clients(&self) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+        let served = self.scoring.engines().served();
+        let base = served.find(self.model).map(|(_, base, _)| base);
+        let turn = self.scoring.engines().turn.fetch_add(1, Ordering::Relaxed);
+
+        let of_pools = match base {
+            Some(base) if !base.engines.is_empty() => self.of_pools(base, turn),
+            _ => Ok(Vec::new()),
+        };
+        if !self.includes_publishers || of_pools.as_ref().is_ok_and(|found| !found.is_empty()) {
+            return of_pools;
+        }
+        self.of_publishers(base, turn)
+    }
+
+    fn of_pools(
+        &self,
+        base: &BaseModel,
+        turn: usize,
+    ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+        let is_of_picker = self.query.fallback.is_some();
+        if is_of_picker && self.scoring.engines().older_pickers.exist() {
+            return Err(TokenizeError::OlderPickers);
+        }
+
+        let candidates = rotated(&self.query.candidates, turn);
+        let engines_of = |candidate: &Candidate| base.engines_at(candidate.address());
+        if !self.knows_one_cluster() {
+            let mut own = candidates
+                .filter(|candidate| self.is_in_own_cluster(candidate))
+                .peekable();
+            own.peek().ok_or(TokenizeError::SeveralClusters)?;
+            return Ok(self.first_usable(own.flat_map(engines_of)));
+        }
+        if !self.query.candidates.is_empty() {
+            return Ok(self.first_usable(candidates.flat_map(engines_of)));
+        }
+
+        if !base.engines.iter().any(|engine| engine.is_trusted) {
+            return Err(TokenizeError::Untrusted);
+        }
+        Ok(self.first_usable(rotated(&base.engines, turn).filter(|engine| engine.is_trusted)))
+    }
+
+    fn first_usable<'e>(
+        &self,
+        engines: impl Iterator<Item = &'e Arc<ModelEngine>>,
+    ) -> Vec<Arc<TokenClient>> {
+        let mut usable: Vec<_> = engines
+            .filter(|engine| {
+                self.rendering
+                    .is_none_or(|rendering| rendering.covers(&engine.address))
+            })
+            .filter(|engine| !engine.client.is_paused())
+            .take(CHOICES_MAX)
+            .collect();
+
+        // An engine that awaits its probes may have another template than its rendering.
+        let is_probed = |engine: &&Arc<ModelEngine>| engine.probes.lock().is_answered();
+        if usable.iter().any(is_probed) {
+            usable.retain(is_probed);
+        }
+        usable
+            .iter()
+            .map(|engine| Arc::clone(&engine.client))
+            .collect()
+    }
+
+    fn knows_one_cluster(&self) -> bool {
+        let replicas = self.scoring.replicas();
+        let view = View::of(replicas);
+        let directories = view.directories();
+
+        !replicas.are_several()
+            && directories
+                .iter()
+                .all(|directory| directory.is_empty() || directory.only_cluster().is_some())
+    }
+
+    /// The address of another cluster's engine may lead to any pod of this one.
+    fn is_in_own_cluster(&self, candidate: &Candidate) -> bool {
+        let own_cluster = self.scoring.engines().settings.cluster.as_str();
+        let view = View::of(self.scoring.replicas());
+        let directories = view.directories();
+
+        let mut publishers = directories
+            .iter()
+            .flat_map(|directory| directory.at_address(candidate.address()))
+            .filter(|known| candidate.matches(&known.name))
+            .peekable();
+        publishers.peek().is_some()
+            && publishers.all(|known| known.name.endpoint.cluster() == own_cluster)
+    }
+
+    fn of_publishers(
+        &self,
+        base: Option<&BaseModel>,
+        turn: usize,
+    ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+        let candidates = &self.query.candidates;
+        let addresses =
+            publishers::addresses(self.scoring, self.model, candidates, self.rendering)?;
+
+        let clients = rotated(&addresses, turn).map(|address| {
+            match base.and_then(|base| base.engines_at(&address.to_string()).first()) {
+                Some(described) => Arc::clone(&described.client),
+                None => self.scoring.engines().publisher_client(*address),
+            }
+        });
+        let usable = clients.filter(|client| !client.is_paused());
+        Ok(usable.take(CHOICES_MAX).collect())
+    }
+}
+
+fn rotated<T>(items: &[T], turn: usize) -> impl Iterator<Item = &T> {
+    let (earlier, later) = items.split_at(turn % items.len().max(1));
+    later.iter().chain(earlier)
+}

@@ -1,0 +1,89 @@
+//! Notes in an ended request's decision what the index knows about a hit that did not come. The causes of
+//! computed tokens rest on these notes.
+
+use std::time::{Duration, Instant};
+
+use proto_api::v1::Decision;
+use proto_model::{BlockKey, Source};
+
+use crate::replica::{Directory, KnownPublisher};
+use crate::scoring::{Scoring, Target, View};
+use crate::trust::UpperBounds;
+
+/// A picker reports a request's end within this time.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) fn note_missed_hit(scoring: &Scoring, decision: &mut Decision) {
+    let Some(result) = &decision.result else {
+        return;
+    };
+    let trace = decision.prefix_trace();
+    let Some(key) = trace.last_held_key.map(BlockKey) else {
+        return;
+    };
+    let cached = decision.count_tokens().and_then(|tokens| tokens.cached);
+    if cached.is_none_or(|cached| cached >= trace.held_tokens) {
+        return;
+    }
+
+    // An engine may evict a prefix while the request for it waits in its queue.
+    let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
+    let now = Instant::now();
+    let mut histories = scoring.replicas().block_histories();
+    decision.held_prefix_removed =
+        histories.any(|history| history.was_removed_within(key, period, now));
+
+    let view = View::of(scoring.replicas());
+    let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);
+    decision.holders_ended =
+        !decision.held_prefix_removed && have_holders_ended(&view, key, computing);
+
+    let target = Target::of_body(
+        scoring,
+        &view.directories(),
+        &decision.model,
+        None,
+        false,
+        None,
+    );
+    let bounds = target
+        .ok()
+        .and_then(|target| UpperBounds::of(scoring, &target.model));
+    decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
+}
+
+/// Whether other engines have this block, and no ingestor hears any of them. That proves nothing if none
+/// hears the engine that has just computed the prompt either.
+fn have_holders_ended(view: &View, key: BlockKey, computing: &str) -> bool {
+    let mut has_unheard_holder = false;
+
+    for content in view.contents() {
+        let holders = content.index().holders(key);
+        let directory = content.directory();
+        let own_ranks: Vec<_> = directory.at_address(computing).collect();
+        if own_ranks.iter().any(|known| is_unheard(&directory, known)) {
+            return false;
+        }
+
+        for (holder, _) in holders {
+            let Some((known, Source::Confirmed)) = directory.holder(holder) else {
+                continue;
+            };
+
+            // The computing engine has stored the block for this request.
+            let is_own = own_ranks.iter().any(|own| own.slot == known.slot);
+            if is_unheard(&directory, known) {
+                has_unheard_holder = true;
+            } else if !is_own {
+                return false;
+            }
+        }
+    }
+    has_unheard_holder
+}
+
+fn is_unheard(directory: &Directory, known: &KnownPublisher) -> bool {
+    directory
+        .unheard_for(known.slot, tokio::time::Instant::now())
+        .is_some()
+}

@@ -1,0 +1,72 @@
+//! The cache layouts of publishers, and why one may not give exact matches.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_model::{CacheLayout, EngineHash, GroupNeeds, KeySpace};
+use tokio::time::Instant;
+
+use super::{Directory, KnownPublisher};
+
+/// A scorer that has seen the prompt answers a question well within this time.
+const PLACED_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LayoutGap {
+    /// What a hit needs of one of its groups is not known, so matches may be too long.
+    UnknownGroup,
+    /// It has not announced a group that other publishers of the model have.
+    MissingGroup,
+    /// No scorer has placed some of its tails or windows, so matches may be too short.
+    WholeBlocksOnly,
+}
+
+/// What a publisher's current holder has announced of its KV-cache groups.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AnnouncedGroups {
+    /// Its spaces of markers.
+    pub(super) spaces: Vec<KeySpace>,
+    /// The model and the layout of `spaces`. Publishers with equal layouts share one.
+    pub(super) layout: Option<(String, Arc<CacheLayout>)>,
+    /// Its open questions in inner spaces, oldest first.
+    pub(super) questions: VecDeque<(EngineHash, Instant)>,
+}
+
+impl KnownPublisher {
+    /// `None` if it has announced no group with markers.
+    pub(crate) fn layout(&self, model: &str) -> Option<&Arc<CacheLayout>> {
+        let (own_model, layout) = self.groups.layout.as_ref()?;
+        (own_model == model).then_some(layout)
+    }
+}
+
+impl Directory {
+    /// Whether any publisher of the model has announced a group with markers.
+    pub fn is_hybrid(&self, model: &str) -> bool {
+        self.layouts(model).next().is_some()
+    }
+
+    /// Whether a publisher of the model has only markers, so that no lookup of blocks finds it.
+    pub(crate) fn has_markers_only(&self, model: &str) -> bool {
+        self.layouts(model).any(|layout| layout.anchor == Some(0))
+    }
+
+    pub(crate) fn layout_gap(&self, known: &KnownPublisher, model: &str) -> Option<LayoutGap> {
+        let own = known.layout(model);
+        if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
+            return Some(LayoutGap::UnknownGroup);
+        }
+
+        let has_group = |number| {
+            own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
+        };
+        let mut groups = self.layouts(model).flat_map(|layout| &layout.groups);
+        if groups.any(|group| group.needs != GroupNeeds::Tail && !has_group(group.number)) {
+            return Some(LayoutGap::MissingGroup);
+        }
+
+        let (_, asked_at) = known.groups.questions.front()?;
+        (asked_at.elapsed() >= PLACED_WITHIN).then_some(LayoutGap::WholeBlocksOnly)
+    }
+}

@@ -1,0 +1,153 @@
+//! How far an engine's index entries predict its cache hits, and why no further.
+//!
+//! [`TrustBasis::trust_of`] decides that for `Score`, for the listing and for the metrics. The commands
+//! and the dashboard only show the result.
+
+mod collector;
+mod upper_bound;
+
+pub(crate) use collector::TrustCollector;
+pub(crate) use upper_bound::{HybridCaches, UpperBounds};
+
+use proto_api::ReplicaState;
+use proto_api::v1::{Trust, TrustReason};
+use proto_model::LearningPhase;
+use tokio::time::Instant;
+
+use crate::engines::APIS;
+use crate::replica::{Content, Directory, KnownPublisher, LayoutGap};
+use crate::scoring::{Directories, Scoring, View};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EngineTrust {
+    pub(crate) level: Trust,
+    pub(crate) reason: TrustReason,
+    /// Since an ingestor last heard the engine; 0 while one does.
+    pub(crate) unheard_ms: u64,
+}
+
+/// The facts about a model's engines that the index does not have.
+pub(crate) struct TrustBasis<'a> {
+    scoring: &'a Scoring,
+    model: &'a str,
+    has_other_tokens: bool,
+    upper_bounds: Option<UpperBounds>,
+    now: Instant,
+}
+
+impl<'a> TrustBasis<'a> {
+    /// `has_other_tokens`: the engines disagree with the scorer about the prompts in question.
+    pub(crate) fn new(scoring: &'a Scoring, model: &'a str, has_other_tokens: bool) -> Self {
+        Self {
+            scoring,
+            model,
+            has_other_tokens,
+            upper_bounds: UpperBounds::of(scoring, model),
+            now: Instant::now(),
+        }
+    }
+
+    pub(crate) fn trust_of(
+        &self,
+        content: &Content,
+        directory: &Directory,
+        known: &KnownPublisher,
+    ) -> EngineTrust {
+        let Some(status) = &known.status else {
+            return EngineTrust::NO_EVENTS;
+        };
+        let of_events = Trust::from(status.cursor.trust);
+        let phase = known.learning.map(|learning| learning.phase);
+        let unheard_ms = directory.unheard_ms(known.slot, self.now);
+        let layout_gap = directory.layout_gap(known, self.model);
+
+        let is_unheard = unheard_ms > 0;
+        let is_partial = of_events == Trust::Partial;
+        let is_upper_bound = self
+            .upper_bounds
+            .as_ref()
+            .is_some_and(|bounds| bounds.applies_to(known.name.endpoint.address()));
+
+        // The lowest trust counts, with the first reason. Pickers take `UpperBound` and `WholeBlocks` to
+        // mean that none of the reasons above them applies.
+        #[rustfmt::skip]
+        let limits = [
+            (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale(content)),
+            (Trust::Suspect, TrustReason::Unheard,      is_unheard),
+            (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
+            (Trust::Suspect, TrustReason::IndexFull,    content.has_overflowed()),
+            (Trust::Suspect, TrustReason::OtherTokens,  self.has_other_tokens),
+            (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(LayoutGap::UnknownGroup)),
+            (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),
+            (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
+            (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
+            (Trust::Partial, TrustReason::Learning,     is_partial && phase != Some(LearningPhase::Done)),
+            (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(LayoutGap::WholeBlocksOnly)),
+            (Trust::Partial, TrustReason::Learned,      is_partial),
+        ];
+
+        let mut trust = EngineTrust {
+            level: of_events,
+            reason: TrustReason::Unspecified,
+            unheard_ms,
+        };
+        for &(level, reason, applies) in limits.iter().rev() {
+            if applies {
+                trust.limit(level, reason);
+            }
+        }
+        trust
+    }
+
+    /// A scorer that is cut off from a store sees none of its leases renewed.
+    fn is_stale(&self, content: &Content) -> bool {
+        self.scoring.replicas().iter().any(|replica| {
+            replica.state() == ReplicaState::Stale && std::ptr::eq(&*replica.content(), content)
+        })
+    }
+}
+
+impl EngineTrust {
+    pub(crate) const NO_EVENTS: Self = Self {
+        level: Trust::Estimated,
+        reason: TrustReason::Unspecified,
+        unheard_ms: 0,
+    };
+
+    /// The lowest trust that `Score` gives a publisher of the `store`, whatever the request.
+    pub(crate) fn of_listed(
+        scoring: &Scoring,
+        view: &View,
+        directories: &Directories<'_>,
+        store: usize,
+        known: &KnownPublisher,
+    ) -> Self {
+        let model = known.model();
+        let rendering = scoring.rendering_at(model, known.name.endpoint.address());
+        let agreement = &scoring.engines().agreement;
+        let has_other_tokens = APIS
+            .iter()
+            .any(|api| agreement.is_doubted(model, rendering, api));
+
+        let basis = TrustBasis::new(scoring, model, has_other_tokens);
+        let mut trust = basis.trust_of(&view.contents()[store], &directories[store], known);
+        if scoring.replicas().may_share_names()
+            && directories.count_named(&known.name).by_events > 1
+        {
+            trust.note_shared_name();
+        }
+        trust
+    }
+
+    /// The one reason that a single store cannot show.
+    pub(crate) fn note_shared_name(&mut self) {
+        self.limit(Trust::Suspect, TrustReason::SharedName);
+    }
+
+    fn limit(&mut self, level: Trust, reason: TrustReason) {
+        if self.level != Trust::Estimated {
+            self.level = self.level.min(level);
+            self.reason = reason;
+        }
+    }
+}

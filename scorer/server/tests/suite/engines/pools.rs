@@ -1,0 +1,414 @@
+//! Without a setting, the engines of a pool give the tokens that the scorer cannot make.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures::future::join_all;
+use proto_api::v1::{ModelInfo, Trust};
+use proto_api::{Input, ScoreQuery};
+use proto_model::Medium;
+use scorer_server::{EngineSettings, Rpc, index_listing};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::common::fleet::{RenderingEngine, descriptions, start_fleet, world_with_tokenizer};
+use crate::common::{World, publisher, space, stored, tokens};
+
+/// Only clients' prompts have this text.
+const SECRET: &str = "a secret";
+
+/// One probe of each round has this text.
+const PROBE: &str = "who are you?";
+
+const FROZEN: Duration = Duration::from_secs(3600);
+
+fn chat(number: usize) -> ScoreQuery {
+    ScoreQuery {
+        include_token_ids: true,
+        include_unmatched: true,
+        ..super::chat(format!("{SECRET} {number} ").repeat(10))
+    }
+}
+
+fn at(engine: &RenderingEngine, query: ScoreQuery) -> ScoreQuery {
+    ScoreQuery {
+        candidates: vec![engine.address.to_string().parse().unwrap()],
+        ..query
+    }
+}
+
+fn of_picker(query: ScoreQuery) -> ScoreQuery {
+    ScoreQuery {
+        fallback: Some(Default::default()),
+        ..query
+    }
+}
+
+async fn world(has_tokenizer: bool, settings: EngineSettings) -> World {
+    let world = if has_tokenizer {
+        world_with_tokenizer(settings).await
+    } else {
+        World::with_engines(Vec::new(), settings).await
+    };
+    let scorer = Arc::clone(&world.scorer);
+    let following = async move { scorer.follow_engines(None).await };
+    tokio::spawn(world.stop.clone().run_until_cancelled_owned(following));
+    world
+}
+
+/// Makes `engines` the pool, and gives the probes a second.
+async fn deploy(world: &World, engines: &[Arc<RenderingEngine>]) {
+    world.scorer.scoring().describe(&descriptions(engines));
+    sleep(Duration::from_secs(1)).await;
+}
+
+async fn publish(world: &World, name: impl ToString, tokens: &[u32]) {
+    let space = space("m", None, 16);
+    let blocks = stored(&space, tokens, Medium::Gpu);
+    world
+        .publish(&publisher(&name.to_string(), 0), &space, vec![blocks])
+        .await;
+}
+
+fn model_info(world: &World) -> ModelInfo {
+    let (_, mut stats) = index_listing(world.scorer.scoring()).unwrap();
+    stats.models.remove(0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listed_model_has_tokens_before_any_event_unless_that_is_turned_off() {
+    for (prompts, is_asked) in [(None, true), (Some(true), true), (Some(false), false)] {
+        let engines = start_fleet::<1>().await;
+        let world = world(
+            false,
+            EngineSettings {
+                prompts,
+                ..EngineSettings::default()
+            },
+        )
+        .await;
+        deploy(&world, &engines).await;
+
+        let expected = engines[0].tokens(chat(0).input).await;
+        let ids = world
+            .score(chat(0))
+            .await
+            .ok()
+            .map(|answer| answer.token_ids);
+        assert_eq!(ids, is_asked.then_some(expected));
+
+        // Without events, a picker needs no tokens.
+        world.score(of_picker(chat(1))).await.unwrap();
+        assert_eq!(engines[0].requests_with(SECRET), usize::from(is_asked));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_goes_only_to_candidates_that_a_pool_has() {
+    let engines = start_fleet::<3>().await;
+    let [own, of_other_pool, only_in_events] = &engines;
+    let world = world(false, EngineSettings::default()).await;
+    for engine in &engines {
+        publish(&world, engine.address, &tokens(1, 16)).await;
+    }
+    deploy(&world, &engines[..2]).await;
+    assert!(model_info(&world).tokens_from_engines);
+
+    for number in 0..4 {
+        world.score(at(own, chat(number))).await.unwrap();
+    }
+    assert!(world.score(at(only_in_events, chat(4))).await.is_err());
+
+    publish(&world, "ohio/127.0.2.1:8000", &tokens(1, 16)).await;
+    assert!(world.score(chat(5)).await.is_err());
+    publish(
+        &world,
+        format!("ohio/{}", of_other_pool.address),
+        &tokens(1, 16),
+    )
+    .await;
+    assert!(world.score(at(of_other_pool, chat(5))).await.is_err());
+    world.score(at(own, chat(5))).await.unwrap();
+
+    world.scorer.scoring().set_older_pickers(true);
+    let answer = world.score(of_picker(at(own, chat(6)))).await.unwrap();
+    assert!(answer.no_tokens.is_some());
+
+    assert_eq!(own.requests_with(SECRET), 5);
+    assert_eq!(of_other_pool.requests_with(SECRET), 0);
+    assert_eq!(only_in_events.state().requests, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_that_anybody_may_have_listed_gets_no_key_and_only_its_own_requests() {
+    let key_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(key_file.path(), "key").unwrap();
+    let key_file = Some(key_file.path().to_owned());
+    let world = world(
+        false,
+        EngineSettings {
+            key_file,
+            ..EngineSettings::default()
+        },
+    )
+    .await;
+
+    let engines = start_fleet::<2>().await;
+    let [trusted, untrusted] = &engines;
+    untrusted.state().needs_key = true;
+    let scoring = world.scorer.scoring();
+    scoring.describe_remote(descriptions(&engines[..1]), descriptions(&engines));
+
+    for number in 0..4 {
+        world.score(chat(number)).await.unwrap();
+    }
+    assert_eq!(untrusted.requests_with(SECRET), 0);
+    world.score(at(untrusted, chat(4))).await.unwrap();
+
+    sleep(Duration::from_secs(1)).await;
+    assert!(trusted.state().requests.iter().all(|(_, has_key)| *has_key));
+    assert!(
+        untrusted
+            .state()
+            .requests
+            .iter()
+            .all(|(_, has_key)| !has_key)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
+    for has_tokenizer in [true, false] {
+        let engines = start_fleet::<3>().await;
+        let world = world(has_tokenizer, EngineSettings::default()).await;
+        for (engine, extra) in engines.iter().zip([None, Some(7), Some(8)]) {
+            engine.state().extra_token = extra.map(|token| ("messages", token));
+            let own = [extra.as_slice(), &engine.tokens(chat(0).input).await].concat();
+            publish(&world, engine.address, &own[..32]).await;
+        }
+        deploy(&world, &engines[..1]).await;
+        deploy(&world, &engines).await;
+
+        let answer = world.score(chat(0)).await.unwrap();
+        let rows = answer
+            .endpoints
+            .iter()
+            .map(|row| (row.reusable_tokens, row.trust()));
+        assert_eq!(rows.collect::<Vec<_>>(), [(32, Trust::Exact); 3]);
+        assert_eq!(
+            engines[0].requests_with(SECRET),
+            usize::from(!has_tokenizer)
+        );
+
+        let info = model_info(&world);
+        assert!(info.tokens_from_engines);
+        assert_eq!(info.token_difference.contains("template"), has_tokenizer);
+
+        deploy(&world, &engines[..1]).await;
+        assert_eq!(model_info(&world).token_difference, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_that_changes_one_api_leaves_only_that_api_to_the_engine() {
+    let engines = start_fleet::<1>().await;
+    let [engine] = &engines;
+    let world = world(true, EngineSettings::default()).await;
+    deploy(&world, &engines).await;
+
+    let responses = json!({"input": SECRET, "tools": [{"type": "custom", "name": "patch"}]});
+    let messages = json!({"messages": [{"role": "user", "content": SECRET}], "max_tokens": 9});
+    let completion = json!({ "prompt": SECRET });
+    let inputs = [
+        ("\"custom\"", Input::Responses(responses.to_string().into())),
+        (
+            "\"max_tokens\"",
+            Input::Messages(messages.to_string().into()),
+        ),
+        (
+            "\"prompt\"",
+            Input::Completion(completion.to_string().into()),
+        ),
+    ];
+
+    for (changed, _) in &inputs {
+        engine.state().extra_token = Some((changed, 7));
+        engine.state().run += 1;
+        deploy(&world, &engines).await;
+
+        for (part, input) in inputs.clone() {
+            let answer = world.score(ScoreQuery { input, ..chat(0) }).await.unwrap();
+            assert_eq!(
+                answer.token_ids[0] == 7,
+                part == *changed,
+                "{part}, {changed}"
+            );
+        }
+    }
+    assert_eq!(engine.requests_with(SECRET), inputs.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_engine_is_probed_once_within_the_budget_and_the_newest_first() {
+    let engines = start_fleet::<24>().await;
+    let world = world(true, EngineSettings::default()).await;
+    let rounds = || engines.each_ref().map(|engine| engine.requests_with(PROBE));
+
+    deploy(&world, &engines[..23]).await;
+    assert!(rounds().iter().sum::<usize>() <= 10);
+
+    deploy(&world, &engines).await;
+    assert_eq!(rounds()[22..], [0, 1]);
+
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(rounds(), [1; 24]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_routes_cost_no_answer_and_get_a_bounded_number_of_prompts() {
+    for has_tokenizer in [true, false] {
+        let engines = start_fleet::<1>().await;
+        let [engine] = &engines;
+        engine.state().extra_token = Some(("messages", 7));
+        let world = world(has_tokenizer, EngineSettings::default()).await;
+        publish(&world, engine.address, &tokens(1, 16)).await;
+        deploy(&world, &engines).await;
+
+        engine.state().delay = FROZEN;
+        let timeout = Duration::from_millis(200);
+        let score = |number| {
+            world
+                .scorer
+                .score(Rpc::Score, Ok(of_picker(chat(number))), Some(timeout))
+        };
+        for outcome in join_all((0..50).map(score)).await {
+            let answer = outcome.unwrap().into_response(String::new());
+            assert!(answer.no_tokens.is_some() || answer.endpoints[0].trust() == Trust::Suspect);
+        }
+        assert_eq!(engine.requests_with(SECRET), 32);
+
+        sleep(Duration::from_secs(6)).await;
+        let began = Instant::now();
+        score(50).await.unwrap();
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        assert!(
+            model_info(&world)
+                .engine_error
+                .contains("no complete response")
+        );
+
+        engine.state().delay = Duration::ZERO;
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.score(chat(51)).await.unwrap().token_ids[0], 7);
+        assert_eq!(model_info(&world).engine_error, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_frozen_engine_gets_one_prompt() {
+    let engines = start_fleet::<2>().await;
+    let world = world(false, EngineSettings::default()).await;
+    publish(&world, engines[0].address, &tokens(1, 16)).await;
+    deploy(&world, &engines).await;
+
+    engines[0].state().delay = FROZEN;
+    for number in 0..10 {
+        world.score(of_picker(chat(number))).await.unwrap();
+    }
+    assert_eq!(engines.map(|engine| engine.requests_with(SECRET)), [1, 9]);
+}
+
+/// A world without a tokenizer, whose engines have events and are probed.
+async fn left_to(engines: &[Arc<RenderingEngine>]) -> World {
+    let world = world(false, EngineSettings::default()).await;
+    publish(&world, engines[0].address, &tokens(1, 16)).await;
+    deploy(&world, engines).await;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn queries_that_wait_for_frozen_engines_leave_room_for_others() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+    engines[0].state().delay = FROZEN;
+
+    let world = Arc::new(world);
+    for number in 0..300 {
+        let world = Arc::clone(&world);
+        tokio::spawn(async move { world.score(chat(number)).await });
+        sleep(Duration::from_millis(1)).await;
+    }
+    world
+        .score(ScoreQuery::new("m", Input::Tokens(tokens(1, 17))))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_pool_with_its_own_template_has_tokens() {
+    let engines = start_fleet::<3>().await;
+    engines[2].state().extra_token = Some(("messages", 7));
+    let world = left_to(&engines).await;
+
+    let query = ScoreQuery {
+        include_trace: true,
+        ..of_picker(at(&engines[2], chat(0)))
+    };
+    assert_eq!(world.score(query).await.unwrap().token_ids[0], 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_requests_are_no_finding_and_late_tokens_are_one_for_a_minute() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+
+    engines[0].state().refusal = Some((SECRET, StatusCode::BAD_REQUEST));
+    join_all((0..5).map(|number| world.score(chat(number)))).await;
+    assert_eq!(model_info(&world).engine_error, "");
+
+    engines[0].state().refusal = None;
+    engines[0].state().delay = Duration::from_millis(4500);
+    join_all((0..5).map(|number| world.score(chat(number)))).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(model_info(&world).engine_error.contains("too late"));
+
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(model_info(&world).engine_error, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_route_of_one_api_leaves_the_others_open() {
+    let engines = start_fleet::<1>().await;
+    engines[0].state().refusal = Some(("/v1/responses", StatusCode::METHOD_NOT_ALLOWED));
+    let world = left_to(&engines).await;
+
+    let input = Input::Responses(json!({"input": "hi"}).to_string().into());
+    world.score(ScoreQuery::new("m", input)).await.unwrap();
+
+    engines[0].state().refusal = Some(("/tokenize", StatusCode::NOT_FOUND));
+    world.score(chat(0)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chat_with_an_unknown_part_counts_as_one_with_media() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+
+    let parts = json!([{"type": "hologram", "url": SECRET}]);
+    assert!(world.score(super::chat(parts)).await.is_err());
+    assert_eq!(engines[0].requests_with(SECRET), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_without_a_restart_has_all_engines_of_the_template_probed() {
+    let engines = start_fleet::<6>().await;
+    let world = left_to(&engines).await;
+    for engine in &engines {
+        engine.state().extra_token = Some(("messages", 7));
+    }
+
+    sleep(Duration::from_secs(601)).await;
+    assert_eq!(engines.map(|engine| engine.requests_with(PROBE)), [2; 6]);
+    assert_eq!(model_info(&world).renderings, []);
+}
