@@ -1,0 +1,79 @@
+"""Chooses the checks, makes the recordings that they lack, plays them, and prints the outcomes."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+
+import encoders
+from layouts import all_layouts
+from play_layout import play_layout
+from play_prompts import play_prompts
+from processes import Failure
+from recordings import Outcome
+from release import Release
+from templates import all_models, model_folder, write_model
+
+
+@dataclass(frozen=True)
+class Checks:
+    release: Release
+    kvatlas: Path
+    records_again: bool
+    starts_late: bool
+    differences_shown: int
+
+    def run(self, patterns: list[str]) -> bool:
+        """Whether KVAtlas agrees with the engine in all checks whose names match a pattern."""
+        kinds = {"prompts": (all_models(), self._prompts)}
+        if self.release.engine == "vllm":
+            kinds["layouts"] = (list(all_layouts()), self._layouts)
+            kinds["encoders"] = (encoders.NAMES, self._encoders)
+
+        known = [f"{kind}/{name}" for kind, (names, _) in kinds.items() for name in names]
+        for pattern in patterns:
+            if not any(fnmatch(check, pattern) for check in known):
+                raise Failure(f"no check matches {pattern}. There are: {' '.join(known)}")
+
+        is_equal = True
+        for kind, (names, compare) in kinds.items():
+            if chosen := [name for name in names if any(fnmatch(f"{kind}/{name}", pattern) for pattern in patterns)]:
+                is_equal &= compare(chosen)
+        return is_equal
+
+    def _prompts(self, names: list[str]) -> bool:
+        release = self.release
+        files = {name: release.folder / f"prompts/v{release.version}-{name}.jsonl" for name in names}
+        for file in files.values():
+            if self._is_due(file):
+                write_model(model_folder(file), release.engine, release.packages)
+
+        server = f"{release.engine} {release.version}"
+        return self._compare("prompts", files, lambda file: play_prompts(self.kvatlas, file, server))
+
+    def _layouts(self, names: list[str]) -> bool:
+        files = {name: self.release.folder / f"layouts/{name}.jsonl.gz" for name in names}
+        return self._compare("layouts", files, lambda file: play_layout(self.kvatlas, file, self.starts_late))
+
+    def _encoders(self, names: list[str]) -> bool:
+        return encoders.compare(self.release, self.kvatlas, names)
+
+    def _is_due(self, recording: Path) -> bool:
+        return self.records_again or not recording.exists()
+
+    def _compare(self, kind: str, files: dict[str, Path], play: Callable[[Path], Outcome]) -> bool:
+        due = [file for file in files.values() if self._is_due(file)]
+        for file in due:
+            file.unlink(missing_ok=True)
+        log = self.release.run(f"{self.release.engine}_{kind}.py", *due) if due else None
+
+        equal = 0
+        for name, file in files.items():
+            outcome = play(file) if file.exists() else Outcome("not recorded", [f"the engine's error is in {log}"])
+            print(f"{'FAILED' if outcome.differences else 'ok':6} {kind}/{name}: {outcome.summary}", flush=True)
+            for difference in outcome.differences[: self.differences_shown]:
+                print(f"         {difference}")
+            equal += not outcome.differences
+
+        print(f"{kind}: {equal} of {len(files)} without a difference", flush=True)
+        return equal == len(files)

@@ -1,0 +1,63 @@
+"""Installs one release of an engine beside the live suite's environment, whose libraries it shares."""
+
+import os
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from install import SGLANG_LIBRARIES, Installation, install_sglang_stubs
+
+# What vLLM imports beyond the requirements of the live suite's older release.
+VLLM_LIBRARIES = ["meteorjson", "compressed-tensors==0.20.1"]
+# Has copies of many models' chat templates.
+TRL = "trl==1.20.0"
+
+
+@dataclass(frozen=True)
+class Release:
+    engine: str
+    version: str
+    installation: Installation
+
+    @property
+    def folder(self) -> Path:
+        return Path(self.installation.root, "record", f"{self.engine}-{self.version}")
+
+    @property
+    def packages(self) -> Path:
+        return self.folder / "packages"
+
+    def install(self, python: str | None) -> None:
+        libraries = VLLM_LIBRARIES if self.engine == "vllm" else SGLANG_LIBRARIES
+        self.installation.install_environment(python)
+        self.installation.install_apart(self.packages, [f"{self.engine}=={self.version}", TRL, *libraries])
+        if self.engine == "sglang":
+            install_sglang_stubs(self.packages)
+
+    def environment(self) -> dict[str, str]:
+        """For a process that imports this release."""
+        here = Path(__file__).resolve().parent
+        return {
+            "PYTHONPATH": os.pathsep.join(map(str, [here, here.with_name("live"), self.packages])),
+            "PYTHONDONTWRITEBYTECODE": "",
+            "GLOO_SOCKET_IFNAME": "lo",
+            "HF_HUB_OFFLINE": "1",
+            "OMP_NUM_THREADS": "1",
+            "TORCHDYNAMO_DISABLE": "1",
+            "TRANSFORMERS_VERBOSITY": "error",
+            "SGLANG_USE_CPU_ENGINE": "1",
+            "VLLM_CACHE_ROOT": str(self.folder / "cache"),
+            "VLLM_HOST_IP": "127.0.0.1",
+            "VLLM_LOGGING_LEVEL": "ERROR",
+            "VLLM_NO_USAGE_STATS": "1",
+        }
+
+    def command(self, script: str, *arguments: str | Path) -> list[str]:
+        return [str(self.installation.python), str(Path(__file__).with_name(script)), *map(str, arguments)]
+
+    def run(self, script: str, *arguments: str | Path) -> Path:
+        """Runs a script of this folder with this release, and returns the file that has its errors."""
+        log = (self.folder / script).with_suffix(".log")
+        with log.open("w") as errors:
+            subprocess.run(self.command(script, *arguments), env=os.environ | self.environment(), stderr=errors)
+        return log
