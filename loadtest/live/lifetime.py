@@ -96,6 +96,8 @@ class Soak:
         for engine in self._engines:
             self._heard += engine.was_heard
             engine.stop()
+        # Python complains of every connection that is still closing when the loop ends.
+        await asyncio.sleep(LEAVING_SECONDS + 1)
 
     def report(self) -> list[str]:
         """Prints the figures, and returns what is not right."""
