@@ -96,7 +96,9 @@ MODELS = {
     "glm-4": Layout("Glm4MoeForCausalLM", "glm4_moe", {"head_dim": 128}),
     "glm-5": Layout("GlmMoeDsaForCausalLM", "glm_moe_dsa"),
     "glm-5-next": Layout("Glm5NextForCausalLM", "glm5_next_text", GLM_5_NEXT),
-    "minimax-m2": Layout("MiniMaxM2ForCausalLM", "minimax_m2", {"rotary_dim": 64, "scoring_func": "sigmoid", "use_routing_bias": True}),
+    "minimax-m2": Layout(
+        "MiniMaxM2ForCausalLM", "minimax_m2", {"rotary_dim": 64, "scoring_func": "sigmoid", "use_routing_bias": True}
+    ),
     "minimax-m3": Layout("MiniMaxM3SparseForCausalLM", "minimax_m3_vl_text", MINIMAX_M3),
     "deepseek-v3": Layout("DeepseekV3ForCausalLM", "deepseek_v3"),
     "deepseek-v3.2": Layout("DeepseekV32ForCausalLM", "deepseek_v32"),

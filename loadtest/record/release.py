@@ -8,7 +8,7 @@ from pathlib import Path
 from install import SGLANG_LIBRARIES, Installation, install_sglang_stubs
 
 # What vLLM imports beyond the requirements of the live suite's older release.
-VLLM_LIBRARIES = ["meteorjson", "compressed-tensors==0.20.1"]
+VLLM_LIBRARIES = ["meteorjson", "orjson", "compressed-tensors==0.20.1"]
 # Has copies of many models' chat templates.
 TRL = "trl==1.20.0"
 
