@@ -67,15 +67,20 @@ impl Changes<'_, '_> {
     }
 
     /// Whether a tier may store blocks in this group and in this space of the command. It may not
-    /// turn a group of markers into one of blocks, and leaves half of the key spaces to the GPU.
+    /// turn a group of markers into one of blocks, and leaves some key spaces to the GPU.
     pub(crate) fn admits_tier(&self, space: u16, group: u16) -> bool {
         if self.marker_space(group).is_some() {
             return false;
         }
 
-        let space = self.spaces.get(usize::from(space));
-        self.state.spaces.len() < self.context.limits.spaces() / 2
-            || space.is_some_and(|space| self.state.space_index(space).is_some())
+        let Some(space) = self.spaces.get(usize::from(space)) else {
+            return false;
+        };
+
+        // One tier's adapters must leave room for another tier's chunks, too.
+        let quarters = if space.lora.is_some() { 2 } else { 3 };
+        self.state.spaces.len() < self.context.limits.spaces() * quarters / 4
+            || self.state.space_index(space).is_some()
     }
 
     /// The publisher's key space for a group that has markers and no blocks.

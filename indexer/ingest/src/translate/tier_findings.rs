@@ -14,6 +14,7 @@ pub(super) enum TierProblem {
     UnnamedParent,
     UnknownGroup,
     OtherLayout,
+    ChunksOfHybridModel,
     TooManySizes,
     StorageWithoutKeys,
 }
@@ -76,6 +77,11 @@ impl TierProblem {
                 format!("blocks of {size} tokens that do not fit KV-cache group {group}"),
                 "the kind of attention, block size and lookahead that the group has on the GPU",
                 REPORT,
+            ),
+            Self::ChunksOfHybridModel => (
+                format!("chunks of {size} tokens for a hybrid model, as LMCache does"),
+                "events for each KV-cache group, which show the stored windows and states",
+                "such chunks are not supported; use vLLM's OffloadingConnector, or set models[].gpu_only",
             ),
             Self::TooManySizes => (
                 format!("chunks of {size} tokens after several other sizes"),

@@ -57,6 +57,9 @@ impl Tiers {
     ) -> Result<bool, TierProblem> {
         let size = kind.block_size;
         let sizes = &mut self.chunk_sizes[kind.medium as usize];
+        if gpu_size == Some(size) && sizes.is_empty() {
+            sizes.push(size);
+        }
         if gpu_size == Some(size) || sizes.contains(&size) {
             return Ok(true);
         }
@@ -171,7 +174,7 @@ impl Translator {
                 return Ok("dropped_group");
             }
             if !has_no_tokens && !has_gpu_hashes && !is_sparse(kind) {
-                return Err(TierProblem::OtherLayout);
+                return Err(TierProblem::ChunksOfHybridModel);
             }
 
             copy.lora_name = None;

@@ -27,7 +27,7 @@ impl Pipeline {
         let limits = StateLimits {
             rules: Rules::NEWEST,
             parked_per_publisher: 64,
-            spaces_per_publisher: 16,
+            spaces_per_publisher: 64,
             ..StateLimits::default()
         };
         Self {

@@ -30,6 +30,14 @@ fn branch() -> Vec<u32> {
     (0..16).chain(100..140).collect()
 }
 
+fn set_lifetime(pipeline: &mut Pipeline, cpu: Duration) {
+    let lifetimes = MediumLifetimes {
+        cpu,
+        ..MediumLifetimes::default()
+    };
+    pipeline.context.offloaded = OffloadedLimits::new(lifetimes, 1 << 20);
+}
+
 fn with_gpu_block(size: u32) -> Pipeline {
     let mut pipeline = Pipeline::plain();
     pipeline.send(&[store("GPU", &[1], size, &prompt()[..size as usize])]);
@@ -60,6 +68,7 @@ fn lmcache_chunks_are_chained_across_stores_and_ingestors() {
 #[test]
 fn a_parent_that_the_hash_does_not_reveal_is_a_finding() {
     let mut pipeline = with_gpu_block(4);
+    set_lifetime(&mut pipeline, Duration::ZERO);
     for payload in recorded("sha256_cbor") {
         pipeline.send_payload(&payload);
     }
@@ -78,11 +87,7 @@ fn a_parent_that_the_hash_does_not_reveal_is_a_finding() {
 #[test]
 fn a_chunk_expires_unless_chunks_are_stored_below_it() {
     let mut pipeline = with_gpu_block(4);
-    let lifetimes = MediumLifetimes {
-        cpu: Duration::from_secs(5_000),
-        ..MediumLifetimes::default()
-    };
-    pipeline.context.offloaded = OffloadedLimits::new(lifetimes, 1 << 20);
+    set_lifetime(&mut pipeline, Duration::from_secs(5_000));
     for payload in recorded("builtin") {
         pipeline.send_payload(&payload);
     }

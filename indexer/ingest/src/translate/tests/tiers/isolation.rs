@@ -31,6 +31,26 @@ fn no_event_of_a_tier_changes_another_medium() {
     }
 }
 
+#[test]
+fn a_tiers_adapters_leave_key_spaces_to_other_media() {
+    let of_adapter = |medium, number: u64| {
+        with(
+            store(medium, &[number], 4, &[0; 4]),
+            "lora_name",
+            number.to_string(),
+        )
+    };
+    let mut pipeline = Pipeline::plain();
+    for number in 1..100 {
+        pipeline.send(&[of_adapter("STORAGE", number)]);
+    }
+
+    pipeline.send(&[of_adapter("GPU", 100), store("CPU", &[101], 8, &[0; 8])]);
+    assert_eq!(pipeline.keys_on(Medium::Gpu).len(), 1);
+    assert_eq!(pipeline.keys_on(Medium::Cpu).len(), 1);
+    assert_eq!(pipeline.trust(), Trust::Exact);
+}
+
 fn compare(seed: u64) {
     let random = &mut Random(seed);
     let layout = random.pick(&[Layout::Unnamed, Layout::Full, Layout::WindowAndFull]);
