@@ -16,14 +16,39 @@ pub enum JsonError {
 
 /// Parses a model's file, keeping the order of keys. Integers beyond 64 bits are rounded:
 /// `transformers` writes 1e30 in full for tokenizers without a limit, and such values never reach a
-/// prompt.
+/// prompt. For the same reason Python's `Infinity` and `NaN` are read as 0.
 pub(crate) fn parse_file(text: &[u8]) -> Result<Value, JsonError> {
+    parse_standard(text).or_else(|_| parse_standard(&with_finite_numbers(text)))
+}
+
+fn parse_standard(text: &[u8]) -> Result<Value, JsonError> {
     serde_json::from_slice(text).map_err(|error| syntax(&error))
+}
+
+/// The text keeps its length, so errors name the right columns.
+fn with_finite_numbers(text: &[u8]) -> Vec<u8> {
+    let mut text = text.to_vec();
+    let mut offset = 0;
+    while let Some(&byte) = text.get(offset) {
+        if byte == b'"' {
+            offset = string_end(&text, offset + 1);
+            continue;
+        }
+
+        for word in ["Infinity", "NaN"] {
+            if text[offset..].starts_with(word.as_bytes()) {
+                text[offset..offset + word.len()].fill(b' ');
+                text[offset] = b'0';
+            }
+        }
+        offset += 1;
+    }
+    text
 }
 
 /// Parses `text`, keeping the order of keys.
 pub(crate) fn parse(text: &[u8]) -> Result<Value, JsonError> {
-    exact(parse_file(text)?, text)
+    exact(parse_standard(text)?, text)
 }
 
 /// Refuses `value`, which was parsed from `text`, if an integer was rounded.
@@ -138,6 +163,14 @@ mod tests {
         );
         assert!(parse(br#"[18446744073709551615, -9223372036854775808, 1e30]"#).is_ok());
         assert!(parse(br#"["\"99999999999999999999999\\", 1.00000000000000000000001]"#).is_ok());
+    }
+
+    #[test]
+    fn files_may_have_pythons_infinite_numbers() {
+        let parsed = parse_file(br#"["a \" NaN", Infinity, -Infinity, NaN]"#);
+        assert_eq!(parsed, parse(br#"["a \" NaN", 0, -0, 0]"#));
+        assert!(parsed.is_ok());
+        assert!(parse_file(b"[Infinity").is_err());
     }
 
     #[test]

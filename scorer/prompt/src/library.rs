@@ -1,5 +1,6 @@
 //! An LRU cache of models by name. Each is loaded once, on first use.
 
+mod layers;
 mod location;
 mod progress;
 mod slot;
@@ -9,7 +10,6 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,9 +19,10 @@ use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{HybridLayers, LoadError, Model, ServingSettings, read_model_config};
 use crate::with_causes;
+use layers::LayersByModel;
 use location::Described;
 pub use progress::{LOAD_MAX, LoadStall};
-use slot::{Layers, ModelSlot};
+use slot::ModelSlot;
 
 #[derive(Clone)]
 pub struct LibrarySettings {
@@ -118,8 +119,7 @@ pub enum LibraryError {
 pub struct ModelLibrary {
     config: LibrarySettings,
     slots: Mutex<Slots>,
-    /// Keeps queries by token ids off the lock of `slots` while all models are plain.
-    has_hybrid_model: AtomicBool,
+    layers: LayersByModel,
     described: Mutex<HashMap<String, Described>>,
 }
 
@@ -141,7 +141,7 @@ impl ModelLibrary {
         Self {
             config,
             slots: Mutex::default(),
-            has_hybrid_model: AtomicBool::new(false),
+            layers: LayersByModel::new(),
             described: Mutex::default(),
         }
     }
@@ -246,22 +246,19 @@ impl ModelLibrary {
 
     /// What the model's `config.json` says, once a load has found that file. Never blocks.
     pub fn hybrid_layers(&self, name: &str) -> HybridLayers {
-        if !self.has_hybrid_model.load(Ordering::Relaxed) {
-            return HybridLayers::None;
-        }
-        self.layers(name).hybrid
+        self.layers.get(name).hybrid
     }
 
     /// In tokens, for a model with chunked attention. From the same file as
     /// [`hybrid_layers`](Self::hybrid_layers).
     pub fn attention_chunk_size(&self, name: &str) -> Option<u32> {
-        self.layers(name).attention_chunk_size
+        self.layers.get(name).attention_chunk_size
     }
 
-    fn layers(&self, name: &str) -> Layers {
-        let slots = self.slots.lock();
-        let entry = slots.by_name.get(name);
-        entry.map_or_else(Layers::default, |entry| *entry.slot.layers.lock())
+    /// In tokens, for a model whose sliding window vLLM computes again after a cache hit, and does not
+    /// cache (`swa_bounded_replay` in 0.36).
+    pub fn replayed_window(&self, name: &str) -> Option<u32> {
+        self.layers.get(name).replayed_window
     }
 
     pub fn is_loading(&self, name: &str) -> bool {
@@ -308,11 +305,7 @@ impl ModelLibrary {
         };
 
         if let Some(config) = read_model_config(&directory) {
-            let layers = Layers::of_config(&config);
-            *slot.layers.lock() = layers;
-            if layers.hybrid != HybridLayers::None {
-                self.has_hybrid_model.store(true, Ordering::Relaxed);
-            }
+            self.layers.note(name, &config);
         }
 
         tracing::info!(model = name, directory = %directory.display(), "loading tokenizer and chat template");

@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use super::progress::{LoadProgress, LoadStall};
 use super::{LibraryError, LoadedModel};
-use crate::model::HybridLayers;
 
 #[derive(Debug, Default)]
 pub(super) struct ModelSlot {
@@ -19,27 +17,6 @@ pub(super) struct ModelSlot {
     /// Whether a background thread is loading the model, or is about to.
     claimed: AtomicBool,
     progress: Mutex<Option<LoadProgress>>,
-    pub(super) layers: Mutex<Layers>,
-}
-
-/// What `config.json` says about a model's layers. Known even if its tokenizer is not usable.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Layers {
-    pub(super) hybrid: HybridLayers,
-    pub(super) attention_chunk_size: Option<u32>,
-}
-
-impl Layers {
-    pub(super) fn of_config(config: &Value) -> Self {
-        let chunk_size = [&config["text_config"], config]
-            .into_iter()
-            .find_map(|config| config["attention_chunk_size"].as_u64())
-            .filter(|size| *size > 0);
-        Self {
-            hybrid: HybridLayers::of_config(config),
-            attention_chunk_size: chunk_size.and_then(|size| size.try_into().ok()),
-        }
-    }
 }
 
 #[derive(Debug, Default)]

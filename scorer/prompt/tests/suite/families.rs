@@ -141,8 +141,9 @@ fn sglang_encloses_earlier_thinking_in_the_models_tags() {
 #[test]
 fn layers_are_known_without_a_tokenizer() {
     let directory = TempDir::new().unwrap();
-    let layers = json!({"attention_chunk_size": 8192, "layer_types": ["mamba"]});
-    let config = json!({"text_config": layers}).to_string();
+    let layers =
+        json!({"attention_chunk_size": 8192, "sliding_window": 128, "layer_types": ["mamba"]});
+    let config = json!({"model_type": "deepseek_v41", "text_config": layers}).to_string();
     fs::write(directory.path().join("config.json"), config).unwrap();
 
     let source = ModelSource {
@@ -150,12 +151,19 @@ fn layers_are_known_without_a_tokenizer() {
         options: ServingSettings::default(),
     };
     let library = ModelLibrary::new(LibrarySettings {
-        models: [("m".to_owned(), source)].into(),
+        models: ["m", "next"]
+            .map(|name| (name.to_owned(), source.clone()))
+            .into(),
+        capacity: 1,
         ..LibrarySettings::default()
     });
 
     assert!(library.get("m").is_err());
+    assert!(library.get("next").is_err());
+    assert!(library.known("m").is_none(), "evicted");
+
     assert_eq!(library.hybrid_layers("m"), HybridLayers::States);
     assert_eq!(library.attention_chunk_size("m"), Some(8192));
     assert_eq!(library.attention_chunk_size("other"), None);
+    assert_eq!(library.replayed_window("m"), Some(128));
 }
