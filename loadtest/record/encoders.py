@@ -157,7 +157,7 @@ def survives_frozen_routes(proxy: "FreezingProxy", scorer: str, front: str) -> b
     ask(scorer, "/v1/score", {"chat": chat(10)})
     proxy.is_thawed.clear()
     with ThreadPoolExecutor(5) as threads:
-        score = threads.submit(timed, scorer, "/v1/score", {"chat": chat(1_000), "fallback": {}})
+        score = threads.submit(timed, scorer, "/v1/score", {"chat": chat(1_000)})
         calls = [one for of_client in threads.map(client, range(4)) for one in of_client]
     proxy.is_thawed.set()
     wait_for("tokens after the thaw", lambda: call(scorer, "/v1/score", {"chat": chat(10)})[0] == 200)
@@ -172,7 +172,8 @@ def survives_frozen_routes(proxy: "FreezingProxy", scorer: str, front: str) -> b
         flush=True,
     )
     is_in_time = longest_ms < PICKER_TIMEOUT_MS and score_ms < SCORER_DEADLINE_MS
-    return len(proxy.held) > 4 and failed == 0 and score_status == 200 and is_in_time
+    # Score over HTTP has no fallback to text, so it must say that it has no tokens.
+    return len(proxy.held) > 4 and failed == 0 and score_status == 409 and is_in_time
 
 
 @contextmanager

@@ -376,15 +376,17 @@ impl Scorer {
         }
 
         let need = TokenNeed::of(&self.scoring, query, rendering, input.kind(), &result);
-        let Some(need) = need else {
+        let engine_query =
+            need.and_then(|need| EngineQuery::new(&self.scoring, query, rendering, &input, need));
+        let Some(engine_query) = engine_query else {
             return result;
         };
 
         // Pickers send a hedged request to another scorer after half of their timeout.
         let max_wait = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        let by_engine = self.score_by_engine(query, rendering, input, need, max_wait);
+        let by_engine = self.score_by_engine(query, rendering, input, engine_query, max_wait);
         let Some(mut outcome) = Box::pin(by_engine).await else {
-            return result;
+            return result.map_err(|own| ScoreError::NoEngineTokens(own.into()));
         };
         if !wants_token_ids {
             outcome.answer.token_ids = Vec::new();
@@ -398,12 +400,11 @@ impl Scorer {
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: Input,
-        need: TokenNeed,
+        engine_query: Arc<EngineQuery>,
         max_wait: Duration,
     ) -> Option<Outcome> {
         let api = input.kind();
         let is_small = is_small(&input);
-        let engine_query = EngineQuery::new(&self.scoring, query, rendering, &input, need)?;
         let prompt = engine_query
             .tokenize(input, &self.engine_budget, max_wait)
             .await?;

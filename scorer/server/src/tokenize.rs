@@ -394,7 +394,7 @@ fn extent_of(request: &CompletionRequest) -> PromptExtent {
 pub enum PromptsError {
     #[error(
         "no tokenizer for model {model:?}; set models[].source to its directory or hub name, \
-         add its engines to the pool, or send token ids"
+         send token ids, or see kvatlas doctor for why no engine gives them"
     )]
     NoTokenizer {
         model: String,

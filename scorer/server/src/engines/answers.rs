@@ -21,7 +21,7 @@ const MISSES_TTL: Duration = Duration::from_secs(60);
 pub(super) struct NoAnswer {
     reason: String,
     fault: FaultOf,
-    at: Instant,
+    asked_at: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,11 +38,15 @@ impl NoAnswer {
         Self {
             reason: with_causes(error),
             fault: FaultOf::Query,
-            at: Instant::now(),
+            asked_at: Instant::now(),
         }
     }
 
-    pub(super) fn of_engine(client: &TokenClient, error: &TokenizeError) -> Self {
+    pub(super) fn of_engine(
+        client: &TokenClient,
+        error: &TokenizeError,
+        asked_at: Instant,
+    ) -> Self {
         let fault = if client.is_paused() {
             FaultOf::Engine
         } else if matches!(error, TokenizeError::Status(status) if status.is_client_error()) {
@@ -53,7 +57,7 @@ impl NoAnswer {
         Self {
             reason: format!("engine {}: {}", client.address(), with_causes(error)),
             fault,
-            at: Instant::now(),
+            asked_at,
         }
     }
 }
@@ -64,6 +68,8 @@ pub(super) struct EngineAnswers {
     /// Ends with the next answer.
     failure: Option<NoAnswer>,
     misses: u32,
+    /// When a client's prompt last got tokens.
+    answered_at: Option<Instant>,
     logged_at: Option<Instant>,
 }
 
@@ -76,7 +82,7 @@ impl EngineAnswers {
         let failure = self.failure.as_ref()?;
         let is_over = self.has_answered
             && failure.fault != FaultOf::Engine
-            && failure.at.elapsed() >= MISSES_TTL;
+            && failure.asked_at.elapsed() >= MISSES_TTL;
         (!is_over).then_some(failure.reason.as_str())
     }
 
@@ -85,6 +91,7 @@ impl EngineAnswers {
             self.has_answered = true;
             self.failure = None;
             self.misses = 0;
+            self.answered_at = Some(Instant::now());
             return;
         };
 
@@ -94,7 +101,8 @@ impl EngineAnswers {
                 self.misses = self.misses.saturating_add(1);
                 self.misses >= MISSES_MIN
             }
-            FaultOf::Engine => true,
+            // Other engines may have answered while this one was awaited.
+            FaultOf::Engine => self.answered_at.is_none_or(|at| at <= failure.asked_at),
         };
         if is_reported || !self.has_answered {
             self.log(model, &failure);

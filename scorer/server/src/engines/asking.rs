@@ -299,9 +299,10 @@ impl EngineQuery {
             request.require_exact();
         }
 
+        // Without a pool, the rules change when the same engines tell their version.
         let scope = (
             &self.model,
-            self.rendering_id,
+            listed_name.map(|_| self.rendering_id),
             salt.as_ref().map(CacheSalt::expose),
         );
         let hash = request.hash(scope, &engines.asking.seeds);
@@ -343,7 +344,7 @@ impl EngineQuery {
             match answer {
                 Ok(tokens) if is_late => {
                     let error = TokenizeError::Late(began.elapsed());
-                    note(Err(NoAnswer::of_engine(&client, &error)));
+                    note(Err(NoAnswer::of_engine(&client, &error, began)));
                     return Some((client, tokens));
                 }
                 Ok(tokens) => {
@@ -351,7 +352,7 @@ impl EngineQuery {
                     return Some((client, tokens));
                 }
                 Err(error) => {
-                    note(Err(NoAnswer::of_engine(&client, &error)));
+                    note(Err(NoAnswer::of_engine(&client, &error, began)));
                     // Other engines would refuse the request too.
                     if is_late || error.is_refusal() {
                         break;

@@ -62,12 +62,18 @@ pub enum TokenizeError {
     TooOld(Engine),
     #[error("its response has no token ids")]
     NoTokens(#[source] serde_json::Error),
+    #[error("its list of token ids is empty")]
+    Empty,
 }
 
 impl TokenizeError {
     /// Whether one request can cause it, for example by a picture that cannot be fetched.
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Status(status) if [400, 413, 422, 500, 501].contains(&status.as_u16()))
+        match self {
+            Self::Status(status) => [400, 413, 422, 500, 501].contains(&status.as_u16()),
+            Self::Empty => true,
+            _ => false,
+        }
     }
 
     pub(super) fn is_missing_route(&self) -> bool {
@@ -88,7 +94,10 @@ pub(super) async fn tokens(
     let timeout = ANSWER_TIMEOUT + ANSWER_TIMEOUT_PER_MIB * (body.len() >> 20) as u32;
     let answer = client.post_json(path, body, timeout).await?;
     match answer.status {
-        StatusCode::OK => EngineTokens::read(&answer.body).map_err(TokenizeError::NoTokens),
+        StatusCode::OK => match EngineTokens::read(&answer.body) {
+            Ok(tokens) if tokens.ids.is_empty() => Err(TokenizeError::Empty),
+            read => read.map_err(TokenizeError::NoTokens),
+        },
         StatusCode::UNAUTHORIZED => Err(TokenizeError::Unauthorized),
         status => Err(TokenizeError::Status(status)),
     }

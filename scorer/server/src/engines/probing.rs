@@ -185,6 +185,7 @@ async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
     let model = &engine.model;
     let rules = scoring.rules_at(model, &engine.address);
     let mut round = ProbeRound::new(scoring, &engine, rules);
+    let began = Instant::now();
     let answered = round.run().await;
 
     let assumed = scoring.rendering_at(model, &engine.address).template;
@@ -230,7 +231,7 @@ async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
     let engines = scoring.engines();
     let needs_engines = round.has_untokenized || template.differs();
     if needs_engines && engines.settings.asks_about_prompts() {
-        let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error));
+        let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error, began));
         let id = RenderingId { rules, template };
         engines
             .agreement

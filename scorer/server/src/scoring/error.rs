@@ -43,6 +43,9 @@ pub enum ScoreError {
     HashRulesMissing { model: String },
     #[error(transparent)]
     Prompt(#[from] PromptsError),
+    /// With the reason for which an engine was asked.
+    #[error("no engine of the model gave this request's tokens in time; see kvatlas doctor")]
+    NoEngineTokens(#[source] Box<Self>),
     #[error("{limit} {what} are in flight, which is the limit; try again, or ask another scorer")]
     Busy { what: &'static str, limit: usize },
     #[error("the caller's deadline passed before the response was ready")]
@@ -88,6 +91,15 @@ impl From<&ScoreError> for Failure {
             ScoreError::KeysNeedContent { .. } => field(Kind::FailedPrecondition, "keys"),
             ScoreError::HashRulesMissing { .. } => field(Kind::FailedPrecondition, "model"),
             ScoreError::Prompt(error) => error.into(),
+            ScoreError::NoEngineTokens(own) => match &**own {
+                ScoreError::Prompt(own) => {
+                    let mut failure = Self::from(own);
+                    failure.message =
+                        format!("{text}. The scorer has none either: {}", failure.message);
+                    failure
+                }
+                _ => field(Kind::FailedPrecondition, "model"),
+            },
             ScoreError::Busy { .. } => Self::new(Kind::Busy, text),
             ScoreError::DeadlineExceeded | ScoreError::OwnDeadline(_) => {
                 Self::new(Kind::DeadlineExceeded, text)

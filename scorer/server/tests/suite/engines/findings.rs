@@ -91,3 +91,13 @@ async fn a_difference_names_the_configured_template() {
     };
     assert!(found.contains("models[].chat_template"), "{found}");
 }
+
+#[tokio::test]
+async fn an_empty_list_of_ids_is_no_answer() {
+    let engine = Engine::start("vllm 0.35.0", true, &[], Value::Null).await;
+    let world = without_tokenizer().await;
+    engine.holds(&world, &tokens(1, 16)).await;
+
+    let error = world.score(chat("hi")).await.unwrap_err();
+    assert!(error.message.starts_with("no engine"), "{error:?}");
+}

@@ -317,6 +317,9 @@ async fn one_frozen_engine_gets_one_prompt() {
         world.score(of_picker(chat(number))).await.unwrap();
     }
     assert_eq!(engines.map(|engine| engine.requests_with(SECRET)), [1, 9]);
+
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(model_info(&world).engine_error, "");
 }
 
 /// A world without a tokenizer, whose engines have events and are probed.
