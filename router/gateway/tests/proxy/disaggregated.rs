@@ -418,8 +418,12 @@ async fn labels_alone_leave_the_hand_over_to_the_sidecar() {
 #[tokio::test]
 async fn each_try_at_a_prefill_engine_has_its_own_transfer_id() {
     let mut apart = Apart::start(Vllm, 2, 1).await;
-    let _client = apart.send().await;
 
+    // An unknown connector is tried at only one engine, until that has answered.
+    let (mut client, trial) = apart.handed_over().await;
+    answers(trial, &mut client).await;
+
+    let _client = apart.send().await;
     let mut failed = apart.prefill.next().await;
     failed.answer(503, CLOSE, "").await;
     let mut retried = apart.prefill.next().await;
