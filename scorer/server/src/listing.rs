@@ -167,12 +167,19 @@ fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) 
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
 
-    // The markers of a hybrid model's groups are keys, but no blocks.
+    // The markers of a hybrid model's groups are keys, but no blocks. A model without full attention has
+    // nothing else, so it lists the mean of its groups.
+    let markers_only = known
+        .layout(known.model())
+        .filter(|layout| layout.anchor == Some(0));
     let held = known.holder.map(|holder| content.index().held_by(holder));
     let mut blocks = held.unwrap_or_default();
     if let Some(status) = status {
         for (blocks, markers) in blocks.iter_mut().zip(status.markers) {
             *blocks = blocks.saturating_sub(markers);
+            if let Some(layout) = markers_only {
+                *blocks += markers / layout.groups.len().max(1) as u64;
+            }
         }
     }
     let [gpu, cpu, disk, remote] = blocks;

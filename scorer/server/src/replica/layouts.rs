@@ -39,6 +39,18 @@ impl KnownPublisher {
         let (own_model, layout) = self.groups.layout.as_ref()?;
         (own_model == model).then_some(layout)
     }
+
+    /// Whether hits end at tails inside its blocks, which a store of an older format does not keep.
+    fn has_unlisted_tails(&self, layout: &CacheLayout) -> bool {
+        let is_block_size = |size: u32| self.spaces.iter().any(|space| space.block_size == size);
+        let mut with_tails = layout
+            .groups
+            .iter()
+            .filter(|group| group.tail_size < group.block_size);
+        layout.anchor.is_none()
+            && with_tails
+                .any(|group| is_block_size(group.block_size) && layout.uses_tails(group.block_size))
+    }
 }
 
 impl Directory {
@@ -66,6 +78,9 @@ impl Directory {
             return Some(LayoutGap::MissingGroup);
         }
 
+        if own.is_some_and(|layout| known.has_unlisted_tails(layout)) {
+            return Some(LayoutGap::WholeBlocksOnly);
+        }
         let (_, asked_at) = known.groups.questions.front()?;
         (asked_at.elapsed() >= PLACED_WITHIN).then_some(LayoutGap::WholeBlocksOnly)
     }

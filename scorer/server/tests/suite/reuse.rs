@@ -146,6 +146,27 @@ async fn a_group_whose_needs_are_not_known_makes_answers_doubtful() {
 }
 
 #[tokio::test]
+async fn tails_that_an_older_format_does_not_keep_make_answers_partial() {
+    let (world, prompt) = (World::new().await, tokens(1, 17));
+    let state = group(1, GroupNeeds::State);
+    let tails = KeySpace {
+        block_size: 2,
+        ..state.clone()
+    };
+    publish(
+        &world,
+        &publisher("10.0.0.1", 0),
+        &prompt,
+        &[(state, &[3]), (tails, &[])],
+    )
+    .await;
+
+    let answer = world.score_tokens("m", prompt).await;
+    assert_eq!(reusable(&answer), [("10.0.0.1#0".into(), 12)]);
+    assert_eq!(answer.endpoints[0].trust(), Trust::Partial);
+}
+
+#[tokio::test]
 async fn a_recorded_route_does_not_say_what_groups_will_hold() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let (engine, unheard) = (publisher("10.0.0.1", 0), publisher("10.0.0.2", 0));

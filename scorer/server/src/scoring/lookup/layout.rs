@@ -42,7 +42,7 @@ impl LayoutLookup<'_> {
         ends: &HashMap<Holder, usize>,
         scratch: &mut Scratch,
     ) -> HashMap<Holder, usize> {
-        let mut hits = HashMap::new();
+        let mut hits = self.replayed_hits(found, ends);
         for ((layout, has_inner), holders) in self.by_layout(found, ends, &mut hits) {
             let anchor = layout.anchor.unwrap_or(self.plan.space.block_size);
             let mut search = HitSearch {
@@ -100,6 +100,28 @@ impl LayoutLookup<'_> {
         }
     }
 
+    /// An engine that computes its window again announces no group for it, and takes no hit that lies
+    /// within that window.
+    fn replayed_hits(
+        &self,
+        found: &[HolderMatch],
+        ends: &HashMap<Holder, usize>,
+    ) -> HashMap<Holder, usize> {
+        let space = &self.plan.space;
+        let Some(window) = self.source.library.replayed_window(&space.model) else {
+            return HashMap::new();
+        };
+
+        let is_within = |found: &&HolderMatch| {
+            reused_blocks(&found.full, ends) * space.block_size as usize <= window as usize
+        };
+        found
+            .iter()
+            .filter(is_within)
+            .map(|found| (found.holder, 0))
+            .collect()
+    }
+
     /// A route says nothing about what groups will hold, so routed holders get 0 tokens in `hits`.
     fn by_layout(
         &self,
@@ -125,10 +147,7 @@ impl LayoutLookup<'_> {
             if source != Source::Confirmed && (layout.is_some() || known.is_routed_only()) {
                 hits.insert(full.holder, 0);
             } else if let Some(layout) = layout.filter(|layout| self.applies(layout, &full)) {
-                let blocks = ends
-                    .get(&full.holder)
-                    .copied()
-                    .unwrap_or(full.blocks as usize);
+                let blocks = reused_blocks(&full, ends);
                 let key = (Arc::clone(layout), has_inner_markers(known, layout));
                 by_layout
                     .entry(key)
@@ -207,6 +226,12 @@ impl LayoutLookup<'_> {
             ((self.keys.len() + 1) * space.block_size as usize).saturating_sub(1);
         keyed.min(reusable as usize).min(before_next_block)
     }
+}
+
+fn reused_blocks(full: &Match, ends: &HashMap<Holder, usize>) -> usize {
+    ends.get(&full.holder)
+        .copied()
+        .unwrap_or(full.blocks as usize)
 }
 
 /// After missed events, inner markers are learned only by the engine's hashes. Without these, a window
