@@ -87,6 +87,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
             "PickResponse.prefill",
             "PickError.field",
             "ModelInfo.tokenizer_unneeded",
+            "ModelInfo.tokens_from_engines",
+            "ModelInfo.engine_error",
             "ScoreResponse.peers",
             "ScoreResponse.renderings",
             "PromptRendering.prompt_tokens_estimated",
