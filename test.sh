@@ -191,6 +191,12 @@ unpack_promtool() (
     rm -rf "$folder"
 )
 
+# The package is that of buf's own makers.
+install_buf() {
+  npm install --silent --prefix "$tools/buf" @bufbuild/buf@1.66 &&
+    ln -sf ../buf/node_modules/.bin/buf "$tools/bin/"
+}
+
 prepare_programs() {
   section "Programs"
   install_packages
@@ -209,6 +215,7 @@ prepare_tools() {
   prepare_linters
   prepare_tool helm kubernetes-helm=4.2 download_helm
   prepare_tool promtool "" unpack_promtool
+  prepare_tool buf buf=1.66 install_buf
   prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
 }
 
@@ -234,7 +241,7 @@ lint_scripts() {
     # The configuration lies beside the packages that it imports.
     cp lint/eslint.config.mjs "$linters"
     npm install --silent --prefix "$linters" eslint@9 @eslint/js@9 globals@16 typescript@5
-    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}"
+    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/clients/client.mjs
     # Only files with this comment are checked, so those that they import need no types.
     ! grep -Lx '// @ts-check' "${files[@]}" | grep . || fail "begin these files with // @ts-check"
     "$linters/node_modules/.bin/tsc" --allowJs --noEmit --strict --skipLibCheck --target es2022 --module es2022 "${files[@]}"
@@ -248,8 +255,14 @@ lint_rust() {
   fi
 }
 
+lint_protos() {
+  buf lint proto
+  buf breaking proto --against proto/golden/released.binpb
+}
+
 lint_all() {
   lint_rust
+  lint_protos
   lint_scripts
   cargo deny --locked check --hide-inclusion-graph licenses bans sources
 }

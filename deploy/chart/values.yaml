@@ -13,6 +13,7 @@ size: small
 
 # picker: KVAtlas is the endpoint picker (EPP) of your Gateway API gateway.
 # gateway: clients send requests directly to KVAtlas, on port 80 of its Service.
+# none: only the index, whose Score API your scheduler calls (docs/guides/integrations/index-service.md).
 frontEnd: picker
 
 # Your gateway's implementation, for which the chart adds the resources that it needs:
@@ -38,7 +39,7 @@ modelServers:
 # kubernetes: the pods of the InferencePool, and the pool's models and objectives
 # (docs/guides/deploy/envoy.md#manifests).
 # dns: the same pods through a headless Service. Needs no RBAC, but sees changes up to 35 s late.
-# Empty: kubernetes for a picker, pods for a gateway.
+# Empty: kubernetes for a picker, otherwise pods.
 discovery: ""
 
 # NodePort or LoadBalancer add the Service RELEASE-clients, which has only the clients' ports.
@@ -155,14 +156,15 @@ access:
 
 networkPolicy:
   enabled: true
-  # Who may reach the picker, or the gateway: pods of the cluster. Empty: everybody. With the
-  # provider gke the picker is open to everybody, because the load balancer is not a pod.
+  # Who may reach the picker, the gateway, or with `frontEnd: none` the gRPC port of Score: pods of
+  # the cluster. Empty: everybody.
+  # With the provider gke the picker is open to everybody, because the load balancer is not a pod.
   # With another `service.type` this default admits everybody too.
   clients:
   - namespaceSelector: {}
   # Who may publish KV events, in addition to the engines' pods. Engines with hostNetwork need an ipBlock.
   engines: []
-  # Who may reach the dashboard, metrics, queries and commands.
+  # Who may reach the dashboard, metrics, commands, and the Score and Pick APIs.
   operators:
   - podSelector: {}
 

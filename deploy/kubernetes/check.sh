@@ -11,12 +11,14 @@ PATH="$PATH:$PWD/../../target/tools/bin"
 command -v "${HELM:-helm}" >/dev/null || { echo "${HELM:-helm} is missing; ./test.sh --prepare installs helm" >&2; exit 1; }
 
 for size in small replicated; do
-  for front_end in picker gateway; do
+  for front_end in picker gateway none; do
     for provider in none envoy-gateway istio gke agentgateway ack; do
+      # Only pickers have objects for a provider.
+      [ "$front_end" != none ] || [ "$provider" = none ] || continue
       settings=(--set image.repository=kvatlas --set modelServers.matchLabels.app=engine
         --set "size=$size,frontEnd=$front_end,provider=$provider"
         --set "monitoring.enabled=true,small.persistence.enabled=true")
-      [ "$front_end" = gateway ] || settings+=(--set httpRoute.create=true)
+      [ "$front_end" != picker ] || settings+=(--set httpRoute.create=true)
       "${HELM:-helm}" lint --quiet ../chart "${settings[@]}"
     done
   done

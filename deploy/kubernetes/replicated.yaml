@@ -21,7 +21,7 @@ spec:
     from:
     - podSelector:
         matchLabels: {"app":"vllm-qwen3-32b"}
-  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}, {port: grpc-pick}]
     from: [{"podSelector":{}}]
 ---
 # Source: kvatlas/templates/ingestor.yaml
@@ -224,9 +224,25 @@ spec:
   - {name: grpc-ext-proc, port: 9002, targetPort: grpc-ext-proc, appProtocol: http2}
   - {name: grpc-health, port: 9003, targetPort: grpc-health}
   - {name: http, port: 9090, targetPort: http}
+  - {name: grpc-pick, port: 50051, targetPort: grpc-pick}
+---
+# Source: kvatlas/templates/router.yaml
+# This name stands for every ready picker, so that gRPC clients can balance their Pick calls.
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-pick
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: router
+  ports:
+  - {name: grpc-pick, port: 50051, targetPort: grpc-pick}
 ---
 # Source: kvatlas/templates/scorer.yaml
-# All processes know every scorer by this name, and pickers choose among them.
+# This name stands for every ready scorer. Pickers and gRPC clients choose among them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -402,6 +418,7 @@ spec:
         - --set=epp.pool.namespace="$(NAMESPACE)"
         - --set=epp.kubernetes=true
         - --set=drain_timeout=120s
+        - --set=epp.pick_grpc=":50051"
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -412,6 +429,7 @@ spec:
         ports:
         - {name: grpc-ext-proc, containerPort: 9002}
         - {name: grpc-health, containerPort: 9003}
+        - {name: grpc-pick, containerPort: 50051}
         - {name: http, containerPort: 9090}
         # An index on disk is read before anything listens.
         startupProbe:

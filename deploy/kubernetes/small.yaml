@@ -20,7 +20,7 @@ spec:
     from:
     - podSelector:
         matchLabels: {"app":"vllm-qwen3-32b"}
-  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}, {port: grpc-pick}]
     from: [{"podSelector":{}}]
 ---
 # Source: kvatlas/templates/rbac.yaml

@@ -3,13 +3,18 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
-# VALUES, then texts that Helm prints for them: in objects, notes or its refusal.
+# VALUES, then texts that Helm prints for them: in objects, notes or its refusal. A text after !
+# must be missing.
 gives() {
   local printed text
   printed="$("${HELM:-helm}" install "${NAME:-q}" ../chart --dry-run=client --set access.enabled=false \
     --set image.repository=kvatlas,modelServers.matchLabels.app=engine --values "${VALUES:-/dev/null}" --set "$1" 2>&1)" || true
   for text in "${@:2}"; do
-    [[ "$printed" == *"$text"* ]] || { printf '%s\n--set %s: expected %s\n' "$printed" "$1" "$text" >&2; exit 1; }
+    if [[ "$text" == !* ]]; then
+      [[ "$printed" != *"${text#!}"* ]]
+    else
+      [[ "$printed" == *"$text"* ]]
+    fi || { printf '%s\n--set %s: expected %s\n' "$printed" "$1" "$text" >&2; exit 1; }
   done
 }
 
@@ -41,6 +46,13 @@ gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b
   'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: "high"'
 gives "image.digest=sha256:$(printf '%064d' 0)" 'image: kvatlas:0.1.0@sha256:0'
 gives 'networkPolicy.engines[0].ipBlock.cidr=10.0.0.0/8' 'cidr: 10.0.0.0/8'
+gives size=replicated 'epp.pick_grpc=":50051"' 'port: 50051, targetPort: grpc-pick' 'name: q-pick' '{port: grpc-pick}]'
+gives size=replicated,frontEnd=gateway,config.epp.pick_grpc=:7000 'grpc-pick, containerPort: 7000' '!epp.pick_grpc='
+VALUES=../chart/examples/index-service.yaml gives access.enabled=true,monitoring.enabled=true dns:///q-scorer. \
+  'ports: [{port: grpc-scorer}]' KVAtlasScoreErrors '!component: router' '!InferencePool' '!kvatlas_epp_' '!service: q-epp'
+gives frontEnd=none 'name: q-scorer' '- standalone' '!grpc-ext-proc' '!InferencePool'
+gives frontEnd=none,httpRoute.create=true 'httpRoute.create needs a picker or a gateway'
+gives frontEnd=none,discovery=kubernetes 'set pool.create=false'
 llama=pools.llama.port=9012,pools.llama.matchLabels.app=llama
 gives "$llama,provider=gke" 'epp.pools={"llama":":9012"}' 'port: {number: 9012}' 'containerPort: 9012' \
   'port: 9012, targetPort: grpc-pool-9012' '{port: grpc-pool-9012}]' 'kind: InferencePool, name: "llama"'

@@ -23,6 +23,7 @@ class Engine(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.behaviour = Behaviour.WORKS
+        self.requests = 0
         self.stopped = threading.Event()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -52,6 +53,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.requests += 1
 
         if self.server.behaviour is Behaviour.STALLS:
             self.server.stopped.wait()

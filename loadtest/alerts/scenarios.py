@@ -62,7 +62,9 @@ def failing_requests(fleet: Fleet) -> None:
     fleet.expect_alerts()
 
     # A retry at the other engine serves the client, so only the engine's state shows the fault.
-    second.engines[0].behaviour = Behaviour.ANSWERS_500
+    # All requests have the same prompt, and so go to the same engine.
+    in_use = max(second.engines, key=lambda engine: engine.requests)
+    in_use.behaviour = Behaviour.ANSWERS_500
     fleet.expect_alerts("KVAtlasEnginesDown")
 
 

@@ -52,3 +52,30 @@ tests:
   - {eval_time: 20m, alertname: KVAtlasServerErrors, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {peer: ohio}}]}
+
+- name: a healthy scorer does not hide one that fails or is slow
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+9000x20}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="score",result="ok"}', values: 0+90x20}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="http_score",result="resource_exhausted"}', values: 0+10x20}
+  - {series: 'kvatlas_scorer_request_seconds_bucket{job="kvatlas",pod="b",rpc="score",le="0.5"}', values: 0+80x20}
+  - {series: 'kvatlas_scorer_request_seconds_bucket{job="kvatlas",pod="b",rpc="score",le="2.5"}', values: 0+90x20}
+  - {series: 'kvatlas_scorer_request_seconds_bucket{job="kvatlas",pod="b",rpc="score",le="+Inf"}', values: 0+90x20}
+  alert_rule_test:
+  - {eval_time: 20m, alertname: KVAtlasScoreErrors, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasScoreSlow, exp_alerts: [{}]}
+
+- name: invalid calls, one engine that has gone and one node without a leader are no alert, until all are affected
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="not_found"}', values: 0+100x30}
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="a"}', values: 0x4 3x25}
+  - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="a"}', values: 0x4 1x15 3x9}
+  - {series: 'kvatlas_store_raft_quorum{job="kvatlas",pod="store-1"}', values: 0x30}
+  - {series: 'kvatlas_store_raft_quorum{job="kvatlas",pod="store-2"}', values: 1x20 0x9}
+  promql_expr_test:
+  - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
+  alert_rule_test:
+  - {eval_time: 25m, alertname: KVAtlasNoEvents, exp_alerts: [{}]}
+  - {eval_time: 25m, alertname: KVAtlasStoreWithoutQuorum, exp_alerts: [{}]}

@@ -36,6 +36,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         vllm(installation, "vllm-a", 8000, FREE_PORTS, adapters),
         vllm(installation, "vllm-b", 8001, fixed_ports(5567), adapters),
         vllm(installation, "vllm-ranks", 8002, FREE_PORTS, ranks),
+        vllm(installation, "vllm-two-places", 8000, FREE_PORTS, "--max-num-seqs 2"),
         sglang(installation, "sglang-a", 8003, fixed_ports(5577)),
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),

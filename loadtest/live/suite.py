@@ -8,6 +8,7 @@ from pathlib import Path
 import admission
 import apart
 import causes
+import full_batch
 import litellm_proxy
 import rolling_update
 import scenarios
@@ -30,6 +31,7 @@ SCENARIOS = {
     **litellm_proxy.SCENARIOS,
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,
+    **full_batch.SCENARIOS,
     **two_kinds.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,

@@ -97,6 +97,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
             "ModelInfo.renderings",
             "ScoreResponse.unlisted_blocks",
             "EndpointScore.servable_tokens",
+            "EndpointScore.candidate",
             "EndpointScore.unheard_ms",
             "EndpointInfo.unheard_ms",
             "EndpointScore.learning",
@@ -153,8 +154,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let include = [PathBuf::from(".."), PathBuf::from("../compat")];
-    for folder in ["../kvatlas", "../compat"] {
+    let include = ["..", "../compat", "../internal"].map(PathBuf::from);
+    for folder in ["../kvatlas", "../compat", "../internal"] {
         println!("cargo:rerun-if-changed={folder}");
     }
 
@@ -251,10 +252,11 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.Decision.marks")
 }
 
-/// A batch is decoded within a limit on memory, and token ids by a faster decoder.
+/// A batch is decoded within a limit on memory, and deltas and token ids by faster decoders.
 fn with_own_decoders(builder: Builder) -> Builder {
     builder
         .extern_path(".kvatlas.v1.AppendRequest", "crate::AppendRequest")
+        .extern_path(".kvatlas.v1.Changes", "crate::v1::Changes")
         .extern_path(".kvatlas.v1.TokenIds", "crate::v1::TokenIds")
 }
 

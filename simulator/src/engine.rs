@@ -148,6 +148,7 @@ impl Engine {
         }
         let mut outcome = self.scheduler.step(now, &self.calibration)?;
         outcome.load.waiting += self.arriving.len() + self.fetching.len();
+        outcome.load.deferred += self.fetching.len();
         Some(outcome)
     }
 
@@ -165,6 +166,7 @@ impl Engine {
     pub fn load(&self) -> Load {
         let mut load = self.scheduler.load();
         load.waiting += self.arriving.len() + self.fetching.len();
+        load.deferred += self.fetching.len();
         load
     }
 
@@ -232,6 +234,8 @@ pub struct First {
     pub cached: CachedTokens,
     /// Time to first token.
     pub after: Duration,
+    /// The part of it since the request was first scheduled.
+    pub prefill: Duration,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -239,6 +243,8 @@ pub struct Load {
     pub running: usize,
     /// Includes requests in their admission delay, and those that wait for blocks.
     pub waiting: usize,
+    /// Those of them that wait for an adapter's slot or for blocks from elsewhere.
+    pub deferred: usize,
     /// Share of the cache in use by running requests, 0 to 1.
     pub kv_usage: f64,
 }

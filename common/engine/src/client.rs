@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use common_server::access::TokenFile;
 use futures::future::BoxFuture;
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::body::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body as _, Bytes, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};
@@ -17,8 +17,9 @@ use tokio::time::timeout;
 
 use crate::{EngineLocation, IdleConnections, send_or_reconnect};
 
-/// The read buffer. It bounds the response head and each chunk of the body.
-const BUFFER_BYTES: usize = 64 << 10;
+/// The read buffer. It bounds the response head and each chunk of the body. A kept connection keeps its
+/// buffer, and a picker has two or three connections to each engine.
+const BUFFER_BYTES: usize = 16 << 10;
 /// The longest answer to a `GET`.
 const GET_BYTES_MAX: usize = 4 << 20;
 /// The longest answer to a `POST`: the longest prompt's token ids, and the request that vLLM echoes.
@@ -88,6 +89,9 @@ pub enum CallError {
 
 type Connection = SendRequest<Full<Bytes>>;
 
+/// Returns the beginning of a body without the parts that its reader does not need.
+type Shorten = fn(&[u8]) -> Vec<u8>;
+
 /// Asks one engine, over connections that it keeps. A request may be sent twice, so it must change
 /// nothing. Clones share the connections.
 #[derive(Debug, Clone)]
@@ -96,6 +100,7 @@ pub struct EngineClient {
     key: EngineKey,
     headers: Vec<(HeaderName, HeaderValue)>,
     get_bytes_max: usize,
+    shorten: Option<Shorten>,
     idle: Arc<IdleConnections<Connection>>,
 }
 
@@ -107,6 +112,7 @@ impl EngineClient {
             key,
             headers: Vec::new(),
             get_bytes_max: GET_BYTES_MAX,
+            shorten: None,
             idle: Arc::new(IdleConnections::new(IDLE_TIMEOUT, IDLE_CONNECTIONS_MAX)),
         }
     }
@@ -131,6 +137,13 @@ impl EngineClient {
     #[must_use]
     pub fn with_long_answers(mut self) -> Self {
         self.get_bytes_max = POST_BYTES_MAX;
+        self
+    }
+
+    /// Has `shorten` make room whenever an answer reaches its limit.
+    #[must_use]
+    pub fn with_shortening(mut self, shorten: Shorten) -> Self {
+        self.shorten = Some(shorten);
         self
     }
 
@@ -185,7 +198,7 @@ impl EngineClient {
                     Err(elapsed) => return Err(CallError::Connect(elapsed.into())),
                 };
                 let request = Request::from_parts(head, Full::new(body));
-                answer_to(request, &mut connection, GET_BYTES_MAX).await
+                answer_to(request, &mut connection, GET_BYTES_MAX, None).await
             };
             let answered = timeout(after, call).await;
             answered.unwrap_or(Err(CallError::TimedOut { after }))
@@ -239,7 +252,7 @@ impl EngineClient {
 
         let body = Full::new(json.cloned().unwrap_or_default());
         let request = request.body(body).map_err(|_| CallError::Address)?;
-        let answer = answer_to(request, &mut connection, limit_bytes).await?;
+        let answer = answer_to(request, &mut connection, limit_bytes, self.shorten).await?;
 
         self.idle.keep(connection);
         Ok(answer)
@@ -263,19 +276,41 @@ async fn answer_to(
     request: Request<Full<Bytes>>,
     connection: &mut Connection,
     limit_bytes: usize,
+    shorten: Option<Shorten>,
 ) -> Result<Answer, CallError> {
     connection.ready().await.map_err(CallError::Head)?;
     let response = connection.send_request(request).await;
     let (head, body) = response.map_err(CallError::Head)?.into_parts();
 
-    let body = Limited::new(body, limit_bytes).collect().await;
-    let body = body.map_err(|error| match error.downcast::<LengthLimitError>() {
-        Ok(_) => CallError::TooLong { limit_bytes },
-        Err(error) => CallError::Body(error),
-    })?;
     Ok(Answer {
         status: head.status,
         headers: head.headers,
-        body: body.to_bytes(),
+        body: read_body(body, limit_bytes, shorten).await?,
     })
+}
+
+async fn read_body(
+    mut body: Incoming,
+    limit_bytes: usize,
+    shorten: Option<Shorten>,
+) -> Result<Bytes, CallError> {
+    let announced_bytes = body.size_hint().lower().min(GET_BYTES_MAX as u64);
+    let mut text = Vec::with_capacity(announced_bytes as usize);
+
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| CallError::Body(error.into()))?;
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
+
+        if text.len() + data.len() > limit_bytes {
+            // A small gain would have the text shortened again for every chunk.
+            let shorter = shorten.map(|shorten| shorten(&text));
+            text = shorter
+                .filter(|shorter| shorter.len() <= limit_bytes / 4 * 3)
+                .ok_or(CallError::TooLong { limit_bytes })?;
+        }
+        text.extend_from_slice(data);
+    }
+    Ok(text.into())
 }

@@ -58,7 +58,7 @@ pub struct PrioritySense {
     pub earlier: i64,
     /// Takes precedence over the field on the routes that read this header.
     pub header: &'static str,
-    /// Whether all routes that generate read the header, without a setting.
+    /// Whether chats, completions, messages and responses read the header, without a setting.
     pub generation_reads_header: bool,
 }
 

@@ -1,11 +1,12 @@
 //! Gives each other picker of the group this picker's part, and receives theirs.
 //!
 //! A picker has a stream to every scorer, but sends to each other picker through only one: the first, in
-//! an order that is the same at all pickers, that both have joined. So pickers hear each other for as long
+//! an order of the sender's own, that both have joined. So pickers hear each other for as long
 //! as they reach one scorer in common. Whenever the path to a picker changes, it gets the part whole, and
 //! numbered changes follow. The numbers let it ignore what still arrives on the old path.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -226,13 +227,16 @@ impl Exchange {
     }
 
     fn choose_paths(&mut self) {
-        // The order depends on the group, so that the pools of a cluster spread over its scorers.
         let group = self.group;
-        self.lists.sort_by_key(|(link, _)| link.scorer ^ group);
+        let own_id = self.member.identity.id;
+
+        // Each sender has its own order, so that all scorers share the work of relaying.
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        self.lists
+            .sort_by_key(|(link, _)| hasher.hash_one((own_id, link.scorer)));
 
         let mut paths = BTreeMap::new();
         for (link, pickers) in &self.lists {
-            let own_id = self.member.identity.id;
             let Some(own) = pickers.iter().find(|picker| picker.id == own_id) else {
                 continue;
             };

@@ -287,3 +287,37 @@ async fn a_stream_without_an_identity_or_a_reader_is_refused() {
         tonic::Code::ResourceExhausted
     );
 }
+
+#[tokio::test]
+async fn the_pickers_of_one_group_relay_through_all_scorers() {
+    let scorers = [scorer(), scorer()];
+    let all: Vec<_> = scorers.iter().collect();
+    let relayed = || {
+        scorers
+            .each_ref()
+            .map(|scorer| scorer.hub.traffic().bytes_sent)
+    };
+    let have_pickers = |count| {
+        all.iter()
+            .all(|scorer| scorer.hub.traffic().pickers == count)
+    };
+
+    // Ids are random, so every second pair of pickers uses both scorers.
+    for _ in 0..40 {
+        eventually("empty scorers", || have_pickers(0)).await;
+        let pair = ["first", "second"].map(|host| Counter::start(member(host, &all), GROUP));
+        eventually("streams", || have_pickers(2)).await;
+        pair[0].hears_the_other().await;
+
+        let before = relayed();
+        pair[0].hears_the_other().await;
+        if relayed()
+            .iter()
+            .zip(before)
+            .all(|(after, before)| *after > before)
+        {
+            return;
+        }
+    }
+    panic!("one scorer has relayed everything");
+}

@@ -13,6 +13,7 @@ mod clients;
 mod layer;
 mod operators;
 mod reviews;
+mod revocable;
 mod token;
 
 use std::io;
@@ -30,10 +31,10 @@ pub use self::boundary::{Boundary, is_from_other_site, is_loopback};
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
-pub use self::layer::{AccessLayer, GuardedService};
+pub use self::layer::{GuardedBody, GuardedService};
 pub use self::operators::{OperatorCalls, check_operator};
 pub use self::reviews::AccountOfToken;
-use self::reviews::{Reviewed, Reviews};
+use self::reviews::Reviews;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;
@@ -177,60 +178,97 @@ impl AllowedClients {
         self
     }
 
-    /// Finds the service account of the request's token, if [`authorize`](Self::authorize) may need
-    /// it to identify the client.
-    fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Reviewed>> {
-        let state = self.list.as_ref()?;
-        let token = bearer_token(request.headers())?;
-
-        let is_public = (state.needed)(request.method(), request.uri().path()).is_none();
-        if is_public {
-            return None;
-        }
-        let clients = state.clients();
-        if !clients.have_accounts() || clients.with_token(token).is_some() {
-            return None;
+    /// Makes the checks that need no list of clients. `None` if the request needs no further check.
+    fn claim<B>(&self, request: &Request<B>) -> Result<Option<Arc<Claim>>, Denied> {
+        if let Some(boundary) = &self.boundary {
+            boundary.check(request)?;
         }
 
-        let token = str::from_utf8(token).ok()?.to_owned();
-        let state = Arc::clone(state);
-        Some(Box::pin(async move { state.reviews.account(token).await }))
-    }
-
-    /// Adds the [`Client`] to the request's extensions. `account` is the result of
-    /// [`review`](Self::review).
-    fn authorize<B>(&self, request: &mut Request<B>, account: Option<&str>) -> Result<(), Denied> {
         let Some(state) = &self.list else {
-            let calls = self.operator_calls.as_ref();
-            return calls.map_or(Ok(()), |calls| calls.check(request));
+            if let Some(calls) = &self.operator_calls {
+                calls.check(request)?;
+            }
+            return Ok(None);
         };
         let Some(needed) = (state.needed)(request.method(), request.uri().path()) else {
-            return Ok(());
+            return Ok(None);
         };
 
-        let clients = state.clients();
-        let token = bearer_token(request.headers());
-        let by_token = token.and_then(|token| clients.with_token(token));
-        let by_account = || clients.with_account(account?);
-        let by_certificate = || {
-            let connection = request.extensions().get::<ClientInfo>()?;
-            clients.with_certificate(connection.certificate_names())
-        };
-        let client = by_token
-            .or_else(by_account)
-            .or_else(by_certificate)
-            .ok_or(Denied::Unknown)?;
+        Ok(Some(Arc::new(Claim {
+            state: Arc::clone(state),
+            token: bearer_token(request.headers()).map(Box::from),
+            connection: request.extensions().get().cloned(),
+            needed,
+        })))
+    }
+}
 
-        if client.right < needed {
+/// A request's credentials, and the right that it needs for as long as it is open.
+struct Claim {
+    state: Arc<AccessState>,
+    token: Option<Box<[u8]>>,
+    connection: Option<ClientInfo>,
+    needed: Right,
+}
+
+impl Claim {
+    /// Checks the credentials against the current list.
+    async fn check(&self) -> Result<Client, Denied> {
+        let client = self.identify().await?;
+        if client.right < self.needed {
             return Err(Denied::Right {
-                name: Arc::clone(&client.name),
+                name: client.name,
                 has: client.right,
-                needed,
+                needed: self.needed,
             });
         }
+        Ok(client)
+    }
 
-        request.extensions_mut().insert(client.clone());
-        Ok(())
+    /// By token, else by service account, else by certificate.
+    async fn identify(&self) -> Result<Client, Denied> {
+        let clients = self.state.clients();
+        let token = self.token.as_deref();
+        if let Some(client) = token.and_then(|token| clients.with_token(token)) {
+            return Ok(client.clone());
+        }
+
+        let mut reviewed = Ok(None);
+        if clients.have_accounts()
+            && let Some(Ok(token)) = token.map(str::from_utf8)
+        {
+            reviewed = Box::pin(self.state.reviews.account(token.to_owned())).await;
+        }
+        if let Ok(Some(account)) = &reviewed
+            && let Some(client) = clients.with_account(account)
+        {
+            return Ok(client.clone());
+        }
+
+        // A failed review matters only if no other credential identifies the client.
+        let names = self.connection.as_ref().map(ClientInfo::certificate_names);
+        match clients.with_certificate(names.unwrap_or_default()) {
+            Some(client) => Ok(client.clone()),
+            None => Err(reviewed.err().unwrap_or(Denied::Unknown)),
+        }
+    }
+
+    /// Completes within seconds after the client has lost the right. An outage of Kubernetes
+    /// revokes nothing.
+    async fn revoked(self: Arc<Self>) -> Denied {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+
+            // A body is not polled while its client does not read. In a task of its own, the check
+            // cannot keep a review's permit meanwhile.
+            let claim = Arc::clone(&self);
+            let checked = tokio::spawn(async move { claim.check().await }).await;
+            if let Ok(Err(denied)) = checked
+                && !matches!(denied, Denied::Unreviewed)
+            {
+                return denied;
+            }
+        }
     }
 }
 
@@ -244,6 +282,7 @@ impl AccessState {
 /// unreadable.
 async fn reload_clients(state: Weak<AccessState>) {
     let broken = Diagnoses::default();
+    let mut was_blank = false;
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(state) = state.upgrade() else {
@@ -251,7 +290,10 @@ async fn reload_clients(state: Weak<AccessState>) {
         };
 
         match Clients::read(&state.file).await {
+            // A file is blank for a moment while it is overwritten, which must not end all streams.
+            Ok(clients) if clients.is_blank && !was_blank => was_blank = true,
             Ok(clients) => {
+                was_blank = clients.is_blank;
                 *state.clients.write() = Arc::new(clients);
                 broken.clear();
             }
@@ -300,8 +342,8 @@ mod tests {
         };
         let knows = |token: &str| {
             let request = Request::builder().header("authorization", format!("Bearer {token}"));
-            let mut request = request.body(()).unwrap();
-            clients.authorize(&mut request, None).is_ok()
+            let claim = clients.claim(&request.body(()).unwrap()).unwrap().unwrap();
+            claim.check().now_or_never().unwrap().is_ok()
         };
         for (text, line) in [("ask token\n", 1), ("\nask token\n", 2)] {
             std::fs::write(&file, text).unwrap();

@@ -12,12 +12,15 @@ mod key_path;
 mod lines;
 mod mistakes;
 mod read;
+mod relative_paths;
 mod sources;
 mod text;
 mod units;
 
 pub use address::{BindError, ListenAddress};
 pub use mistakes::{Mistake, Mistakes, Origin};
-pub use sources::{MAX_FILE_BYTES, Sources, stray_characters, to_yaml};
+pub use sources::{
+    MAX_FILE_BYTES, OPEN_BRACKETS_MAX, Sources, is_nested_too_deeply, stray_characters, to_yaml,
+};
 pub use text::{decode_text, entries, read_bounded, read_text};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};

@@ -48,6 +48,20 @@
 - alert: KVAtlasEventsLost
   expr: sum(increase(kvatlas_ingest_gaps_total{OURS,kind="lost"}[10m])) > 0
   summary: KV events of an engine were lost, so routing is less precise until its cache is checked. `kvatlas doctor` shows the progress, and says what to do.
+- alert: KVAtlasNoEvents
+  expr: max(kvatlas_scorer_unheard_publishers{OURS} > 0 and kvatlas_scorer_unheard_publishers{OURS} >= kvatlas_scorer_publishers{OURS})
+  for: 2m
+  summary: No ingestor hears any engine, so the index does not follow the caches. Check the ingestors and their network to the engines.
+- alert: KVAtlasScoreErrors
+  expr: >-
+    max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{OURS,result=~"resource_exhausted|unavailable|deadline_exceeded|internal"}[5m]))
+    / sum without (rpc, result) (rate(kvatlas_scorer_requests_total{OURS}[5m])) > 0.05)
+  for: 5m
+  summary: More than 5 % of the Score calls at a scorer fail. kvatlas_scorer_requests_total says why. Add scorers if they are busy or late.
+- alert: KVAtlasScoreSlow
+  expr: max(histogram_quantile(0.99, sum without (rpc) (rate(kvatlas_scorer_request_seconds_bucket{OURS}[5m]))) > 0.5)
+  for: 10m
+  summary: The P99 of Score at a scorer is above 0.5 s. Add scorers, or give them more CPU.
 - alert: KVAtlasScorerWithoutStore
   expr: min(kvatlas_scorer_live{OURS}) == 0
   for: 2m
@@ -55,6 +69,10 @@
 - alert: KVAtlasIndexFull
   expr: max(increase(kvatlas_scorer_index_overflowed_total{OURS}[10m])) > 0
   summary: The index has reached scorer.index_memory. Raise the memory limit.
+- alert: KVAtlasStoreWithoutQuorum
+  expr: max(kvatlas_store_raft_quorum{OURS}) == 0
+  for: 1m
+  summary: The store has no leader with a majority, so the index does not change. `kvatlas store status` names the missing nodes.
 - alert: KVAtlasStoreNodeNotReady
   expr: min(kvatlas_store_raft_ready{OURS}) == 0
   for: 5m

@@ -21,6 +21,10 @@
   unit: s
   expr: histogram_quantile(0.95, sum by (le, model) (rate(kvatlas_epp_time_to_first_token_seconds_bucket{OURS}[$__rate_interval])))
   legend: "{{model}}"
+- title: TTFT objective met
+  unit: percentunit
+  expr: sum(rate(kvatlas_epp_ttft_objective_requests_total{OURS,outcome="met"}[$__rate_interval])) / sum(rate(kvatlas_epp_ttft_objective_requests_total{OURS,outcome!="unknown"}[$__rate_interval]))
+  legend: met
 - title: Prompt tokens per second
   unit: short
   expr: sum by (model) (rate(kvatlas_epp_prompt_tokens_total{OURS}[$__rate_interval])) > 0
@@ -71,6 +75,26 @@
   unit: short
   expr: sum by (pod) (kvatlas_epp_requests_in_flight{OURS})
   legend: "{{pod}}"
+- title: Score calls, by scorer
+  unit: reqps
+  expr: sum by (pod) (rate(kvatlas_scorer_requests_total{OURS}[$__rate_interval]))
+  legend: "{{pod}}"
+- title: Score calls, by result
+  unit: reqps
+  expr: sum by (result) (rate(kvatlas_scorer_requests_total{OURS}[$__rate_interval]))
+  legend: "{{result}}"
+- title: Score latency, P50
+  unit: s
+  expr: histogram_quantile(0.5, sum by (le, pod) (rate(kvatlas_scorer_request_seconds_bucket{OURS}[$__rate_interval])))
+  legend: "{{pod}}"
+- title: Score latency, P99
+  unit: s
+  expr: histogram_quantile(0.99, sum by (le, pod) (rate(kvatlas_scorer_request_seconds_bucket{OURS}[$__rate_interval])))
+  legend: "{{pod}}"
+- title: Engine ranks in the index, by trust
+  unit: short
+  expr: max by (trust) (sum without (reason) (kvatlas_scorer_publishers_by_trust{OURS}))
+  legend: "{{trust}}"
 - title: KV events
   unit: ops
   expr: sum by (kind) (rate(kvatlas_ingest_events_total{OURS}[$__rate_interval]))
@@ -83,6 +107,10 @@
   unit: short
   expr: max(kvatlas_scorer_learning_publishers{OURS})
   legend: checking or linking
+- title: Ready store nodes
+  unit: short
+  expr: sum(kvatlas_store_raft_ready{OURS})
+  legend: Raft nodes
 - title: Store write latency, P99
   unit: s
   expr: histogram_quantile(0.99, sum by (le) (rate(kvatlas_ingest_append_seconds_bucket{OURS}[$__rate_interval])))

@@ -39,6 +39,11 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- toJson $pools }}
 {{- end }}
 
+{{/* Not empty if the release has the Deployment RELEASE-epp. */}}
+{{- define "kvatlas.hasRouter" -}}
+{{- if or (eq .Values.size "small") (ne .Values.frontEnd "none") }}true{{ end }}
+{{- end }}
+
 {{/* A gateway whose endpoints are listed under `config` needs no rights. */}}
 {{- define "kvatlas.discovery" -}}
 {{- $epp := dig "epp" dict (.Values.config | default dict) | default dict }}

@@ -21,7 +21,7 @@ data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept.data "clients" |
 {{- range untilStep 1 10 1 }}
 {{- $hosts = append $hosts (printf "%s-store-%d.%s-store" $name . $name) }}
 {{- end }}
-{{- range list "epp" "scorer" "ingestor" }}
+{{- range list "epp" "pick" "scorer" "ingestor" }}
 {{- $host := printf "%s-%s" $name . }}
 {{- $hosts = concat $hosts (list $host (printf "%s.%s.svc" $host $.Release.Namespace)) }}
 {{- end }}

@@ -19,6 +19,19 @@
 {{- if regexMatch ":[^/]*$" .Values.image.repository }}
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}
+{{- if eq .Values.frontEnd "none" }}
+{{- $isExposed := ne ((.Values.service).type | default "ClusterIP") "ClusterIP" }}
+{{- $ofRouters := dict "httpRoute.create" .Values.httpRoute.create "pools" .Values.pools "fleet.peers" (.Values.fleet).peers
+  "modelServers.deletionCost" .Values.modelServers.deletionCost "events.atEpp" .Values.events.atEpp "service.type" $isExposed }}
+{{- range $value, $isSet := $ofRouters }}
+{{- if $isSet }}
+{{- fail (printf "%s needs a picker or a gateway; with frontEnd=none leave it out, and call Score at the Service %s-scorer" $value $name) }}
+{{- end }}
+{{- end }}
+{{- if and (eq $discovery "kubernetes") .Values.pool.create }}
+{{- fail "an InferencePool needs a picker, which frontEnd=none does not run; leave discovery empty, or set pool.create=false and pool.name to follow an existing pool" }}
+{{- end }}
+{{- end }}
 {{- if and $gateway .Values.httpRoute.create }}
 {{- fail (printf "httpRoute.create needs frontEnd=picker; with frontEnd=gateway leave it out, and route to port 80 of the Service %s-epp" $name) }}
 {{- end }}
@@ -49,7 +62,7 @@
 {{- end }}
 
 {{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}
-{{- $pool := and .Values.pool.create (or (not $gateway) (eq $discovery "kubernetes")) }}
+{{- $pool := and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq $discovery "kubernetes")) }}
 {{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (lookup "v1" "Secret" .Release.Namespace "") }}
 {{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/reference/helm-chart.md#prerequisites), or set frontEnd=gateway, which needs none" }}
 {{- end }}

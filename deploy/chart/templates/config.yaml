@@ -35,6 +35,10 @@ ingest:
     replay: tcp://{{ $name }}-engines:{{ . }}
     {{- end }}
   {{- end }}
+  {{- if not (include "kvatlas.hasRouter" .) }}
+  {{- /* No picker removes the engines whose pods have ended. This is sooner than KVAtlasFinding fires. */}}
+  forget_after: 3m
+  {{- end }}
   queue_bytes: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.ingestor) ($small | ternary 0.03 0.12)) }}
 scorer:
   index_memory: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.scorer) ($small | ternary 0.25 0.35)) }}

@@ -30,7 +30,7 @@ spec:
   groups:
   - name: {{ $name }}
     rules:
-    {{- $roles := list "epp" }}
+    {{- $roles := include "kvatlas.hasRouter" . | empty | ternary list (list "epp") }}
     {{- if eq .Values.size "replicated" }}
     {{- $roles = concat $roles (list "ingestor" "scorer") (empty .Values.store.redis | ternary (list "store") list) }}
     {{- end }}
@@ -42,7 +42,7 @@ spec:
       labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
       annotations: {summary: Prometheus cannot scrape any pod of {{ $service }}.}
     {{- end }}
-    {{- range .Files.Get "files/alerts.yaml" | fromYamlArray }}
+    {{- range include "kvatlas.queries" (list . "files/alerts.yaml") | fromJsonArray }}
     - alert: {{ .alert }}
       expr: {{ .expr | replace "OURS" $ours | toJson }}
       {{- with .for }}
@@ -54,7 +54,7 @@ spec:
 ---
 {{- $panels := list }}
 {{- $source := dict "type" "prometheus" "uid" "${source}" }}
-{{- range $index, $panel := .Files.Get "files/panels.yaml" | fromYamlArray }}
+{{- range $index, $panel := include "kvatlas.queries" (list . "files/panels.yaml") | fromJsonArray }}
 {{- $place := dict "w" 8 "h" 7 "x" (mod $index 3 | mul 8) "y" (div $index 3 | mul 7) }}
 {{- $target := dict "refId" "A" "expr" (replace "OURS" $ours $panel.expr) "legendFormat" $panel.legend }}
 {{- $panels = append $panels (dict "id" (add1 $index) "type" "timeseries" "title" $panel.title "gridPos" $place
@@ -72,4 +72,16 @@ data:
     {{- dict "uid" (printf "%s/%s" .Release.Namespace $name | sha1sum | trunc 12) "title" (printf "KVAtlas: %s" .Release.Name)
       "schemaVersion" 39 "refresh" "30s" "time" (dict "from" "now-1h" "to" "now")
       "templating" (dict "list" (list $variable)) "panels" $panels | toPrettyJson | nindent 4 }}
+{{- end }}
+
+{{- /* The alerts or panels of a file as JSON, without those of pickers if the release routes nothing: (list $ FILE). */}}
+{{- define "kvatlas.queries" }}
+{{- $root := index . 0 }}
+{{- $kept := list }}
+{{- range $root.Files.Get (index . 1) | fromYamlArray }}
+{{- if not (and (eq $root.Values.frontEnd "none") (regexMatch "kvatlas_(epp|gateway)_|inference_" .expr)) }}
+{{- $kept = append $kept . }}
+{{- end }}
+{{- end }}
+{{- toJson $kept }}
 {{- end }}

@@ -12,12 +12,12 @@ spec:
   - from:                     # each other
     - podSelector:
         matchLabels: {{ include "kvatlas.release" . }}
-  {{- $gateway := eq .Values.frontEnd "gateway" }}
-  - ports: [{{ $gateway | ternary "{port: api}" "{port: grpc-ext-proc}, {port: grpc-health}" }}{{ range .Values.pools }}, {port: grpc-pool-{{ .port }}}{{ end }}]
+  {{- $forClients := dict "gateway" "{port: api}" "picker" "{port: grpc-ext-proc}, {port: grpc-health}" "none" "{port: grpc-scorer}" }}
+  - ports: [{{ get $forClients .Values.frontEnd }}{{ range .Values.pools }}, {port: grpc-pool-{{ .port }}}{{ end }}]
     {{- /* Load balancers are no pods. */}}
     {{- $isExposed := ne ((.Values.service | default dict).type | default "ClusterIP") "ClusterIP" }}
     {{- $isDefault := toJson .Values.networkPolicy.clients | eq `[{"namespaceSelector":{}}]` }}
-    {{- if and (or $gateway (ne .Values.provider "gke")) (not (and $isExposed $isDefault)) }}
+    {{- if and (or (ne .Values.frontEnd "picker") (ne .Values.provider "gke")) (not (and $isExposed $isDefault)) }}
     {{- with .Values.networkPolicy.clients }}
     from: {{ toJson . }}
     {{- end }}
@@ -32,7 +32,7 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   {{- with .Values.networkPolicy.operators }}
-  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}, {port: grpc-pick}]
     from: {{ toJson . }}
   {{- end }}
 {{- end }}

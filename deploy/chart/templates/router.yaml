@@ -1,7 +1,9 @@
 {{- /* Pickers or gateways. In the small size the same process has the index, too. */}}
+{{- if include "kvatlas.hasRouter" . }}
 {{- $name := .Release.Name }}
 {{- $small := eq .Values.size "small" }}
 {{- $gateway := eq .Values.frontEnd "gateway" }}
+{{- $picker := eq .Values.frontEnd "picker" }}
 {{- $discovery := include "kvatlas.discovery" . }}
 {{- $claim := and $small .Values.small.persistence.enabled | ternary (printf "%s-data" $name) "" }}
 {{- $args := include "kvatlas.poolArgs" . | fromJsonArray }}
@@ -19,7 +21,7 @@
 {{- if and (include "kvatlas.configFile" . | fromYaml).gateway.keys .Values.networkPolicy.enabled .Values.access.enabled (not (hasKey (.Values.config.access | default dict) "private")) }}
 {{- $args = append $args "--set=access.private=false" }}
 {{- end }}
-{{- else }}
+{{- else if $picker }}
 {{- $args = append $args (empty $claim | ternary "--set=drain_timeout=120s" "--set=drain_timeout=10s") }}
 {{- $ports = merge $ports (dict "grpc-ext-proc" 9002 "grpc-health" 9003) }}
 {{- end }}
@@ -28,6 +30,12 @@
 {{- if not $claim }}
 {{- $args = append $args (printf "--set=store.copy_from=%s://%s-epp:8090" (include "kvatlas.scheme" .) $name) }}
 {{- end }}
+{{- else }}
+{{- $pickAddress := (.Values.config.epp).pick_grpc }}
+{{- if not $pickAddress }}
+{{- $args = append $args `--set=epp.pick_grpc=":50051"` }}
+{{- end }}
+{{- $_ := set $ports "grpc-pick" ($pickAddress | default 50051 | toString | regexFind "[0-9]+$" | int) }}
 {{- end }}
 {{- /*
 Engines of a release that was small may publish to this Service. It then selects all pods of the
@@ -69,13 +77,17 @@ spec:
   selector:
     {{- $passesEvents | ternary (include "kvatlas.release" .) (include "kvatlas.selector" (list $ "router")) | nindent 4 }}
   ports:
+  {{- if or $gateway $picker }}
   {{- $forClients | nindent 2 }}
+  {{- end }}
   - {name: http, port: {{ $ports.http }}, targetPort: {{ $http }}}
   {{- if or $small $passesEvents }}
   - {name: events, port: 5557, targetPort: events}
   {{- end }}
   {{- if $small }}
   - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
+  {{- else }}
+  - {name: grpc-pick, port: 50051, targetPort: grpc-pick}
   {{- end }}
 {{- if $isExposed }}
 ---
@@ -95,6 +107,18 @@ spec:
 {{- if not $small }}
 ---
 {{ include "kvatlas.budget" $role }}
+---
+# This name stands for every ready picker, so that gRPC clients can balance their Pick calls.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-pick
+spec:
+  clusterIP: None
+  selector:
+    {{- include "kvatlas.selector" (list $ "router") | nindent 4 }}
+  ports:
+  - {name: grpc-pick, port: {{ get $ports "grpc-pick" }}, targetPort: grpc-pick}
 {{- end }}
 {{- if $claim }}
 ---
@@ -112,4 +136,5 @@ metadata:
   {{- end }}
 spec:
   {{- include "kvatlas.claim" $persistence | nindent 2 }}
+{{- end }}
 {{- end }}

@@ -1,21 +1,27 @@
-{{- if eq .Values.size "replicated" }}
+{{- $small := eq .Values.size "small" }}
+{{- if not $small }}
 {{- $role := dict "root" $ "name" "scorer" "role" "scorer" "settings" .Values.scorer "grace" 45
   "args" (list "scorer") "ports" (dict "grpc-scorer" 50051 "http" 8090) }}
 {{ include "kvatlas.deployment" $role }}
 ---
 {{ include "kvatlas.budget" $role }}
+{{- end }}
+{{- if or (not $small) (eq .Values.frontEnd "none") }}
 ---
-# All processes know every scorer by this name, and pickers choose among them.
+# This name stands for every ready scorer. Pickers and gRPC clients choose among them.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-scorer
+  {{- /* Prometheus scrapes the Services with labels, and the one pod of a small release has RELEASE-epp. */}}
+  {{- if not $small }}
   labels:
     {{- include "kvatlas.selector" (list $ "scorer") | nindent 4 }}
+  {{- end }}
 spec:
   clusterIP: None
   selector:
-    {{- include "kvatlas.selector" (list $ "scorer") | nindent 4 }}
+    {{- include "kvatlas.selector" (list $ ($small | ternary "router" "scorer")) | nindent 4 }}
   ports:
   - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
   - {name: http, port: 8090, targetPort: http}

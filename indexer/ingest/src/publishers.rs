@@ -2,6 +2,7 @@
 
 mod clashes;
 mod connections;
+mod decode_steps;
 mod idle;
 mod lease;
 mod tracked;
@@ -27,6 +28,7 @@ use crate::settings::IngestSettings;
 use crate::translate::models::Models;
 use crate::translate::{TranslateContext, Translator};
 use connections::OpenConnection;
+use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
 use tracked::TrackedPublisher;
 
@@ -63,6 +65,7 @@ pub(crate) struct Publishers {
     ready: VecDeque<Arc<Publisher>>,
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
+    last_batch_at: Instant,
     lease: LeaseKeeper,
     wants_renewal: bool,
     /// Whether the ingestor is stopping, and has read a connection to its end.
@@ -108,6 +111,7 @@ impl Publishers {
             idle: IdleEngines::default(),
             ready: VecDeque::new(),
             due: None,
+            last_batch_at: Instant::now(),
             pending_bytes: 0,
             held_bytes: 0,
         }
@@ -151,12 +155,19 @@ impl Publishers {
             Err(full) => return self.refuse(&stream, &full),
         };
 
+        // A batch costs an embedded store little.
+        let batches_decode_steps = !self.settings.is_alone && !self.settings.batch_delay.is_zero();
         let has_capacity = self.held_bytes < HELD_BYTES;
         self.update(&publisher, |known, context| {
             let sequence = received.sequence;
-            known.heard = Some((sequence, Instant::now()));
+            let now = Instant::now();
+            known.heard = Some((sequence, now));
 
             let pending = known.translator.translate(received, context);
+            if batches_decode_steps {
+                known.decode_steps.note(&pending, now);
+            }
+
             let alone = known.connections.len() <= 1;
             known.sequencer.live(pending, alone, has_capacity);
             known.shares.push(share);
@@ -213,6 +224,7 @@ impl Publishers {
         will_renew: bool,
     ) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
+        self.last_batch_at = Instant::now();
         let mut left = limits;
         let mut batch = Batch::default();
         let mut works = Vec::new();
@@ -462,14 +474,30 @@ impl Publishers {
 
         let is_held_back =
             has_lease && self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();
-        if known.sequencer.has_work() && !known.queued && !is_held_back {
-            known.queued = true;
-            if self.ready.is_empty() {
-                self.due = Some(Instant::now() + self.settings.batch_delay);
-            }
-            self.ready.push_back(Arc::clone(publisher));
+        if known.sequencer.has_work() && !is_held_back {
+            let next = known.sequencer.next_live_sequence();
+            let may_wait = next.is_some_and(|sequence| known.decode_steps.may_wait_from(sequence));
+            let was_queued = std::mem::replace(&mut known.queued, true);
+            self.queue_for_batch(publisher, was_queued, may_wait);
         }
         Some(result)
+    }
+
+    /// The publisher's work `may_wait` if it has only decode steps. Any other work takes those along.
+    fn queue_for_batch(&mut self, publisher: &Arc<Publisher>, was_queued: bool, may_wait: bool) {
+        let mut due = Instant::now() + self.settings.batch_delay;
+        if may_wait {
+            due = due.max(self.last_batch_at + DECODE_BATCH_INTERVAL);
+        }
+
+        if let Some(earlier) = self.due {
+            self.due = Some(earlier.min(due));
+        } else if self.ready.is_empty() && !was_queued {
+            self.due = Some(due);
+        }
+        if !was_queued {
+            self.ready.push_back(Arc::clone(publisher));
+        }
     }
 }
 

@@ -54,7 +54,8 @@ pub struct IngestSettings {
     /// Each cache tier of each engine gets an equal share. When a share is full, its oldest blocks
     /// expire early. Default: 1/8 of memory.
     pub offloaded_bytes: Option<ByteSize>,
-    /// How long a message may wait to be batched with others.
+    /// How long a message may wait to be batched with others. With Raft or Redis, the small messages
+    /// of decode steps may wait for up to 50 ms, unless this setting is `0s`.
     #[serde(with = "human_duration")]
     pub batch_delay: Duration,
     /// How long a replay socket may send nothing before the replay is abandoned.

@@ -11,6 +11,7 @@ mod events;
 mod gateway;
 mod ratio;
 mod round;
+mod scorer_events;
 mod scores;
 mod tables;
 mod workload;
@@ -27,6 +28,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use self::round::{Costs, Round};
+use self::scorer_events::PromptShape;
 use self::workload::Workload;
 use crate::Report;
 use crate::gateway::LIMIT;
@@ -50,9 +52,11 @@ pub(crate) struct Args {
     /// A difference counts only if its whole interval is beyond this many percent.
     #[arg(long, default_value_t = 2)]
     threshold: u8,
-    /// Memberships of the index in `event` and `score`, about.
+    /// Memberships of the index in `event`, `scorer-event` and `score`, about.
     #[arg(long, default_value = "200000")]
     memberships: NonZeroUsize,
+    #[command(flatten)]
+    shape: PromptShape,
     /// Endpoints in `large-pool`.
     #[arg(long, default_value = "1000")]
     endpoints: NonZeroUsize,

@@ -6,16 +6,16 @@
 //!                      │ └── loads ◀───────┘ scrape │ KV events, some milliseconds later
 //!                      └──▶ Caches: indexer-state ─▶ scorer-index
 //! ```
-//! State, index, picker and block keys are the production code. Engines, the client's latency and
-//! the clock are simulated, so equal options give equal reports.
+//! State, index, block keys and the router are the production code. Engines, the client's latency and
+//! the clock are simulated. Equal options give equal reports, unless the router itself draws lots.
 
 mod caches;
 mod figures;
-mod live_view;
+mod metrics;
 mod options;
+mod pickers;
 mod queue;
 mod router;
-mod shortlist;
 mod simulation;
 mod situations;
 mod traces;
@@ -57,7 +57,7 @@ pub(crate) struct Args {
     /// Prints every stage.
     #[arg(long)]
     stages: bool,
-    /// Prints instead how long a decision takes: block keys, lookup, choice and record.
+    /// Prints instead how long a decision takes: parsing, block keys, lookup and choice.
     #[arg(long)]
     costs: bool,
     #[command(flatten)]
@@ -74,6 +74,8 @@ enum Command {
     Families(traces::families::Args),
     /// A load that rises fourfold and falls again, with autoscalers that start and stop engines.
     Scaling(traces::scaling::Args),
+    /// A steady load with an autoscaler, which must settle whatever limits the engines.
+    Steady(traces::steady::Args),
     /// Ten clusters whose demand moves with the hour, with peers and with simpler policies.
     Clusters(traces::clusters::Args),
 }
@@ -97,6 +99,7 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
         Some(Command::Traces(args)) => traces::run_table(args)?,
         Some(Command::Families(args)) => traces::families::run(args)?,
         Some(Command::Scaling(args)) => vec![traces::scaling::run(args)?],
+        Some(Command::Steady(args)) => vec![traces::steady::run(args)?],
         Some(Command::Clusters(args)) => vec![traces::clusters::run(args)?],
         None if args.trace.trace.is_some() => {
             let report = traces::run_one(&args.trace, &args.seed, args.engines, args.kv_tokens)?;

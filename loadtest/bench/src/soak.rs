@@ -1,7 +1,8 @@
 //! Steady churn of a large index: memory and disk of every process over time, a scorer that starts
-//! meanwhile, and the age of answers during snapshots.
+//! meanwhile, the age of answers during snapshots, and `Score` calls of chats beside it all.
 
 mod ages;
+mod chats;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest_engines::readyz;
 
 use self::ages::{Disturbances, sample_ages};
+use self::chats::{ChatArgs, ChatCallers};
 use crate::Report;
 use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS};
 use crate::store::{Deployment, ScorerView, Store};
@@ -46,6 +48,8 @@ pub(crate) struct Args {
     rate: f64,
     #[command(flatten)]
     mix: MessageMix,
+    #[command(flatten)]
+    chats: ChatArgs,
     /// Percent by which the peak of the last quarter may exceed that of the two before.
     #[arg(long, default_value_t = 10.0)]
     growth: f64,
@@ -73,6 +77,8 @@ struct Observations {
     total_memory: u64,
     disturbances: Disturbances,
     late: Option<LateScorer>,
+    /// In the last quarter: how many more CPU seconds the first scorer has used than the late one.
+    scorers_difference: Vec<(Instant, f64)>,
 }
 
 struct LateScorer {
@@ -95,8 +101,16 @@ const PEAKS: &[&str] = &[
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let time = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
-    let mut deployment =
-        Deployment::start(args.store, kvatlas, &args.redis_server, None, None).await?;
+    let tokenizer = args.chats.tokenizer()?;
+    let starting = Deployment::with_tokenizer(
+        args.store,
+        kvatlas,
+        &args.redis_server,
+        None,
+        None,
+        tokenizer,
+    );
+    let mut deployment = starting.await?;
     let engines = usize::from(args.engines);
     let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
     let fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts, args.mix);
@@ -105,11 +119,16 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
 
+    let callers = ChatCallers::start(&args.chats, &deployment, engines, time).await?;
+
     // In a task of its own, so that sending does not delay it.
     let sampling = tokio::spawn(sample_ages(scorer, time));
     let sending = fleet.send_paced(args.rate, time, |_, _| {});
     let (sent, seen) = tokio::try_join!(sending, watch(&mut deployment, time))?;
     let ages = seen.disturbances.report(&sampling.await??);
+
+    let calls = callers.finish().await?;
+    let chats = calls.report(time, seen.cores_for_queries());
 
     let held = fleet.memberships();
     let rate = sent as f64 / time.as_secs_f64();
@@ -149,7 +168,10 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             .map(|time| format!("{:.1}", time.as_secs_f64()));
         scorers.row(["late-scorer".to_owned(), seconds.unwrap_or_default()]);
     }
-    Ok(vec![peaks, scorers, total, ages])
+    Ok([peaks, scorers, total, ages]
+        .into_iter()
+        .chain(chats)
+        .collect())
 }
 
 /// Samples all processes for `time`, and starts the late scorer.
@@ -206,7 +228,23 @@ impl Observations {
         let is_scorer_starting = late.is_some_and(|late| late.ready_after.is_none());
         self.disturbances
             .record(deployment.snapshot_files(), is_scorer_starting);
+
+        if quarter == 3
+            && late.is_some_and(|late| late.ready_after.is_some())
+            && let [.., asked, unasked] = &self.processes[..]
+        {
+            let seconds = asked.last.processor_seconds - unasked.last.processor_seconds;
+            self.scorers_difference.push((Instant::now(), seconds));
+        }
         Ok(())
+    }
+
+    /// Both scorers apply all events, and only the first one is asked.
+    fn cores_for_queries(&self) -> Option<f64> {
+        let [(began, before), .., (ended, after)] = self.scorers_difference[..] else {
+            return None;
+        };
+        Some((after - before) / (ended - began).as_secs_f64())
     }
 
     /// Each process's last memory and disk.

@@ -9,8 +9,8 @@ use simulator::{EventsEndpoint, unix_time};
 
 use crate::cache::Cache;
 use crate::feed::Feed;
+use crate::loopback;
 use crate::payload::payload;
-use crate::process::loopback;
 use crate::prompts::Prompt;
 
 /// The ports that an engine binds on 127.0.0.1.

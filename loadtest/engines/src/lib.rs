@@ -10,18 +10,18 @@
 mod cache;
 mod engine;
 mod feed;
+mod harness;
 mod payload;
-mod process;
 mod prompts;
 mod proxy;
 
 pub use cache::Cache;
 pub use engine::{Engine, Ports};
 pub use feed::Feed;
+pub use harness::{kvatlas_for_tests, until_interrupted};
 pub use payload::{payload, stamp};
-pub use process::{
-    Process, Program, free_port, free_ports, kvatlas_for_tests, loopback, readyz,
-    until_interrupted, wait_for_port,
-};
 pub use prompts::{BLOCK_SIZE, Population, Prompt};
 pub use proxy::{Proxy, Quality};
+pub use simulator::process::{
+    Process, Program, free_port, free_ports, loopback, readyz, wait_for_port,
+};

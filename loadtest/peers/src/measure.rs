@@ -102,17 +102,30 @@ fn convert<S: Subject>(subject: &mut S, trace: &Trace, events: &[Event]) -> Vec<
     converted
 }
 
-/// Block events per second, conversion left out.
+/// Block events per CPU second, conversion left out.
 fn replay<S: Subject>(subject: &mut S, trace: &Trace, events: &[Event]) -> f64 {
     let mut spent = Duration::ZERO;
     for chunk in events.chunks(CHUNK) {
         let converted = convert(subject, trace, chunk);
-        let started = Instant::now();
+        let before = cpu_time();
         subject.apply(converted);
-        spent += started.elapsed();
+        spent += cpu_time() - before;
     }
     let blocks: u64 = events.iter().map(|event| event.act.blocks()).sum();
     blocks as f64 / spent.as_secs_f64()
+}
+
+/// The user and kernel time of all threads. Unlike a clock's time, it leaves out other processes.
+#[expect(unsafe_code, reason = "the standard library has no CPU clock")]
+fn cpu_time() -> Duration {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the call writes only to `time`.
+    let status = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    assert_eq!(status, 0, "every process has a CPU clock");
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// Median and p99 of lookups, one after the other, while this holds of their number.

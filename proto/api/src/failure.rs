@@ -14,6 +14,10 @@ pub(crate) const FIELD_KEY: &str = "kvatlas-field";
 /// The metadata key that tells gRPC's built-in retries how many milliseconds to wait.
 const RETRY_KEY: &str = "grpc-retry-pushback-ms";
 
+/// The wait before the retry of a query whose tokenizer is loading. It is short, because the retry
+/// goes to another scorer.
+const LOADING_RETRY_AFTER: Duration = Duration::from_millis(10);
+
 /// Determines a failure's status, and whether a retry can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FailureKind {
@@ -127,6 +131,18 @@ impl Failure {
         }
     }
 
+    /// The scorer is still loading the model's tokenizer.
+    #[must_use]
+    pub fn loading(message: impl Into<String>) -> Self {
+        Self::of_field(FailureKind::FailedPrecondition, "model", message)
+            .with_retry_after(LOADING_RETRY_AFTER)
+    }
+
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        self.kind == FailureKind::FailedPrecondition && self.retry_after.is_some()
+    }
+
     #[must_use]
     pub fn with_retry_after(self, after: Duration) -> Self {
         Self {
@@ -178,12 +194,17 @@ impl From<&Failure> for v1::ScoreError {
             code: failure.kind.code() as i32,
             message: failure.message.clone(),
             field: failure.field.as_deref().unwrap_or_default().to_owned(),
+            loading: failure.is_loading(),
         }
     }
 }
 
 impl From<v1::ScoreError> for Failure {
     fn from(error: v1::ScoreError) -> Self {
+        if error.loading {
+            return Self::loading(error.message);
+        }
+
         let field = Some(error.field).filter(|field| !field.is_empty());
         Self::received(error.code.into(), error.message, field)
     }
@@ -202,6 +223,10 @@ impl From<Failure> for Status {
         if let Some(after) = failure.retry_after {
             let after = MetadataValue::from(u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
             status.metadata_mut().insert(RETRY_KEY, after);
+        } else if failure.kind == FailureKind::TooLarge {
+            // A busy server has the same status. A negative wait forbids the retry.
+            let never = MetadataValue::from_static("-1");
+            status.metadata_mut().insert(RETRY_KEY, never);
         }
 
         status
@@ -252,6 +277,24 @@ mod tests {
             let error = failure.on_stream("7".to_owned()).error;
             assert_eq!(error.expect("set above").code, grpc, "{kind:?}");
         }
+    }
+
+    #[test]
+    fn clients_retry_at_a_busy_server_but_not_a_request_that_is_too_large() {
+        let pushback = |kind| {
+            let status = Status::from(Failure::new(kind, "what"));
+            status.metadata().get(RETRY_KEY).cloned()
+        };
+        assert_eq!(pushback(FailureKind::TooLarge).unwrap(), "-1");
+        assert!(pushback(FailureKind::Busy).is_none());
+    }
+
+    #[test]
+    fn a_loading_tokenizer_survives_the_wire() {
+        let loading = Failure::loading("what");
+        assert!(Failure::from(v1::ScoreError::from(&loading)).is_loading());
+        assert!(Failure::from(&Status::from(loading)).is_loading());
+        assert!(!Failure::new(FailureKind::FailedPrecondition, "what").is_loading());
     }
 
     #[test]

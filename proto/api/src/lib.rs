@@ -44,6 +44,7 @@ pub use v1::{MediumWeights, PromptExtent, ReplicaState};
 )]
 pub mod v1 {
     pub use crate::score::token_ids::TokenIds;
+    pub use crate::store::changes::Changes;
 
     tonic::include_proto!("kvatlas.v1");
 }

@@ -2,6 +2,7 @@
 //! watch, and the failures of both.
 
 pub(crate) mod batch;
+pub(crate) mod changes;
 mod delta;
 mod drain;
 pub(crate) mod failure;

@@ -10,6 +10,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import urlencode
 
+from ._affinity import ScorerOrder
 from ._encoding import encode
 from ._errors import Error, invalid
 from ._picks import Pick, Picks, Reporter
@@ -37,6 +38,7 @@ class Client:
         ca: str | None = None,
     ) -> None:
         """`url` is one address, or several in a list or with commas. The next one is asked when one fails.
+        `score` spreads conversations over all addresses, and picks prefer the first.
 
         `timeout` is in seconds, for a whole call; only looking up a host name is not bounded.
         `token` is needed where KVAtlas lists its clients, `ca` where no authority of the system
@@ -47,6 +49,7 @@ class Client:
         if not self._servers:
             raise invalid("url", f"{url!r} has no address; expected http://HOST:8090")
         self._reporters = {server: Reporter(server, timeout) for server in self._servers}
+        self._scorers = ScorerOrder(self._servers)
         self._without_packed_tokens: set[Server] = set()
         self._timeout = timeout
 
@@ -57,14 +60,17 @@ class Client:
             packs = server not in self._without_packed_tokens
             body = encode({"model": model, **request}, pack_tokens=packs)
             try:
-                return server.call("/v1/score", body, deadline, _scores)
+                scores = server.call("/v1/score", body, deadline, _scores)
             except Error as error:
                 if not packs or "unknown field `token_ids_le`" not in str(error):
                     raise
-            self._without_packed_tokens.add(server)
-            return ask(server, deadline)
+                self._without_packed_tokens.add(server)
+                return ask(server, deadline)
 
-        return with_failover(self._servers, self._deadline(timeout), ask)
+            self._scorers.answered(server, scores)
+            return scores
+
+        return with_failover(self._scorers.of(request), self._deadline(timeout), ask)
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Pick:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""
@@ -113,7 +119,11 @@ class Client:
         """For callers of `score`: a prompt was sent to this endpoint. `keys` are those of `Scores.route_keys`."""
         usual = {} if route.get("kind") == "estimated" else {"kind": "speculative", "lifetime": 5}
         body = encode({"address": address, "keys": keys, **usual, **route})
-        self._call("/v1/routes", body, self._deadline(timeout), dict)
+
+        def record(server: Server, deadline: float) -> None:
+            server.call("/v1/routes", body, deadline, dict)
+
+        with_failover(self._scorers.of_route(keys), self._deadline(timeout), record)
 
     def flush(self) -> None:
         """Waits until the reports of picks have been sent."""

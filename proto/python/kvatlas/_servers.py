@@ -54,7 +54,7 @@ class Server:
             except OSError as error:
                 raise invalid("ca", f"{ca} cannot be read: {error}; expected certificates in PEM") from error
         self._prefix = parts.path.rstrip("/").removesuffix("/v1")
-        self._name = f"{parts.scheme}://{self._host}:{self._port}"
+        self.name = f"{parts.scheme}://{self._host}:{self._port}"
         host = parts.netloc.rpartition("@")[2] if self._host.isascii() else self._host.encode("idna").decode()
         self._headers = f"host: {host}\r\ncontent-type: application/json\r\n"
         if token is not None:
@@ -73,13 +73,13 @@ class Server:
         try:
             status, content = self._exchange(path, body, deadline)
         except socket.timeout as error:
-            text = f"{self._name} did not answer in time; raise `timeout`, or give several addresses"
+            text = f"{self.name} did not answer in time; raise `timeout`, or give several addresses"
             raise Error("deadline_exceeded", text) from error
         except http.client.HTTPException as error:
-            text = f"{self._name} gave no HTTP answer ({type(error).__name__}); {_EXPECTED}"
+            text = f"{self.name} gave no HTTP answer ({type(error).__name__}); {_EXPECTED}"
             raise Error("unavailable", text) from error
         except OSError as error:
-            raise Error("unavailable", f"{self._name} cannot be reached: {error}; {_EXPECTED}") from error
+            raise Error("unavailable", f"{self.name} cannot be reached: {error}; {_EXPECTED}") from error
         try:
             answer = json.loads(content)
             if status == 200:
@@ -89,7 +89,7 @@ class Server:
             if status in (401, 403):  # Older releases and proxies refuse in plain text.
                 code = "unauthenticated" if status == 401 else "permission_denied"
                 raise Error(code, content.decode(errors="replace").strip()) from None
-            text = f"{self._name} answered {status}, but not as a scorer does; {_EXPECTED}"
+            text = f"{self.name} answered {status}, but not as a scorer does; {_EXPECTED}"
             raise Error("unavailable", text) from error
 
     def close(self) -> None:
@@ -153,7 +153,7 @@ class Server:
 
 
 def with_failover(servers: Sequence[Server], deadline: float, ask: Callable[[Server, float], T]) -> T:
-    """Asks the servers in their order, so that all clients share one picker's knowledge of requests in flight.
+    """Asks the servers in their order.
 
     A server that has just failed comes last. Each but the last gets half of the time that is left.
     """

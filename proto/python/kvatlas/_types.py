@@ -89,6 +89,7 @@ class EndpointScore:
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
     learning: str | None = None  # After missed events: `checking`, `linking` or `done`.
     trust_reason: str | None = None  # Why it is `suspect` or `partial`, such as `upper_bound`.
+    candidate: str | None = None  # Its entry in `candidates`, if that is a URL or a name.
 
 
 @dataclass(frozen=True)

@@ -84,25 +84,57 @@ impl Adapters {
     }
 }
 
-/// The adapters of the requests at one engine, the latest first, each with its requests in
-/// flight.
+/// The adapters of the requests at one engine, the latest first.
 #[derive(Debug, Default)]
-pub(crate) struct SentAdapters(VecDeque<(AdapterId, u32)>);
+pub(crate) struct SentAdapters(VecDeque<(AdapterId, AdapterUse)>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct AdapterUse {
+    requests: u32,
+    /// A request has run since the adapter last had none. vLLM's metrics list a waiting adapter as running.
+    has_slot: bool,
+}
 
 impl SentAdapters {
     pub(crate) fn begin(&mut self, adapter: AdapterId) {
         let position = self.0.iter().position(|(other, _)| *other == adapter);
         let known = position.and_then(|index| self.0.remove(index));
-        let requests = known.map_or(0, |(_, requests)| requests);
+        let mut used = known.map(|(_, used)| used).unwrap_or_default();
+        used.requests += 1;
 
-        self.0.push_front((adapter, requests + 1));
+        self.0.push_front((adapter, used));
         self.0.truncate(ADAPTERS_MAX);
     }
 
-    pub(crate) fn end(&mut self, adapter: AdapterId) {
-        if let Some((_, requests)) = self.0.iter_mut().find(|(other, _)| *other == adapter) {
-            *requests = requests.saturating_sub(1);
+    pub(crate) fn has_run(&mut self, adapter: Option<AdapterId>) {
+        if let Some(used) = adapter.and_then(|adapter| self.use_of(adapter)) {
+            used.has_slot = true;
         }
+    }
+
+    pub(crate) fn end(&mut self, adapter: AdapterId) {
+        if let Some(used) = self.use_of(adapter) {
+            used.requests = used.requests.saturating_sub(1);
+            used.has_slot &= used.requests > 0;
+        }
+    }
+
+    /// See [`Precedence::without_slot`](crate::Precedence::without_slot).
+    pub(crate) fn without_slot(&self, adapter: AdapterId) -> u32 {
+        let mut requests = 0;
+        for (other, used) in &self.0 {
+            if !used.has_slot {
+                requests += used.requests;
+            } else if *other == adapter {
+                return 0;
+            }
+        }
+        requests
+    }
+
+    fn use_of(&mut self, adapter: AdapterId) -> Option<&mut AdapterUse> {
+        let found = self.0.iter_mut().find(|(other, _)| *other == adapter);
+        found.map(|(_, used)| used)
     }
 
     pub(crate) fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterState {
@@ -110,7 +142,7 @@ impl SentAdapters {
         let unreported = self
             .0
             .iter()
-            .filter(|(other, requests)| *requests > 0 && !is_reported(*other))
+            .filter(|(other, used)| used.requests > 0 && !is_reported(*other))
             .map(|(other, _)| *other);
         if is_reported(adapter) || unreported.clone().any(|other| other == adapter) {
             return AdapterState::Ready;

@@ -17,11 +17,12 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use crate::demand::Demand;
+use crate::sent::work::WINDOW_SECONDS;
 
 /// No request waits longer, so every conversation has its next turn within ten minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(480);
 
-/// How often a picker looks at its waiting requests.
+/// How old the demand of a large group may be, apart from the tokens that were added since.
 pub const ADMISSION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The share of the caches that live contexts may fill. They grow, and are not spread evenly.
@@ -93,7 +94,8 @@ impl Newcomer {
             || waited >= self.longest_wait(demand)
     }
 
-    fn longest_wait(&self, demand: &Demand) -> Duration {
+    /// After this time the request passes in any case.
+    pub fn longest_wait(&self, demand: &Demand) -> Duration {
         let seconds = WAIT_FACTOR * demand.prefill_seconds(self.cached_tokens, self.prompt_tokens);
         let usual = Duration::from_secs_f64(seconds.min(WAIT_MAX.as_secs_f64()));
 
@@ -106,6 +108,14 @@ impl Newcomer {
 }
 
 impl Demand {
+    /// With tokens that requests have added to the live contexts since the demand was read.
+    #[must_use]
+    pub fn with_added_tokens(mut self, tokens: u64) -> Self {
+        self.live_tokens += tokens as f64;
+        self.work.first += tokens as f64 / WINDOW_SECONDS;
+        self
+    }
+
     /// Whether live contexts evict each other at a cost that admission by cache would save.
     pub fn is_thrashing(&self) -> bool {
         !self.has_room(0) && self.depends_on_caches(None) && self.lost_share() > ENTERING_SHARE_MAX

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::adapters::AdapterState;
+use crate::capacity::EngineCapacity;
 use crate::speed::{DecodeSpeed, PrefillSpeed};
 
 /// One endpoint that may serve the request.
@@ -37,6 +38,11 @@ impl Candidate {
         self.others() as f64 + f64::from(self.in_flight.requests)
     }
 
+    /// The share of the wait that is left for a request that overtakes so many pending prompts.
+    pub fn share_ahead(&self, overtaken: u32) -> f64 {
+        1.0 - share(f64::from(overtaken) / (f64::from(self.in_flight.prefills) + 1.0))
+    }
+
     /// The sampled usage of the KV cache, less the share of the requests that have ended since.
     pub(crate) fn remaining_usage(&self) -> f64 {
         let load = self.load.unwrap_or_default();
@@ -55,7 +61,7 @@ impl Candidate {
     pub(crate) fn others_waiting(&self) -> f64 {
         let load = self.load.unwrap_or_default();
         let share = self.others() as f64 / load.requests().max(1) as f64;
-        f64::from(load.waiting) * share
+        f64::from(load.queued()) * share
     }
 }
 
@@ -64,6 +70,8 @@ impl Candidate {
 pub struct Load {
     /// Requests that wait to enter the batch.
     pub waiting: u32,
+    /// Those of them that the engine passes over, because they wait for a LoRA slot or a KV transfer.
+    pub deferred: u32,
     /// Requests in the batch.
     pub running: u32,
     /// Share of the KV cache that running requests use: 0 to 1.
@@ -72,7 +80,11 @@ pub struct Load {
     pub kv_tokens: u32,
     /// The capacity of the CPU tier in tokens; 0: unknown.
     pub tier_tokens: u32,
+    /// This field and the next are written by a [`CapacityLearner`](crate::CapacityLearner).
+    #[serde(skip)]
     pub decoding: DecodeSpeed,
+    #[serde(skip)]
+    pub capacity: EngineCapacity,
     /// The mean length of the engine's replies; 0: unknown.
     pub reply_tokens: f64,
 }

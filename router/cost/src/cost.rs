@@ -8,7 +8,7 @@
 //!    any input, because engines report nonsense too: [`share`] clamps a ratio and turns NaN into 0.
 //!    Multiply by `self.pace` if a slower engine takes longer for it.
 //! 2. Add the method to one of the four parts in [`Terms::sum`]. Use `wait` only for a delay of the
-//!    first token, because that part also decides whether a request may leave for a peer. A price
+//!    first token, because that part also decides whether a request leaves for a peer or is refused. A price
 //!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
 //! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/suite/rules.rs`.
@@ -24,9 +24,8 @@
 //! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
 //! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`CostModel::new`] |
 //!
-//! The fleet study (`docs/benchmarks/README.md`) shows whether a term helps. It builds its own candidates,
-//! in `loadtest/bench/src/fleet`. Its figures for a seed depend on the order of the floating-point
-//! operations, so add a new term at the end of its sum.
+//! The fleet study (`docs/benchmarks/README.md`) shows whether a term helps. Its figures for a seed depend
+//! on the order of the floating-point operations, so add a new term at the end of its sum.
 
 mod fetch;
 pub(crate) mod peer;
@@ -37,6 +36,7 @@ use std::fmt;
 use self::pool_means::PoolMeans;
 use crate::adapters::AdapterState;
 use crate::candidate::{Candidate, share};
+use crate::capacity::cache_seconds;
 use crate::policy::Policy;
 use crate::select::SelectionRequest;
 use crate::speed::work;
@@ -50,9 +50,6 @@ const DELAY_CONTEXT_TOKENS: f64 = 7_000.0;
 
 /// What a sequence adds to a step beside its context, in tokens of context.
 const SEQUENCE_TOKENS: f64 = 500.0;
-
-/// Above this usage of the KV cache a prompt may have to wait for capacity, because replies grow.
-const FULL_KV_USAGE: f64 = 0.85;
 
 /// The weight of the KV capacity that any prompt takes from other requests, relative to that of a copy.
 const PROMPT_CAPACITY_WEIGHT: f64 = 0.125;
@@ -76,8 +73,8 @@ const FULL_TIER_EXPONENT: i32 = 8;
 /// Seconds that a request costs at an endpoint, by their cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Cost {
-    /// The time until the engine begins the prompt: earlier prompts, capacity in the KV cache, the
-    /// adapter, the way to a peer, and the transfer of the prefix.
+    /// The time until the engine begins the prompt: earlier prompts, room in the batch and the KV cache,
+    /// the adapter, the way to a peer, and the transfer of the prefix.
     pub wait: f64,
     /// The part of the prompt that the endpoint does not hold, and the replies that stall meanwhile.
     pub compute: f64,
@@ -130,14 +127,22 @@ struct Terms<'a> {
 impl Terms<'_> {
     fn sum(&self) -> Cost {
         Cost {
-            wait: self.queue_seconds()
-                + self.kv_capacity_seconds()
+            wait: self.turn_seconds()
                 + self.fixed_seconds()
                 + self.candidate.fetch_seconds
                 + self.loading_seconds(),
             compute: self.prefill_seconds() + self.stalled_batch_seconds(),
             decode: self.decode_seconds(),
             displace: self.pace * (self.eviction_seconds() + self.crowding_seconds()),
+        }
+    }
+
+    /// The wait at the engine's limits. Places in the batch become free while earlier prompts are computed.
+    fn turn_seconds(&self) -> f64 {
+        let seconds = self.queue_seconds() + self.kv_capacity_seconds();
+        match &self.candidate.load {
+            Some(load) => seconds.max(load.batch_seconds(self.requests, self.pool.reply_seconds)),
+            None => seconds,
         }
     }
 
@@ -157,8 +162,7 @@ impl Terms<'_> {
         own_prompts + others_waiting * waiting_tokens * token_seconds
     }
 
-    /// A prompt that does not fit into the KV cache waits for replies to end. The whole cache is free again
-    /// after the duration of one reply.
+    /// A prompt that does not fit into the KV cache waits for replies to end.
     fn kv_capacity_seconds(&self) -> f64 {
         let capacity = self.pool.kv_tokens(self.candidate);
         let usage = match self.candidate.load {
@@ -168,9 +172,9 @@ impl Terms<'_> {
 
         // The sum of the contexts is newer than the sample, but counts shared prefixes repeatedly.
         let used = (usage * capacity + self.unsampled_tokens()).min(self.context_tokens);
-        let lacking = ((used + self.model.prompt_tokens) / capacity - FULL_KV_USAGE).max(0.0);
+        let with_prompt = (used + self.model.prompt_tokens) / capacity;
 
-        self.pace * (lacking * self.pool.reply_seconds)
+        self.pace * cache_seconds(with_prompt, self.pool.reply_seconds)
     }
 
     /// The tokens that the sampled KV usage lacks: those of the requests that waited at the time,
@@ -181,7 +185,7 @@ impl Terms<'_> {
 
         let others_waiting = self.candidate.others_waiting();
         let own_requests =
-            f64::from(load.waiting) - others_waiting + f64::from(in_flight.since_scrape);
+            f64::from(load.queued()) - others_waiting + f64::from(in_flight.since_scrape);
         let own_tokens = share(own_requests / f64::from(in_flight.prefills))
             * in_flight.prefill_context_tokens as f64;
 

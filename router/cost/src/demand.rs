@@ -1,8 +1,11 @@
 //! What the traffic asks of a group of engines as a whole, and how many engines there should be for it.
 
-use std::iter::Sum;
-use std::ops::{Add, AddAssign};
+mod occupancy;
 
+use std::iter::Sum;
+use std::ops::AddAssign;
+
+use self::occupancy::Occupancy;
 use crate::candidate::{Load, share};
 use crate::cost::mean;
 use crate::policy::Policy;
@@ -23,6 +26,8 @@ pub struct Member {
     /// Its data-parallel ranks, which compute prompts side by side.
     pub ranks: u32,
     pub usage: Usage,
+    /// Its server is there, whether or not it has metrics.
+    pub answers: bool,
 }
 
 /// Requests that wait in pickers, and that no engine shows.
@@ -30,6 +35,8 @@ pub struct Member {
 pub struct Backlog {
     /// Those that wait for an engine that is not saturated.
     pub queued: u32,
+    /// The part of `queued` that waits for the limit of a tenant or key, which no further engine would raise.
+    pub at_limit: u32,
     /// Those that wait for room in the caches, and the tokens that they need.
     pub held: u32,
     pub held_tokens: u64,
@@ -49,16 +56,28 @@ pub struct Demand {
     token_seconds: f64,
     is_speed_measured: bool,
     ranks: f64,
-    /// Engines that the running requests would just saturate.
-    occupied: f64,
+    occupancy: Occupancy,
     pub(crate) waiting: f64,
-    /// The requests that an engine is taken to serve at a time.
-    batch: f64,
+}
+
+impl Member {
+    fn prefill_speed(&self) -> PrefillSpeed {
+        let reported = self.load.map(|load| load.capacity.prefill);
+        self.usage.speed.completed_by(reported.unwrap_or_default())
+    }
+}
+
+impl Backlog {
+    /// The requests that wait only for capacity.
+    pub fn for_engines(&self) -> u32 {
+        self.queued.saturating_sub(self.at_limit)
+    }
 }
 
 impl AddAssign for Backlog {
     fn add_assign(&mut self, more: Self) {
         self.queued = self.queued.saturating_add(more.queued);
+        self.at_limit = self.at_limit.saturating_add(more.at_limit);
         self.held = self.held.saturating_add(more.held);
         self.held_tokens = self.held_tokens.saturating_add(more.held_tokens);
     }
@@ -90,16 +109,8 @@ impl Demand {
             work.lost = work.continued;
         }
 
-        let waiting_max = f64::from(policy.saturated_waiting.max(1));
-        let occupation = |load: &Load| {
-            // Some engines count a reserved block as used.
-            let kv_usage = load.kv_usage.min(load.running.into());
-            let by_cache = kv_usage / policy.saturated_kv_usage;
-            share(by_cache).max(share(f64::from(load.waiting) / waiting_max))
-        };
-        let running = mean(loads().map(|load| f64::from(load.running)));
-
-        let speed = PrefillSpeed::mean(usages().map(|usage| usage.speed));
+        let reported = PrefillSpeed::mean(loads().map(|load| load.capacity.prefill));
+        let speed = PrefillSpeed::mean(members.iter().map(Member::prefill_speed));
         let measured = PrefillThroughput::token_seconds(usages().map(|usage| usage.throughput));
 
         Self {
@@ -109,22 +120,21 @@ impl Demand {
             live_tokens: usages().map(|usage| usage.live_tokens).sum(),
             work,
             token_seconds: speed.token_seconds(policy).max(measured),
-            is_speed_measured: measured > 0.0,
+            is_speed_measured: measured > 0.0 || reported.is_measured(),
             ranks: members
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
                 .sum(),
-            // Engines that have all gone silent must not look idle.
-            occupied: loads().map(occupation).reduce(f64::add).unwrap_or(engines),
+            occupancy: Occupancy::of(policy, members),
             waiting: loads().map(|load| f64::from(load.waiting)).sum(),
-            batch: running.max(waiting_max),
         }
     }
 
-    /// For decode engines that leave new prompts to prefill engines.
+    /// For decode engines that leave new prompts to prefill engines, and whose deferred requests wait for those.
     #[must_use]
     pub fn without_new_prompts(mut self) -> Self {
         self.work.new = 0.0;
+        self.occupancy.deferred = 0.0;
         self
     }
 
@@ -139,7 +149,6 @@ impl Demand {
                 ..WorkRates::default()
             },
             token_seconds: self.token_seconds,
-            batch: self.batch,
             ..Self::default()
         }
     }
@@ -167,7 +176,10 @@ impl Demand {
         }
 
         self.engines_for_contexts(backlog)
-            .max(self.engines_for_requests(backlog))
+            .max(
+                self.occupancy
+                    .engines_needed(self.engines, backlog.for_engines()),
+            )
             .max(at_least)
     }
 
@@ -178,20 +190,13 @@ impl Demand {
         let for_caches = self.engines * self.cache_share(tokens) / LIVE_SHARE_TARGET;
         let keeping = for_caches.max(for_work(self.work.new));
 
-        // The cost of computing them is unknown while held conversations send no turns, and while no first
-        // token has shown the engines' speed. It matters only if most prompts continue a context.
+        // The cost of computing them is unknown while held conversations send no turns, and while nothing
+        // has shown the engines' speed. It matters only if most prompts continue a context.
         let is_cost_unknown = !self.is_speed_measured && self.work.continued > self.work.new;
         if backlog.held > 0 || is_cost_unknown {
             return keeping;
         }
         keeping.min(for_work(self.work.new + self.work.continued))
-    }
-
-    /// The engines that would run all requests at once.
-    fn engines_for_requests(&self, backlog: Backlog) -> f64 {
-        // Requests also queue behind a tenant's limit, or for the engines of another role.
-        let queued = f64::from(backlog.queued) * self.occupied / self.engines;
-        self.occupied + (self.waiting + queued) / self.batch
     }
 
     /// The time that an engine takes to compute a prompt between two positions.

@@ -106,6 +106,7 @@ struct Resumption<E> {
 struct Records<E> {
     by_placement: HashMap<Placement<E>, SentRequests>,
     policy: Policy,
+    added_tokens: u64,
 }
 
 /// A request in the record of its engine, and in that of its rank if it names one.
@@ -122,6 +123,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
             records: Records {
                 by_placement: HashMap::new(),
                 policy,
+                added_tokens: 0,
             },
             own: OwnPart::default(),
             others: HashMap::new(),
@@ -145,6 +147,24 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
             Some(record) => record.in_flight(sampled_at, now),
             None => InFlight::default(),
         }
+    }
+
+    /// As [`in_flight`](Self::in_flight), after [`SentRequests::note_sample`].
+    pub fn in_flight_under(
+        &mut self,
+        placement: Placement<E>,
+        load: &Load,
+        sampled_at: Instant,
+        now: Instant,
+    ) -> InFlight {
+        let Some(record) = self.record(placement) else {
+            return InFlight {
+                speed: load.capacity.prefill,
+                ..InFlight::default()
+            };
+        };
+        record.note_sample(load, sampled_at);
+        record.in_flight(Some(sampled_at), now)
     }
 
     pub fn usage(&mut self, engine: E, now: Instant) -> Usage {
@@ -207,10 +227,9 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         }
     }
 
-    /// Whether [`resume`](Self::resume) has just found a previous turn of the conversation.
-    pub fn has_resumed(&self, conversation: u64) -> bool {
-        let last = self.resumed.as_ref();
-        last.is_some_and(|last| last.conversation == conversation)
+    /// The tokens that all pickers' requests have added to the live contexts. The sum wraps around.
+    pub fn added_tokens(&self) -> u64 {
+        self.records.added_tokens
     }
 
     /// See [`SentRequests::resume`]. Returns whether the conversation has a request in flight there.
@@ -242,6 +261,11 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
 
 impl<E: Copy + Eq + Hash> Records<E> {
     fn enter(&mut self, placement: Placement<E>, state: &RequestState<E>) -> Entry<E> {
+        let request = &state.request;
+        let counted_tokens = request.continued_tokens.max(request.shared.tokens);
+        let added_tokens = request.prompt_tokens.saturating_sub(counted_tokens);
+        self.added_tokens = self.added_tokens.wrapping_add(added_tokens.into());
+
         let whole = Placement::whole(placement.engine);
         let mut entry = Entry {
             at_engine: (whole, self.add(whole, state)),

@@ -11,6 +11,7 @@
 //! | `cost` | The terms of the cost. **Begin there to add one.** |
 //! | `select` | The entry point, [`select()`], which ranks the candidates by their costs |
 //! | `candidate`, `policy` | The inputs: what is known of each endpoint, and the settings |
+//! | `capacity` | How much one engine can take, and how that is learnt |
 //! | `sent`, `speed`, `adapters` | The record of one endpoint, from which a caller fills in a [`Candidate`] |
 //! | `ledger` | The records of all endpoints, with the requests of all pickers |
 //! | `shortlist` | Which endpoints of a large pool become candidates |
@@ -21,6 +22,7 @@
 mod adapters;
 mod admission;
 mod candidate;
+mod capacity;
 mod compat;
 mod cost;
 mod demand;
@@ -35,11 +37,16 @@ mod speed;
 pub use adapters::{AdapterId, AdapterState, Adapters};
 pub use admission::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
 pub use candidate::{Candidate, InFlight, Load, share_of_others};
+pub use capacity::{CapacityLearner, Counters, EngineCapacity, Precedence};
 pub use cost::Cost;
 pub use demand::{Backlog, Demand, Member};
 pub use ledger::{Ledger, NEWS_INTERVAL, Placement, PrefillEnd, RequestState, URGENT_NEWS_PAUSE};
 pub use policy::Policy;
-pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
-pub use sent::{PreviousTurn, Resumed, SentId, SentRequest, SentRequests, SharedPrefix, Usage};
+pub use select::{
+    Reason, Selection, SelectionError, SelectionRequest, WaitLimit, select, select_within,
+};
+pub use sent::{
+    FoundContext, PreviousTurn, Resumed, SentId, SentRequest, SentRequests, SharedPrefix, Usage,
+};
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -7,8 +7,8 @@ use crate::candidate::{Load, share};
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// An engine's prefill speed in tokens per second, used until KVAtlas has measured it from the
-    /// TTFT of streamed responses. For Qwen3-32B on two H100s, use 14,000.
+    /// An engine's prefill speed in tokens per second, used until KVAtlas has measured it.
+    /// For Qwen3-32B on two H100s, use 14,000.
     ///
     /// The default is between Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as
     /// published benchmarks have them.

@@ -2,8 +2,12 @@
 
 mod ranking;
 mod saturation;
+mod wait_limit;
+
+use std::time::Duration;
 
 use self::ranking::{RankedCandidate, Ranking};
+pub use self::wait_limit::WaitLimit;
 use crate::candidate::{Candidate, share};
 use crate::cost::{Cost, CostModel, mean, peer};
 use crate::jitter::Jitter;
@@ -50,6 +54,8 @@ pub struct Selection {
     /// How saturated the pool is, 0 to 1; at 1 every endpoint whose load is
     /// known is beyond a limit.
     pub saturation: f64,
+    /// Only peers are within the [`WaitLimit`].
+    pub is_late_here: bool,
 }
 
 /// Why an endpoint comes first.
@@ -79,6 +85,9 @@ pub enum SelectionError {
         "every endpoint is saturated: try again later, or give the request a priority of 0 or more"
     )]
     Saturated,
+    /// No endpoint is within the request's [`WaitLimit`].
+    #[error("the predicted wait is {wait:.1?}")]
+    Late { wait: Duration },
 }
 
 /// Ranks the candidates for one request.
@@ -88,6 +97,16 @@ pub fn select(
     policy: &Policy,
     request: &SelectionRequest,
     candidates: &[Candidate],
+) -> Result<Selection, SelectionError> {
+    select_within(policy, request, candidates, None)
+}
+
+/// As [`select()`], but the first choice must be within a `limit`.
+pub fn select_within(
+    policy: &Policy,
+    request: &SelectionRequest,
+    candidates: &[Candidate],
+    limit: Option<&WaitLimit<'_>>,
 ) -> Result<Selection, SelectionError> {
     if candidates.is_empty() {
         return Err(SelectionError::NoCandidates);
@@ -101,11 +120,19 @@ pub fn select(
 
     let model = CostModel::new(&policy, request, candidates);
     let mut costs = model.costs();
+
+    // The preference adds to a peer's wait, and the limit is about true times.
+    let limited = limit.map(|limit| (limit, costs.clone()));
     peer::prefer_local(&policy, &model, &mut costs);
 
     let jitter = Jitter::new(request.seed);
     let mut ranked = cheapest(&model, &costs, request.choices.max(COSTS_REPORTED), &jitter);
-    let first = draw_first(&model, share(request.others), &costs, ranked[0], &jitter);
+    let mut first = draw_first(&model, share(request.others), &costs, ranked[0], &jitter);
+    let mut is_late_here = false;
+    if let Some((limit, true_costs)) = limited {
+        first = limit.choose(&model, &true_costs, first)?;
+        is_late_here = limit.excludes_all_local(&model, &true_costs);
+    }
     move_to_front(&mut ranked, first);
 
     let reason = reason(&model, first);
@@ -116,6 +143,7 @@ pub fn select(
         reason,
         costs: reported,
         saturation,
+        is_late_here,
     })
 }
 

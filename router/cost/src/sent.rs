@@ -2,24 +2,26 @@
 //! conversations that may go on. Engines' metrics lag, and show none of the sizes.
 
 mod conversations;
+mod prefills;
+mod priorities;
 pub(crate) mod work;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
-use crate::candidate::{Candidate, InFlight};
+use crate::candidate::{Candidate, InFlight, Load};
+use crate::capacity::Precedence;
 use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, Conversations};
+use crate::sent::prefills::{Prefills, Progress};
+use crate::sent::priorities::Priorities;
 use crate::sent::work::{RecentWork, WorkRates};
-use crate::speed::{PrefillSpeed, PrefillThroughput, work};
+use crate::speed::{PrefillSpeed, PrefillThroughput};
 
 /// Limits of the timestamps. No usable load sample is older.
 const TIMESTAMPS_MAX: usize = 1024;
 const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
-
-/// A prompt whose first token will not be seen is pending for this many times its predicted time.
-const PATIENCE: f64 = 4.0;
 
 /// The window of the moving average of [`InFlight::unheard`].
 const UNHEARD_WINDOW_SECONDS: f64 = 10.0;
@@ -42,6 +44,8 @@ pub struct SentRequest {
     pub adapter: Option<AdapterId>,
     /// Its first token will be seen when it is generated.
     pub is_streamed: bool,
+    /// `None` if its picker does not tell. It then counts against every priority.
+    pub priority: Option<i32>,
 }
 
 /// The beginning that a conversation has in common with others, such as a system prompt. A cache holds it
@@ -62,6 +66,7 @@ pub struct PreviousTurn {
 /// What recent traffic takes of one endpoint, for [`Demand`](crate::Demand).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
+    pub requests: u32,
     pub(crate) live_tokens: f64,
     pub(crate) running_tokens: u64,
     pub(crate) work: WorkRates,
@@ -97,21 +102,11 @@ impl SentRequest {
 /// Names a request to the [`SentRequests`] that returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SentId {
-    /// When its prompt stops being pending at the latest.
-    deadline: Option<Instant>,
     number: u64,
+    priority: Option<i32>,
     prompt_tokens: u32,
     context: Option<ContextId>,
     adapter: Option<AdapterId>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Prefill {
-    tokens: u64,
-    work: u64,
-    sent_at: Instant,
-    /// The time to its first token includes a transfer.
-    fetches: bool,
 }
 
 /// What [`SentRequests::resume`] has found.
@@ -123,6 +118,15 @@ pub struct Resumed {
     pub replaced: Option<PreviousTurn>,
 }
 
+/// What [`SentRequests::find_context`] has found.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct FoundContext {
+    /// Another request of the conversation is in flight at the endpoint.
+    pub is_running: bool,
+    /// The live tokens of the paused context that the prompt would replace.
+    pub paused_tokens: Option<f64>,
+}
+
 /// The requests at one endpoint. Those of other pickers are recorded late, with the times at which things
 /// happened, so `now` may be earlier than in the call before.
 #[derive(Debug, Default)]
@@ -132,15 +136,11 @@ pub struct SentRequests {
     last_number: u64,
     sent: Timestamps,
     ended: Timestamps,
-    prefills: BTreeMap<SentId, Prefill>,
-    /// Sums over `prefills`.
-    prefill_tokens: u64,
-    prefill_work: u64,
-    prefill_context_tokens: u64,
-    /// When the endpoint began the oldest of `prefills`.
-    computes_since: Option<Instant>,
-    speed: PrefillSpeed,
-    throughput: PrefillThroughput,
+    prefills: Prefills,
+    /// Both are from the last sample of the engine's metrics.
+    progress: Option<Progress>,
+    batch_limit: Option<u32>,
+    priorities: Priorities,
     conversations: Conversations,
     work: RecentWork,
     adapters: SentAdapters,
@@ -149,10 +149,68 @@ pub struct SentRequests {
 }
 
 impl SentRequests {
-    /// A conversation's next request is about to be routed. Its context stops counting here, and
+    /// What [`resume`](Self::resume) would find.
+    pub fn find_context(
+        &self,
+        conversation: u64,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> FoundContext {
+        self.conversations.find(conversation, prompt_tokens, now)
+    }
+
+    /// A conversation's next request is about to be sent. Its context stops counting here, and
     /// counts again wherever the request is sent.
     pub fn resume(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> Resumed {
         self.conversations.resume(conversation, prompt_tokens, now)
+    }
+
+    /// Takes a sample of the endpoint's metrics. Cheap if the sample is known.
+    pub fn note_sample(&mut self, load: &Load, sampled_at: Instant) {
+        if self
+            .progress
+            .is_some_and(|known| known.sampled_at == sampled_at)
+        {
+            return;
+        }
+
+        // Requests that only the metrics show are taken to wait as often as the known ones.
+        let requests = self.requests_at(sampled_at);
+        let reported = f64::from(load.waiting) + f64::from(load.running);
+        let known_share = (f64::from(requests) / reported.max(1.0)).min(1.0);
+        let waiting = (f64::from(load.queued()) * known_share) as u32;
+
+        self.progress = Some(Progress {
+            sampled_at,
+            waiting,
+            not_running: requests.saturating_sub(load.running).max(load.waiting),
+        });
+        self.batch_limit = load.capacity.batch_limit();
+        self.prefills.reported_speed = load.capacity.prefill;
+    }
+
+    /// A request of this priority was refused for its wait here. Lower priorities leave places for its next try.
+    pub fn expect_priority(&mut self, priority: i32, now: Instant) {
+        self.priorities.expect(priority, now);
+    }
+
+    /// How a request with this priority and adapter relates to those in flight.
+    pub fn precedence(
+        &self,
+        priority: i32,
+        adapter: Option<AdapterId>,
+        now: Instant,
+    ) -> Precedence {
+        let lower_requests = self.priorities.requests_below(priority);
+        Precedence {
+            lower_requests,
+            lower_prefills: match lower_requests {
+                0 => 0,
+                _ => self.prefills.below(priority),
+            },
+            leaves_reserve: self.priorities.leaves_reserve(priority, now),
+            without_slot: adapter.map_or(0, |adapter| self.adapters.without_slot(adapter)),
+        }
     }
 
     /// What is in flight, for a load that was sampled at `sampled_at`.
@@ -160,22 +218,17 @@ impl SentRequests {
         self.expire(now);
         self.conversations.weigh(now);
 
-        let prefill_time = match self.computes_since {
-            Some(since) if !self.prefills.is_empty() => now.duration_since(since),
-            _ => Duration::ZERO,
-        };
-
         InFlight {
             requests: self.requests,
             at_scrape: sampled_at.map_or(0, |moment| self.requests_at(moment)),
             since_scrape: sampled_at.map_or(0, |moment| self.sent.since(moment)),
             context_tokens: self.context_tokens,
-            prefills: self.prefills.len() as u32,
-            prefill_tokens: self.prefill_tokens,
-            prefill_work: self.prefill_work,
-            prefill_context_tokens: self.prefill_context_tokens,
-            prefill_time,
-            speed: self.speed,
+            prefills: self.prefills.len(),
+            prefill_tokens: self.prefills.tokens,
+            prefill_work: self.prefills.work,
+            prefill_context_tokens: self.prefills.context_tokens,
+            prefill_time: self.prefills.time_spent(now),
+            speed: self.prefills.known_speed(),
             live_tokens: self.conversations.live_tokens,
             recent_tokens: self.conversations.recent_tokens,
             repeated_tokens: self.conversations.repeated_tokens,
@@ -209,11 +262,12 @@ impl SentRequests {
     pub fn usage(&mut self, now: Instant) -> Usage {
         self.conversations.weigh(now);
         Usage {
+            requests: self.requests,
             live_tokens: self.conversations.live_tokens,
             running_tokens: self.conversations.running_tokens,
             work: self.work.at(now),
-            speed: self.speed,
-            throughput: self.throughput,
+            speed: self.prefills.speed,
+            throughput: self.prefills.throughput,
         }
     }
 
@@ -230,45 +284,28 @@ impl SentRequests {
     /// Counts a request from now until [`end`](Self::end).
     pub fn send(&mut self, policy: &Policy, request: &SentRequest, now: Instant) -> SentId {
         self.expire(now);
-        if self.prefills.is_empty() {
-            self.computes_since = self.computes_since.max(Some(now));
-        }
-
-        let prompt_tokens = request.prompt_tokens;
-        let cached_tokens = request.cached_tokens.min(prompt_tokens);
-        let prefill = Prefill {
-            tokens: u64::from(prompt_tokens - cached_tokens),
-            work: work(f64::from(cached_tokens), f64::from(prompt_tokens)) as u64,
-            sent_at: now,
-            fetches: request.fetched_tokens > 0,
-        };
-        self.prefill_tokens += prefill.tokens;
-        self.prefill_work += prefill.work;
-        self.prefill_context_tokens += u64::from(prompt_tokens);
-
         self.last_number += 1;
         let number = self.last_number;
-        let deadline = if request.is_streamed {
-            None
-        } else {
-            self.prefill_deadline(policy, now)
-        };
+        let has_place = self.batch_limit.is_none_or(|limit| self.requests < limit);
+        self.prefills.add(policy, number, request, has_place, now);
+
+        let prompt_tokens = request.prompt_tokens;
         let context = request.conversation.map(|conversation| {
             self.conversations
                 .begin((conversation, number), request, now)
         });
         let id = SentId {
-            deadline,
             number,
+            priority: request.priority,
             prompt_tokens,
             context,
             adapter: request.adapter,
         };
-        self.prefills.insert(id, prefill);
 
         self.requests += 1;
         self.context_tokens += u64::from(prompt_tokens);
         self.sent.note(now);
+        self.priorities.begin(request.priority, now);
         self.work.note(request, now);
         self.conversations
             .note_prompt(prompt_tokens, request.repeated_tokens);
@@ -281,30 +318,22 @@ impl SentRequests {
     /// Ends the request's prefill. A streamed prompt that had no other before it tells the endpoint's
     /// speed.
     pub fn first_token(&mut self, id: SentId, now: Instant) {
-        let since = self.computes_since;
-        let Some(prefill) = self.remove_prefill(id, now) else {
-            return;
-        };
-        if id.deadline.is_some() || prefill.fetches {
-            return;
-        }
-
-        let begun_at = since.map_or(prefill.sent_at, |since| since.max(prefill.sent_at));
-        let seconds = now.duration_since(begun_at).as_secs_f64();
-        self.throughput = self.throughput.after(prefill.work as f64, seconds);
-        if begun_at == prefill.sent_at {
-            self.speed = self.speed.after(prefill.work as f64, seconds);
-        }
+        self.expire(now);
+        self.prefills.first_token(id.number, now);
+        self.adapters.has_run(id.adapter);
     }
 
     /// The request's prompt is no longer pending, and its time says nothing about the endpoint.
     pub fn end_prefill(&mut self, id: SentId, now: Instant) {
-        self.remove_prefill(id, now);
+        self.expire(now);
+        self.prefills.end(id.number, now);
+        self.adapters.has_run(id.adapter);
     }
 
     /// Call it once for each request.
     pub fn end(&mut self, id: SentId, now: Instant) {
-        self.end_prefill(id, now);
+        self.prefills.end(id.number, now);
+        self.priorities.end(id.priority);
         self.requests -= 1;
         self.context_tokens -= u64::from(id.prompt_tokens);
         self.ended.note(now);
@@ -319,7 +348,7 @@ impl SentRequests {
 
     /// The endpoint will not compute the prompt, and so will not hold its context.
     pub fn refuse(&mut self, id: SentId, now: Instant) {
-        self.end_prefill(id, now);
+        self.prefills.end(id.number, now);
         if let Some(context) = id.context {
             self.conversations.remove(context);
         }
@@ -346,36 +375,16 @@ impl SentRequests {
         with_ended.saturating_sub(self.sent.since(moment))
     }
 
-    /// When the endpoint has surely computed all pending prompts.
-    fn prefill_deadline(&self, policy: &Policy, now: Instant) -> Option<Instant> {
-        let seconds = self.prefill_work as f64 * self.speed.token_seconds(policy);
-        let patience = Duration::try_from_secs_f64(PATIENCE * seconds).ok()?;
-        now.checked_add(patience)
-    }
-
-    fn remove_prefill(&mut self, id: SentId, now: Instant) -> Option<Prefill> {
-        let prefill = self.prefills.remove(&id)?;
-        self.prefill_tokens -= prefill.tokens;
-        self.prefill_work -= prefill.work;
-        self.prefill_context_tokens -= u64::from(id.prompt_tokens);
-        self.computes_since = self.computes_since.max(Some(now));
-        Some(prefill)
-    }
-
-    /// Ends the prefills whose deadline has passed. Ids sort by deadline, those without one first.
     fn expire(&mut self, now: Instant) {
-        let last_due = SentId {
-            deadline: Some(now),
-            number: u64::MAX,
-            prompt_tokens: 0,
-            context: None,
-            adapter: None,
-        };
-        while let Some((id, _)) = self.prefills.range(..last_due).next_back()
-            && id.deadline.is_some()
-        {
-            self.remove_prefill(*id, now);
+        if !self.prefills.has_unstreamed() {
+            return;
         }
+
+        let is_fresh =
+            |progress: &Progress| now.duration_since(progress.sampled_at) < TIMESTAMP_TTL;
+        let progress = self.progress.filter(is_fresh);
+        let sent_since = progress.map_or(0, |progress| self.sent.since(progress.sampled_at));
+        self.prefills.expire(progress, sent_since, now);
     }
 }
 

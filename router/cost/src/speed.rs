@@ -1,7 +1,5 @@
 //! How fast an engine computes prompts and generates tokens.
 
-use serde::{Deserialize, Serialize};
-
 use crate::policy::Policy;
 
 /// Attention makes a prompt token at this position take twice as long as the first.
@@ -12,7 +10,7 @@ pub(crate) fn work(from: f64, to: f64) -> f64 {
     (to - from) * (1.0 + (from + to) / 2.0 / ATTENTION_TOKENS)
 }
 
-/// The time per token of [`work`], learnt from first tokens: a moving geometric mean.
+/// The time per token of [`work`]. From first tokens it is learnt as a moving geometric mean.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PrefillSpeed {
     samples: f64,
@@ -21,8 +19,8 @@ pub struct PrefillSpeed {
 
 impl PrefillSpeed {
     /// The time of a shorter prompt is mostly the network and the wait for the engine's next step.
-    const WORK_MIN: f64 = 512.0;
-    const SAMPLES_MAX: f64 = 32.0;
+    pub(crate) const WORK_MIN: f64 = 512.0;
+    pub(crate) const SAMPLES_MAX: f64 = 32.0;
 
     /// Queues only ever make an engine seem slower, so a sample counts as at most this much slower
     /// than the mean, as a logarithm.
@@ -31,6 +29,27 @@ impl PrefillSpeed {
     /// How many times faster than the setting an engine may count. A server that begins its stream
     /// before it computes would otherwise make caches look worthless.
     const FASTER_MAX: f64 = 10.0;
+
+    pub(crate) fn of(token_seconds: f64, samples: f64) -> Self {
+        if !token_seconds.is_normal() {
+            return Self::default();
+        }
+        Self {
+            samples: samples.min(Self::SAMPLES_MAX),
+            log_seconds: token_seconds.ln(),
+        }
+    }
+
+    pub(crate) fn is_measured(&self) -> bool {
+        self.samples > 0.0
+    }
+
+    /// Takes the samples that this speed lacks from another source.
+    #[must_use]
+    pub(crate) fn completed_by(self, mut other: Self) -> Self {
+        other.samples = other.samples.min(Self::SAMPLES_MAX - self.samples);
+        Self::mean([self, other].into_iter())
+    }
 
     #[must_use]
     pub(crate) fn after(self, work: f64, seconds: f64) -> Self {
@@ -104,7 +123,7 @@ impl PrefillThroughput {
 }
 
 /// How fast an engine has decoded lately.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct DecodeSpeed {
     /// Tokens that the figures stand for; 0: nothing is known.
     pub(crate) tokens: f64,

@@ -1,48 +1,59 @@
-//! Step 1: parses a request, and queues it while all engines that could serve it are saturated.
+//! Step 1: parses a request, and queues it until its limit, the engines and their caches allow it.
+//!
+//! | file | has |
+//! |---|---|
+//! | `queue.rs` | how a request enters, waits and leaves, and the dispatcher's task |
+//! | `entry.rs`, `request_queue.rs` | the waiting requests, and their budget |
+//! | `dispatch.rs`, `fair_shares.rs` | which of them goes next |
+//! | `cache_room.rs` | admission by cache |
+//! | `topic.rs`, `other_queues.rs` | the queues of other pickers |
 
+mod cache_room;
 mod dispatch;
-mod flow_control;
+mod entry;
+mod fair_shares;
 mod other_queues;
+mod queue;
 mod request_queue;
+mod supply;
+mod topic;
 mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use router_cost::Newcomer;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PromptSize, Roster};
 use router_openai::{BodyDecoder, Refused, Steering};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
-use self::flow_control::{Admission, Arrival, FlowControl, QueueTopic};
+use self::entry::Entry;
+use self::queue::{Queue, Ticket};
+use self::topic::QueueTopic;
+use crate::history::History;
 use crate::history::tenants::TenantPermit;
 use crate::live::{NewsBell, Topic};
+use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{ParsedRequest, Parsing, Purpose, Requirements};
-use crate::{DecisionStats, PickerSettings, RouteRequest};
+use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Parsing, Requirements};
+use crate::{DecisionStats, PickerSettings, QueueOutcome, RouteRequest, Scorers};
 
-pub(crate) use dispatch::Capacity;
+pub(crate) use queue::WithoutRoom;
+pub(crate) use supply::{Caches, Capacity, Supply};
 pub use waiting::QueuedModel;
-pub(crate) use waiting::{Waiting, WaitingCounts};
-
-/// What this step needs to know of the engines. The next step finds them.
-pub(crate) trait Supply: Sync {
-    /// How many more requests with these requirements the engines and peers take. In a large pool,
-    /// capacity beyond `enough` requests may be left out.
-    fn capacity(&self, requirements: &Requirements, enough: usize) -> Capacity;
-
-    /// Why a request has waited in vain, unless its engines were saturated. An absent engine is not a busy
-    /// one, and the client should learn the difference.
-    fn absence(&self, requirements: &Requirements) -> Option<Refused>;
-}
+pub(crate) use waiting::WaitingCounts;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
+    supply: Arc<dyn Supply>,
     decoder: BodyDecoder,
-    /// `None`: requests do not wait.
-    flow_control: Option<Arc<FlowControl>>,
+    queue: Arc<Queue>,
     refuses_connecting_fields: bool,
     is_fetch_enabled: bool,
+    prefill_tokens_min: u32,
+    pub(crate) objectives: ObjectiveRules,
 }
 
 /// A request that may go on to an engine. Later steps only read it, but the last takes its permit.
@@ -59,102 +70,246 @@ pub(crate) struct Admitted<'a> {
     pub(crate) may_fetch: bool,
     /// The body has a KV transfer that the client has arranged.
     pub(crate) has_kv_transfer: bool,
+    pub(crate) objective: Option<TtftObjective>,
+    /// The request has waited for its model to start, so its objective is no reason to refuse it.
+    is_objective_waived: bool,
+    skips_prefill: bool,
     queued: Duration,
     /// Later by the time in the queue.
     began: Instant,
-    /// Reserves capacity until the request counts as in flight. `None` without flow control.
-    admission: Option<Admission<'a>>,
+    /// Flow control has found capacity for the request.
+    has_capacity: bool,
+    /// Its reservations, until it counts as in flight: from the admission, and from a later check for room.
+    ticket: Option<Ticket<'a>>,
+    room_ticket: Option<Ticket<'a>>,
+}
+
+/// Whether a scored request has room in the caches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    Here,
+    OnlyAtPeers,
+    /// The request is queued. [`Admitter::readmit`] waits for it.
+    Awaited,
 }
 
 impl Admitter {
-    /// `picker` is this picker's id in the live view.
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
+        supply: Arc<dyn Supply>,
+        history: &History,
+        scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
-        picker: u64,
         bell: &Arc<NewsBell>,
     ) -> Self {
-        let new_flow_control = || {
-            let settings = settings.flow_control.clone();
-            FlowControl::new(settings, Arc::clone(stats), picker, Arc::clone(bell))
-        };
+        let queue = Queue::new(
+            &settings.flow_control,
+            Arc::clone(&supply),
+            history,
+            scorers,
+            stats,
+            bell,
+        );
 
         Self {
             engines: Arc::clone(engines),
+            supply,
             decoder: BodyDecoder::default(),
-            flow_control: settings.flow_control.enabled.then(new_flow_control),
+            queue: Arc::new(queue),
             refuses_connecting_fields: settings.refuse_connecting_fields,
             is_fetch_enabled: settings.fetch.enabled,
+            prefill_tokens_min: settings.prefill_tokens_min(),
+            objectives: ObjectiveRules::new(settings),
         }
     }
 
-    /// `None` without flow control.
-    pub(crate) fn queue_topic(&self) -> Option<Box<dyn Topic>> {
-        let control = Arc::clone(self.flow_control.as_ref()?);
-        Some(Box::new(QueueTopic::new(control)))
+    /// Waiting requests are admitted for as long as the handle is kept.
+    pub(crate) fn start_dispatcher(&self) -> AbortOnDropHandle<()> {
+        let dispatching = Arc::clone(&self.queue).dispatch(Arc::clone(&self.engines));
+        AbortOnDropHandle::new(tokio::spawn(dispatching))
     }
 
-    /// Refuses a request that cannot be read, and one that finds the queue full or waits too long. One that
-    /// comes here for the second time has been `queued` before.
+    pub(crate) fn topics(&self) -> Vec<Box<dyn Topic>> {
+        let queue = &self.queue;
+        let mut topics: Vec<Box<dyn Topic>> = vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
+        if queue.settings.by_cache {
+            topics.push(Box::new(queue.ages.clone()));
+            topics.push(Box::new(queue.evictions.clone()));
+        }
+        topics
+    }
+
+    /// Refuses a request that cannot be read, and one that finds the queue full or waits too long.
     pub(crate) async fn admit(
         &self,
         pool: Option<usize>,
-        mut route: RouteRequest,
+        route: RouteRequest,
         parsing: Parsing,
-        mut queued: Duration,
-        supply: &dyn Supply,
     ) -> Result<Admitted<'_>, Refused> {
         let began = Instant::now();
-        let queued_before = queued;
         self.check_connecting_fields(&route).await?;
 
-        let mut roster = self.engines.of_pool(pool);
-        let mut parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
-
-        let mut admission = self.enter(pool, &route, &parsed, supply)?;
-        if let Some(admission) = &mut admission
-            && admission.is_waiting()
-        {
-            // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
-            let requirements = Requirements::of(pool, &route, &parsed);
-            drop(parsed);
-
-            let capacity_of = |needs: &Requirements, enough| supply.capacity(needs, enough);
-            let waited = admission.wait(queued, &capacity_of).await;
-            let waited = waited.map_err(|busy| supply.absence(&requirements).unwrap_or(busy))?;
-            queued += waited;
-            route.deadline += waited;
-
-            roster = self.engines.of_pool(pool);
-            parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        let mut request = self.parse(pool, route, parsing, began).await?;
+        request.ticket = self.enter(&request)?;
+        if request.ticket.as_ref().is_some_and(Ticket::is_waiting) {
+            // The box keeps this rare future from enlarging that of every request.
+            return Box::pin(self.readmit(request, parsing)).await;
         }
 
-        let hashes = match roster.view.strategy {
-            Strategy::LoadOnly => PromptHashes::default(),
-            _ => PromptHashes::of(&route, &parsed),
+        self.complete(&mut request).await;
+        Ok(request)
+    }
+
+    /// Reserves room for a newcomer to the caches, or does as `without_room` says.
+    pub(crate) fn reserve_room<'a>(
+        &'a self,
+        request: &mut Admitted<'a>,
+        newcomer: Newcomer,
+        without_room: WithoutRoom,
+    ) -> Result<Room, Refused> {
+        let earlier_wait = request
+            .ticket
+            .as_ref()
+            .filter(|ticket| ticket.is_newcomer());
+        if let Some(ticket) = earlier_wait {
+            if ticket.has_room {
+                return Ok(Room::Here);
+            }
+            ticket.save_age();
+        }
+
+        // A request that has left the queue for a peer in vain is not sent there again.
+        let mut entry = request.entry();
+        entry.may_go_to_peer = earlier_wait.is_none();
+        entry.is_charged = !request.queued.is_zero();
+
+        let hashes = &request.hashes;
+        let entered = self.queue.enter_newcomer(
+            entry,
+            newcomer,
+            hashes.of_request(),
+            hashes.conversation,
+            without_room,
+        )?;
+        let Some(ticket) = entered else {
+            return Ok(Room::OnlyAtPeers);
         };
-        let may_fetch = self.is_fetch_enabled && parsed.may_fetch().await;
-        let has_kv_transfer = parsed.has_kv_transfer().await;
+
+        if ticket.is_waiting() {
+            request.ticket = Some(ticket);
+            Ok(Room::Awaited)
+        } else {
+            request.room_ticket = Some(ticket);
+            Ok(Room::Here)
+        }
+    }
+
+    /// Waits until the queue admits a request, and parses it again.
+    pub(crate) async fn readmit<'a>(
+        &'a self,
+        mut request: Admitted<'a>,
+        parsing: Parsing,
+    ) -> Result<Admitted<'a>, Refused> {
+        let Some(mut ticket) = request.ticket.take() else {
+            return Ok(request);
+        };
+
+        let objective = self.check_objective(&request, &mut ticket)?;
+
+        // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
+        let Admitted { queued, began, .. } = request;
+        let (mut route, requirements) = request.into_unparsed();
+
+        let waited = ticket.wait(queued, objective).await;
+        let waited = waited.map_err(|busy| self.supply.absence(&requirements).unwrap_or(busy))?;
+        route.deadline += waited;
+
+        let mut request = self
+            .parse(requirements.pool, route, parsing, began + waited)
+            .await?;
+        request.queued = queued + waited;
+        request.is_objective_waived = objective.is_none();
+        request.ticket = Some(ticket);
+        self.complete(&mut request).await;
+        Ok(request)
+    }
+
+    pub(crate) fn count_waiting(&self) -> WaitingCounts {
+        let mut counts = WaitingCounts::default();
+        self.queue
+            .visit_waiting(&mut |request| counts.add(&request));
+        counts
+    }
+
+    /// Refuses a queued request that is predicted to wait beyond its objective. Returns the objective that limits
+    /// its wait. A request for a model without engines has none, because only a waiting request starts one.
+    fn check_objective(
+        &self,
+        request: &Admitted<'_>,
+        ticket: &mut Ticket<'_>,
+    ) -> Result<Option<TtftObjective>, Refused> {
+        let has_engines = |_: &TtftObjective| self.supply.absence(&request.requirements).is_none();
+        let objective = request.enforced_objective().filter(has_engines);
+
+        if let Some(objective) = objective
+            && let Some(ahead) = ticket.ahead()
+        {
+            let wait = self.supply.predicted_wait(
+                &request.entry().requirements,
+                request.parsed.model.priority,
+                ahead,
+            );
+            if wait > objective.time_left() {
+                ticket.leave(QueueOutcome::Expired);
+                return Err(objective.refusal(wait));
+            }
+        }
+        Ok(objective)
+    }
+
+    /// Reads as much of a request as the queue needs.
+    async fn parse(
+        &self,
+        pool: Option<usize>,
+        route: RouteRequest,
+        parsing: Parsing,
+        began: Instant,
+    ) -> Result<Admitted<'_>, Refused> {
+        let roster = self.engines.of_pool(pool);
+        let parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        let is_short = parsed.bytes / BYTES_PER_TOKEN < self.prefill_tokens_min as usize;
 
         Ok(Admitted {
+            is_objective_waived: route
+                .client
+                .as_ref()
+                .is_some_and(|client| client.has_awaited_model),
+            objective: self.objectives.objective_of(&route),
+            skips_prefill: !roster.prefill.is_empty() && (is_short || !parsed.is_scored()),
             requirements: Requirements::of(pool, &route, &parsed),
             route,
             parsed,
-            hashes,
+            hashes: PromptHashes::default(),
             roster,
-            may_fetch,
-            has_kv_transfer,
-            queued,
-            began: began + (queued - queued_before),
-            admission,
+            may_fetch: false,
+            has_kv_transfer: false,
+            queued: Duration::ZERO,
+            began,
+            has_capacity: false,
+            ticket: None,
+            room_ticket: None,
         })
     }
 
-    pub(crate) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
-        if let Some(flow_control) = &self.flow_control {
-            flow_control.visit_waiting(visit);
+    /// Reads the rest, once the request may go on.
+    async fn complete(&self, request: &mut Admitted<'_>) {
+        if !matches!(request.strategy(), Strategy::LoadOnly) {
+            request.hashes = PromptHashes::of(&request.route, &request.parsed);
         }
+        request.may_fetch = self.is_fetch_enabled && request.parsed.may_fetch().await;
+        request.has_kv_transfer = request.parsed.has_kv_transfer().await;
+        request.has_capacity = self.queue.settings.enabled && request.ticket.is_some();
     }
 
     async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
@@ -168,44 +323,26 @@ impl Admitter {
         Ok(())
     }
 
-    /// `None` if the request passes flow control by, as one does that has no body or computes nothing.
-    fn enter(
-        &self,
-        pool: Option<usize>,
-        route: &RouteRequest,
-        parsed: &ParsedRequest<'_>,
-        supply: &dyn Supply,
-    ) -> Result<Option<Admission<'_>>, Refused> {
-        let (Some(flow_control), Some(body)) = (&self.flow_control, &route.body) else {
-            return Ok(None);
-        };
-
-        // A body of an unknown path may be work for the model too.
-        let mut requirements = Requirements::of(pool, route, parsed);
-        requirements.purpose = Purpose::Inference;
-
-        // A request that computes nothing needs no capacity, but it does need an engine.
-        if parsed.computes_nothing(&route.path) && supply.absence(&requirements).is_none() {
+    /// `None` if the request passes the queue by, as one does that has no body or computes nothing.
+    fn enter(&self, request: &Admitted<'_>) -> Result<Option<Ticket<'_>>, Refused> {
+        let route = &request.route;
+        let is_limited = self.queue.settings.enabled || route.key_limit().is_some();
+        if !is_limited || route.body.is_none() {
             return Ok(None);
         }
 
-        let arrival = Arrival {
-            priority: parsed.model.priority,
-            tenant: route.tenant(),
-            bytes: body.len(),
-            requirements,
-        };
-        let capacity_of = |needs: &Requirements, enough| supply.capacity(needs, enough);
-        flow_control.enter(arrival, &capacity_of).map(Some)
+        // A request that computes nothing needs no capacity, but it does need an engine.
+        let entry = request.entry();
+        if request.parsed.computes_nothing(&route.path)
+            && self.supply.absence(&entry.requirements).is_none()
+        {
+            return Ok(None);
+        }
+        self.queue.enter(entry).map(Some)
     }
 }
 
 impl Admitted<'_> {
-    /// Gives up the admission and the parsed body, for a request that has to wait and begin again.
-    pub(crate) fn into_route(self) -> RouteRequest {
-        self.route
-    }
-
     /// The target model; empty where none was read.
     pub(crate) fn model(&self) -> &str {
         &self.requirements.model
@@ -218,10 +355,17 @@ impl Admitted<'_> {
     /// The priority by which saturated engines shed the request. One that flow control has admitted, or
     /// that computes nothing, is never shed.
     pub(crate) fn shedding_priority(&self) -> i32 {
-        if self.admission.is_some() || self.parsed.computes_nothing(&self.route.path) {
+        if self.has_capacity || self.parsed.computes_nothing(&self.route.path) {
             return 0;
         }
         self.parsed.model.priority
+    }
+
+    /// The objective for which the request may be refused. Refusing a client's own KV transfer would waste its
+    /// prefill.
+    pub(crate) fn enforced_objective(&self) -> Option<TtftObjective> {
+        self.objective
+            .filter(|_| !self.is_objective_waived && !self.has_kv_transfer)
     }
 
     /// What the request asks of an engine that lacks `missing_tokens`. `None` if the engine's model
@@ -249,8 +393,34 @@ impl Admitted<'_> {
         self.began.elapsed()
     }
 
-    /// The permit counts the request against its tenant's limit until it is dropped.
+    /// Whether the request counts against a limit of its tenant or its key.
+    pub(crate) fn is_limited(&self) -> bool {
+        let permit = self
+            .ticket
+            .as_ref()
+            .and_then(|ticket| ticket.permit.as_ref());
+        permit.is_some_and(TenantPermit::is_limited)
+    }
+
+    /// Ends the reservations of a request that is in flight. The permit counts it against its tenant's limit
+    /// until it is dropped.
     pub(crate) fn take_tenant_permit(&mut self) -> Option<TenantPermit> {
-        self.admission.as_mut()?.tenant_permit.take()
+        let of_room = self.room_ticket.take().and_then(Ticket::into_permit);
+        self.ticket.take().and_then(Ticket::into_permit).or(of_room)
+    }
+
+    fn entry(&self) -> Entry {
+        let mut entry = Entry::of(
+            self.requirements.pool,
+            &self.roster,
+            &self.route,
+            &self.parsed,
+        );
+        entry.requirements.skips_prefill = self.skips_prefill;
+        entry
+    }
+
+    fn into_unparsed(self) -> (RouteRequest, Requirements) {
+        (self.route, self.requirements)
     }
 }

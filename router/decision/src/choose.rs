@@ -1,4 +1,4 @@
-//! Step 5: chooses the engine at which a request costs least.
+//! Step 4: chooses the engine at which a request costs least.
 //!
 //! `comparison.rs` turns engines into the candidates of `router/cost`, and its answer into an
 //! [`Assignment`]. Each of the other files brings one thing into that comparison:
@@ -11,7 +11,7 @@
 //! | `p2p.rs` | the tokens that a candidate could fetch from a P2P source |
 //! | `prefill.rs` | a second comparison, among prefill engines |
 //!
-//! `newcomer.rs` uses the same prefixes to tell the step before this one which requests it is about.
+//! `newcomer.rs` uses the same prefixes to find the requests that need room in the caches.
 
 mod assignment;
 mod cached_prefix;
@@ -24,7 +24,7 @@ mod ranks;
 
 use std::sync::Arc;
 
-use router_cost::{Newcomer, Policy};
+use router_cost::{Newcomer, Policy, WaitLimit};
 use router_monitor::{Engine, Path};
 use router_openai::{RESERVE, Refused, RefusedKind};
 
@@ -46,6 +46,8 @@ pub(crate) struct Chooser {
     choices: usize,
     fetch: FetchSettings,
     prefill: PrefillRules,
+    /// The engines order their queues by priority.
+    passes_priority: bool,
 }
 
 /// The engines of a request. It counts as in flight at them until this is dropped, because the very
@@ -65,6 +67,7 @@ impl Chooser {
             choices: settings.choices,
             fetch: settings.fetch.clone(),
             prefill: PrefillRules::new(settings),
+            passes_priority: settings.pass_priority,
         }
     }
 
@@ -85,8 +88,9 @@ impl Chooser {
         newcomer::find(&self.history, request, &matched.prompt, &engines)
     }
 
-    /// Refuses a sheddable request if all engines are saturated, and one that needs a prefill engine if
-    /// there is none. The preferences of llm-d's coordinator are answered as refusals too.
+    /// Refuses a sheddable request if all engines are saturated, one that would wait beyond its objective, and
+    /// one that needs a prefill engine if there is none.
+    /// The preferences of llm-d's coordinator are answered as refusals too.
     pub(crate) fn choose(
         &self,
         request: &Admitted<'_>,
@@ -108,7 +112,13 @@ impl Chooser {
             Some(engine.attempt(prompt))
         };
         let engines = self.prefill.with_usable_path(request, eligible);
-        let mut decode = comparison.assign(&engines, priority, begin_attempt)?;
+        let limit = request.enforced_objective().map(|objective| WaitLimit {
+            seconds: objective.time_left().as_secs_f64(),
+            prefill_seconds: comparison.wait_at(&eligible.prefill),
+            prefill_tokens_min: self.prefill.tokens_min_at(&engines),
+            ..WaitLimit::default()
+        });
+        let mut decode = comparison.assign(&engines, priority, limit, begin_attempt)?;
 
         if eligible.is_large_pool
             && let Some(adapter) = eligible.adapter
@@ -148,7 +158,7 @@ fn reserve(comparison: &Comparison<'_>, eligible: &Eligible, priority: i32) -> R
         &eligible.prefill
     };
 
-    match comparison.assign(engines, priority, |_, _| None) {
+    match comparison.assign(engines, priority, None, |_, _| None) {
         Ok(assignment) => {
             let address = assignment.engine().id.address;
             Refused::new(RefusedKind::Reserved, address.to_string())

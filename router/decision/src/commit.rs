@@ -1,4 +1,4 @@
-//! Step 6: makes a choice known, and tells the front end what to send. This step cannot fail.
+//! Step 5: makes a choice known, and tells the front end what to send. This step cannot fail.
 //!
 //! | file | tells |
 //! |---|---|
@@ -31,8 +31,8 @@ use crate::lifecycle::{Committed, observe};
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::scorer_client::DecisionReport;
 use crate::{
-    ClusterHop, DecisionStats, P2pSource, PickerSettings, Prefill, Routed, Scorers, Transfers,
-    stable_hash,
+    ClusterHop, DecisionStats, ObjectiveOutcome, P2pSource, PickerSettings, Prefill, Routed,
+    Scorers, Transfers, stable_hash,
 };
 
 pub(crate) use report::RequestSummary;
@@ -89,7 +89,7 @@ impl Committer {
 
         let Matched { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);
-        let hop = cluster_hop(&request, &eligible, choice.decode.engine());
+        let hop = cluster_hop(&request, &eligible, &choice.decode);
 
         // The front end gets the engines that it must talk to. The observer follows the others.
         let source = choice.take_source();
@@ -133,6 +133,7 @@ impl Committer {
             request_id: truncated(&request.route.request_id).to_owned(),
             model: request.model().to_owned(),
             arrived: request.route.arrived,
+            objective: request.objective,
             is_streamed: request.parsed.is_streamed(),
             prompt_tokens: decode.prompt_tokens,
             work: request.work(decode.missing_tokens),
@@ -175,6 +176,9 @@ impl Committer {
         // These answer a query of llm-d's coordinator, and the request itself follows.
         if !matches!(kind, RefusedKind::Reserved | RefusedKind::NotCached) {
             self.stats.responded(kind.status());
+            if request.misses_objective_by(kind) {
+                self.stats.objectives[ObjectiveOutcome::Refused as usize].inc();
+            }
             self.scorers.report(report::refusal(request, kind));
         }
     }
@@ -274,10 +278,10 @@ fn transfers(
     }))
 }
 
-fn cluster_hop(request: &Admitted<'_>, eligible: &Eligible, chosen: &Engine) -> ClusterHop {
+fn cluster_hop(request: &Admitted<'_>, eligible: &Eligible, chosen: &Assignment) -> ClusterHop {
     // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
     let mut local_fallback = None;
-    if chosen.peer().is_some() {
+    if chosen.engine().peer().is_some() {
         let request_id = request.route.request_id.as_str();
         local_fallback = eligible
             .decode
@@ -289,8 +293,11 @@ fn cluster_hop(request: &Admitted<'_>, eligible: &Eligible, chosen: &Engine) -> 
 
     ClusterHop {
         tenant: request.route.tenant(),
+        is_limited: request.is_limited(),
         priority: request.parsed.model.priority,
         regions: request.requirements.clusters.regions(),
         local_fallback,
+        objective: request.enforced_objective(),
+        is_late_here: chosen.is_late_here,
     }
 }

@@ -14,10 +14,10 @@ use router_openai::{Refused, RefusedKind};
 
 use crate::{OtherPickers, ScoreError};
 
-pub use cluster_hop::{ClusterHop, REGIONS_HEADER};
+pub use cluster_hop::{ClusterHop, LIMITED_HEADER, REGIONS_HEADER};
 pub use prefill::{Prefill, can_transfer, needs_prefill};
 pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
-pub use route_request::{KnownClient, RouteRequest, TokenPrompt};
+pub use route_request::{ClientOrigin, KeyLimit, KnownClient, RouteRequest, TokenPrompt};
 pub(crate) use routed::host_of;
 pub use routed::{
     P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER, Transfers,
@@ -31,6 +31,12 @@ pub trait Decide: Send + Sync + 'static {
     /// saturated it may wait longer, for as long as flow control allows. The future may be
     /// dropped at any time, as when the client has left.
     async fn decide(&self, request: RouteRequest) -> Result<Routed, Refused>;
+
+    /// With flow control, queues a request while its `model` should have engines and has none. For a front end
+    /// that must know the engines before it asks for a decision.
+    async fn await_model(&self, _model: &str, _request: RouteRequest) -> Result<(), Refused> {
+        Ok(())
+    }
 
     /// Reports a request that the front end has refused without asking.
     fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, _kind: RefusedKind) {}

@@ -13,14 +13,14 @@ use router_monitor::{Engine, Engines, PickerLoad};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, info_span};
 
-use crate::admit::{Admitted, Admitter, WaitingCounts};
+use crate::admit::{Admitted, Admitter, Room, WithoutRoom};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
 use crate::history::{History, Placement, saved_prompts};
-use crate::hold::{CacheGate, Reservation, WithoutRoom};
 use crate::live::{self, Backlogs, LiveParts, OtherPickers};
 use crate::needs::{ModelNeed, Needs};
 use crate::prefix::{Matched, PrefixMatcher};
@@ -29,14 +29,14 @@ use crate::{
     Routed, ScoreError, Scorers,
 };
 
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Picks endpoints among the engines of one or several pools. The pools share scorers, in-flight
 /// requests and the queue of flow control.
 pub struct Decider {
     admitter: Arc<Admitter>,
-    filter: Filter,
+    filter: Arc<Filter>,
     matcher: PrefixMatcher,
-    /// `None` without admission by cache.
-    cache_gate: Option<Arc<CacheGate>>,
     chooser: Chooser,
     committer: Committer,
 
@@ -47,6 +47,7 @@ pub struct Decider {
     backlogs: Backlogs,
     stats: Arc<DecisionStats>,
     settings: PickerSettings,
+    _dispatcher: AbortOnDropHandle<()>,
 }
 
 impl Decider {
@@ -58,86 +59,55 @@ impl Decider {
         without_room: WithoutRoom,
         summary: &mut RequestSummary,
     ) -> Result<Routed, Refused> {
-        let scoring = self.run_until_scored(pool, route, Duration::ZERO, summary);
-        let (mut request, mut matched) = scoring.await?;
+        // Parse the request, and queue it while its tenant is at its limit or its engines are saturated.
+        let parsing = self.matcher.parsing();
+        let mut request = self.admitter.admit(pool, route, parsing).await?;
 
-        // Hold a new or evicted conversation back while the caches are full.
-        let mut reservation = self.reserve_room(&request, &mut matched, without_room)?;
-        if let Some(reservation) = reservation.as_mut().filter(|room| room.is_waiting()) {
-            let queued = request.queue_time().unwrap_or_default();
-            let mut route = request.into_route();
-            drop(matched);
+        let matched = loop {
+            summary.note_admitted(&request);
 
-            let waited = reservation.wait(queued, &self.filter).await?;
-            route.deadline += waited;
+            // Find the engines and peers that may serve it.
+            let shortlist = self.filter.shortlist(&request).await?;
 
-            // What was known of the engines is out of date. The box keeps this rare future from enlarging
-            // that of every request.
-            let scoring = self.run_until_scored(pool, route, queued + waited, summary);
-            (request, matched) = Box::pin(scoring).await?;
-        }
+            // Ask a scorer how much of the prompt each of them has cached.
+            let matched = self.matcher.match_prefix(&request, shortlist).await?;
+
+            // A new or evicted conversation goes back to the queue while the caches are full.
+            match self.reserve_room(&mut request, &matched, without_room)? {
+                Room::Here => break matched,
+                Room::OnlyAtPeers => break only_peers(matched),
+                Room::Awaited => drop(matched),
+            }
+
+            // The box keeps this rare future from enlarging that of every request.
+            request = Box::pin(self.admitter.readmit(request, parsing)).await?;
+        };
 
         // Take the engine with the least cost, with its rank, P2P source and prefill engine.
         let choice = self.chooser.choose(&request, &matched)?;
-        if let Some(reservation) = reservation {
-            reservation.end();
-        }
 
         // Record and report the choice, and tell the front end what to send.
         let requester = summary.take_requester();
         Ok(self.committer.commit(request, requester, matched, choice))
     }
 
-    /// The first three steps, for a request that has been `queued` for so long.
-    async fn run_until_scored(
-        &self,
-        pool: Option<usize>,
-        route: RouteRequest,
-        queued: Duration,
-        summary: &mut RequestSummary,
-    ) -> Result<(Admitted<'_>, Matched), Refused> {
-        // Parse the request, and queue it while its engines are saturated.
-        let parsing = self.matcher.parsing();
-        let admitting = self
-            .admitter
-            .admit(pool, route, parsing, queued, &self.filter);
-        let request = admitting.await?;
-        summary.note_admitted(&request);
-
-        // Find the engines and peers that may serve it.
-        let shortlist = self.filter.shortlist(&request).await?;
-
-        // Ask a scorer how much of the prompt each of them has cached.
-        let matched = self.matcher.match_prefix(&request, shortlist).await?;
-        Ok((request, matched))
-    }
-
-    /// `None` if the request needs no room in this cluster's caches. If it must leave for want of room, only
-    /// peers stay eligible.
-    fn reserve_room(
-        &self,
-        request: &Admitted<'_>,
-        matched: &mut Matched,
+    fn reserve_room<'a>(
+        &'a self,
+        request: &mut Admitted<'a>,
+        matched: &Matched,
         mut without_room: WithoutRoom,
-    ) -> Result<Option<Reservation<'_>>, Refused> {
-        let Some(gate) = &self.cache_gate else {
-            return Ok(None);
-        };
+    ) -> Result<Room, Refused> {
+        if !self.settings.flow_control.by_cache {
+            return Ok(Room::Here);
+        }
         let Some(newcomer) = self.chooser.newcomer(request, matched) else {
-            return Ok(None);
+            return Ok(Room::Here);
         };
 
-        let is_peer = |engine: &Arc<Engine>| engine.peer().is_some();
-        let destinations = &mut matched.eligible.decode;
-        if destinations.iter().any(is_peer) {
+        if matched.eligible.decode.iter().any(is_peer) {
             without_room = WithoutRoom::GoToPeer;
         }
-
-        let reservation = gate.enter(request, newcomer, without_room, &self.filter)?;
-        if reservation.is_none() {
-            destinations.retain(is_peer);
-        }
-        Ok(reservation)
+        self.admitter.reserve_room(request, newcomer, without_room)
     }
 
     /// As [`Decide::decide`], but a request that would wait for room in the caches is refused. Its time until
@@ -158,6 +128,7 @@ impl Decider {
 
         let requester = Requester::of_route(&route);
         let mut summary = RequestSummary::new(&route.request_id, requester, route.arrived);
+        summary.has_objective = self.admitter.objectives.objective_of(&route).is_some();
         let steps = self.run_steps(pool, route, without_room, &mut summary);
         let decision = steps.instrument(span).await;
 
@@ -175,19 +146,21 @@ impl Decider {
 
         let bell = Arc::default();
         let history = Arc::new(History::new(&settings, &bell));
+        engines.pace_scrapes(Arc::clone(&history.in_flight) as _, &settings.policy);
         let stats = Arc::<DecisionStats>::default();
-        let admitter = Admitter::new(&settings, &engines, &stats, scorers.member().id(), &bell);
+        let filter = Arc::new(Filter::new(&settings, &engines, &history));
 
+        let supply = Arc::<Filter>::clone(&filter);
+        let admitter = Admitter::new(
+            &settings, &engines, supply, &history, &scorers, &stats, &bell,
+        );
         let admitter = Arc::new(admitter);
-        let cache_gate = CacheGate::new(&settings.flow_control, &history, &stats).map(Arc::new);
-        let backlogs = own_backlogs(&engines, &admitter, cache_gate.clone());
+        let backlogs = own_backlogs(&engines, &admitter);
 
-        let mut queues = Vec::from_iter(admitter.queue_topic());
-        queues.extend(cache_gate.iter().flat_map(|gate| gate.topics()));
         let parts = LiveParts {
             engines: &engines,
             in_flight: &history.in_flight,
-            queues,
+            queues: admitter.topics(),
             backlogs: &backlogs,
             bell: &bell,
         };
@@ -200,11 +173,11 @@ impl Decider {
         });
 
         Self {
+            _dispatcher: admitter.start_dispatcher(),
             admitter,
-            cache_gate,
             others,
             backlogs,
-            filter: Filter::new(&settings, &engines, &history),
+            filter,
             matcher: PrefixMatcher::new(&settings, &engines, &scorers, &history, &stats),
             chooser: Chooser::new(&settings, &history),
             committer: Committer::new(&settings, &scorers, &history, &stats),
@@ -255,7 +228,7 @@ impl Decider {
     /// The requests that wait at this picker, by model.
     #[must_use]
     pub fn queued(&self) -> Vec<QueuedModel> {
-        count_waiting(&self.admitter, self.cache_gate.as_deref()).by_model()
+        self.admitter.count_waiting().by_model()
     }
 
     /// What the traffic of all pickers asks of the engines, by pool, model and role.
@@ -296,31 +269,28 @@ impl Decider {
     }
 }
 
-fn count_waiting(admitter: &Admitter, cache_gate: Option<&CacheGate>) -> WaitingCounts {
-    let mut counts = WaitingCounts::default();
-    admitter.visit_waiting(&mut |request| counts.add(&request));
-    if let Some(cache_gate) = cache_gate {
-        cache_gate.visit_waiting(&mut |request| counts.add(&request));
-    }
-    counts
+fn is_peer(engine: &Arc<Engine>) -> bool {
+    engine.peer().is_some()
+}
+
+fn only_peers(mut matched: Matched) -> Matched {
+    matched.eligible.decode.retain(is_peer);
+    matched
 }
 
 /// Pools go by their names here, because another picker may have them in another order.
-fn own_backlogs(
-    engines: &Arc<Engines>,
-    admitter: &Arc<Admitter>,
-    cache_gate: Option<Arc<CacheGate>>,
-) -> Backlogs {
+fn own_backlogs(engines: &Arc<Engines>, admitter: &Arc<Admitter>) -> Backlogs {
     let engines = Arc::clone(engines);
     let admitter = Arc::clone(admitter);
 
     Backlogs::new(move || {
         let mut backlogs = Vec::new();
-        for (model, pool, backlog) in count_waiting(&admitter, cache_gate.as_deref()).backlogs() {
+        for (model, pool, backlog) in admitter.count_waiting().backlogs() {
             backlogs.push(ModelBacklog {
                 pool: pool_name(&engines, pool, model),
                 model: model.to_owned(),
                 queued: backlog.queued,
+                at_limit: backlog.at_limit,
                 held: backlog.held,
                 held_tokens: backlog.held_tokens,
             });
@@ -354,6 +324,18 @@ impl Decide for Decider {
         self.committer.report_refusal(summary, kind);
     }
 
+    async fn await_model(&self, model: &str, route: RouteRequest) -> Result<(), Refused> {
+        if self.settings.flow_control.enabled && self.filter.absent_models.contains(model) {
+            self.admitter
+                .admit(None, route, self.matcher.parsing())
+                .await?;
+
+            // A new engine has capacity after its first scrape, and may list its models a moment later.
+            let _ = tokio::time::timeout(LISTING_TIMEOUT, self.engines.asked()).await;
+        }
+        Ok(())
+    }
+
     fn other_pickers(&self) -> Option<&OtherPickers> {
         Some(&self.others)
     }
@@ -371,11 +353,8 @@ impl Decide for Decider {
         let mut backlogs = self.backlogs.of_all_pools();
         backlogs.retain(|model, _| !self.filter.absent_models.contains(model));
 
-        let flow_control = &self.settings.flow_control;
         PickerLoad {
             limits: self.settings.policy,
-            has_tenant_limits: flow_control.tenant_requests.is_some()
-                || flow_control.cluster_tenant_requests.is_some(),
             backlogs,
             in_flight: in_flight.collect(),
         }

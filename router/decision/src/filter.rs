@@ -17,6 +17,7 @@ mod rules;
 mod shortlist;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use router_cost::Policy;
 use router_monitor::{Engine, Engines};
@@ -29,12 +30,11 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
-use crate::admit::{Admitted, Capacity, Supply};
+use crate::admit::{Admitted, Caches, Capacity, Supply};
 use crate::history::History;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
-pub(crate) use demand::Caches;
 pub use p2p_sources::EngineUse;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use shortlist::{Eligible, Shortlist};
@@ -111,11 +111,13 @@ impl Filter {
 }
 
 impl Supply for Filter {
-    fn capacity(&self, requirements: &Requirements, enough: usize) -> Capacity {
+    fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> Capacity {
         let roster = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {
             in_flight: &self.history.in_flight,
             limits: &self.policy,
+            requirements,
+            priority,
             enough,
         };
 
@@ -130,7 +132,7 @@ impl Supply for Filter {
             {
                 Capacity::NONE
             }
-            Ok(shortlist) => counter.count(&shortlist, model),
+            Ok(shortlist) => counter.count(&shortlist),
             Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
             // The request waits, because an endpoint may still become ready.
             Err(_) if roster.engines.is_empty() || self.absent_models.contains(model) => {
@@ -139,6 +141,40 @@ impl Supply for Filter {
             // The request need not wait to be refused.
             Err(_) => Capacity::UNLIMITED,
         }
+    }
+
+    fn predicted_wait(&self, requirements: &Requirements, priority: i32, ahead: usize) -> Duration {
+        if self.has_peer(requirements) {
+            return Duration::ZERO;
+        }
+        self.wait_behind(requirements, priority, ahead)
+    }
+
+    fn caches(&self, requirements: &Requirements) -> Caches {
+        let roster = self.engines.of_pool(requirements.pool);
+        let set = self.sets.get(&roster, requirements);
+        let group = if self.always_prefill && !set.prefill.engines.is_empty() {
+            &set.prefill
+        } else {
+            &set.decode
+        };
+
+        Caches {
+            hash: group.hash(),
+            demand: self.demand_of(group),
+        }
+    }
+
+    fn has_peer(&self, requirements: &Requirements) -> bool {
+        let roster = self.engines.of_pool(requirements.pool);
+        if roster.peers.is_empty() {
+            return false;
+        }
+
+        let is_peer = |engine: &Arc<Engine>| engine.peer().is_some();
+        let set = self.sets.get(&roster, requirements);
+        Shortlist::new(self, set, requirements, None)
+            .is_ok_and(|list| list.destinations.iter().any(is_peer))
     }
 
     fn absence(&self, requirements: &Requirements) -> Option<Refused> {

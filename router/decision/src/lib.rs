@@ -1,10 +1,10 @@
 //! Decides which endpoint serves a request, for every front end.
 //!
-//! A decision is a pipeline of six steps, which `decider.rs` runs:
+//! A decision is a pipeline of five steps, which `decider.rs` runs:
 //!
 //! ```text
-//!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ hold ─▶ choose ─▶ commit ─▶ Routed
-//!                      Admitted  Shortlist  Matched           Choice
+//!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ choose ─▶ commit ─▶ Routed
+//!                      Admitted  Shortlist  Matched   Choice
 //! ```
 //!
 //! | step | question | to add |
@@ -12,7 +12,6 @@
 //! | `admit` | What is asked, and must it wait? | a reason to queue or to refuse early |
 //! | `filter` | Which engines may serve it? | a filter: `filter/rules.rs` |
 //! | `prefix` | How much of the prompt has each engine cached? | a field of the scorer's query |
-//! | `hold` | Must it wait for room in the caches? | a part of the rule: `router/cost` |
 //! | `choose` | Where does it cost least? | an input of the cost: `choose/comparison.rs`; a term: `router/cost` |
 //! | `commit` | What is sent, recorded and reported? | a header, a log field |
 //!
@@ -25,8 +24,6 @@ mod admit;
 mod filter;
 
 mod prefix;
-
-mod hold;
 
 mod choose;
 
@@ -45,6 +42,7 @@ mod needs;
 // What the steps share.
 mod hash;
 mod history;
+mod objective;
 mod refusals;
 mod request;
 mod scorer_client;
@@ -53,9 +51,10 @@ mod stats;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClusterHop, Decide, KnownClient, P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS,
-    REGIONS_HEADER, RouteRequest, Routed, SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt,
-    Transfers, allowed, can_transfer, needs_prefill,
+    ClientOrigin, ClusterHop, Decide, KeyLimit, KnownClient, LIMITED_HEADER, P2pSource,
+    PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, REGIONS_HEADER, RouteRequest, Routed,
+    SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt, Transfers, allowed, can_transfer,
+    needs_prefill,
 };
 pub use decider::Decider;
 pub use departed::DepartureRemover;
@@ -72,8 +71,8 @@ pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
 pub use stats::{
-    DecisionStats, FallbackReason, Mode, ModelStats, PredictionStats, QueueOutcome, QueueStats,
-    ScorerStats, StatsByModel,
+    DecisionStats, FallbackReason, Mode, ModelStats, ObjectiveOutcome, PredictionStats,
+    QueueOutcome, QueueStats, ScorerStats, StatsByModel,
 };
 
 /// The target of the log lines about requests. It is the same for every front end.

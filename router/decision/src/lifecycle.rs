@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use crate::history::in_flight::InFlightGuard;
 use crate::history::memory::PendingPrefix;
 use crate::history::tenants::TenantPermit;
+use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Prefill, Scorers};
 
@@ -32,6 +33,7 @@ pub(crate) struct Committed {
     /// The target model.
     pub(crate) model: String,
     pub(crate) arrived: Instant,
+    pub(crate) objective: Option<TtftObjective>,
     pub(crate) is_streamed: bool,
     pub(crate) prompt_tokens: u32,
     /// `None` if the engine's model does not compute the request. The prompt is `None` if nothing is

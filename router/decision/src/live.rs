@@ -6,10 +6,10 @@
 //! |---|---|---|
 //! | requests | `live/requests.rs` | what was sent, has had its first token, and has ended |
 //! | samples | `live/samples.rs` | the metrics of the engines that this picker reads |
-//! | queue | `admit/flow_control.rs` | what waits here, and how many requests each tenant has |
+//! | queue | `admit/topic.rs` | what waits here, and how many requests each tenant has |
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
-//! | ages | `hold/ages.rs` | for how long refused requests have waited for room |
-//! | evictions | `hold/evictions.rs` | which contexts were found evicted |
+//! | ages | `admit/cache_room/ages.rs` | for how long refused requests have waited for room |
+//! | evictions | `admit/cache_room/evictions.rs` | which contexts were found evicted |
 //! | trials | `live/trials.rs` | which unknown KV connectors no other picker should try |
 //!
 //! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
@@ -242,7 +242,7 @@ impl NewsTask {
                 }
             }
             Received::Ended(picker) => {
-                for topic in &mut self.topics {
+                for topic in self.topics.iter_mut().rev() {
                     topic.end_part(picker);
                 }
             }

@@ -1,7 +1,7 @@
 //! The signal for autoscalers: how many engines each model needs, for each role.
 //!
 //! Its inputs are the engines' metrics, the requests of all pickers and the queues of all pickers, so every
-//! picker computes the same. `router/cost` has the formula.
+//! picker computes about the same. `router/cost` has the formula.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -22,6 +22,9 @@ use crate::RouteRequest;
 pub(crate) use requirements::Purpose;
 pub use requirements::Requirements;
 
+/// For a prompt whose tokens are unknown.
+pub(crate) const BYTES_PER_TOKEN: usize = 4;
+
 /// The last parts of the paths that need only the engine's tokenizer.
 const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];
 

@@ -1,8 +1,8 @@
 //! The client for a picker's scorers.
 //!
 //! A circuit breaker leaves out a scorer that fails or times out, and probes it in the background
-//! so that requests do not pay for the check. Requests go to the least busy scorer that is not
-//! stale. A bounded share of slow requests is hedged to a second scorer.
+//! so that requests do not pay for the check. The turns of a conversation go to one scorer, unless it
+//! is stale or overloaded. A bounded share of slow requests is hedged to a second scorer.
 //!
 //! A query goes through `call`, which takes a `node` from the `pool` and sends it over the `api`.
 //! `recorder` and `reporter` send in the background, so no request waits for them.

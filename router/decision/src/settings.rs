@@ -4,6 +4,7 @@
 mod disaggregated_prefill;
 mod fetch;
 mod flow_control;
+mod optional_duration;
 mod serve;
 
 use std::collections::BTreeMap;
@@ -96,7 +97,7 @@ pub struct PickerSettings {
     #[serde(with = "human_duration")]
     pub scorer_age_max: Duration,
     /// The maximum fraction of queries that are also sent to a second scorer when the first exceeds
-    /// the P95 latency. `0` disables hedging.
+    /// the P95 latency, or three times that for a conversation. `0` disables hedging.
     pub hedge_share: f64,
     /// How long the picker assumes that an engine has cached a prompt routed to it, until KV events
     /// confirm that. The maximum is `1m`.
@@ -123,6 +124,12 @@ pub struct PickerSettings {
     /// vLLM and SGLang, replacing any priority that the client set. The engines must run with
     /// priority scheduling.
     pub pass_priority: bool,
+    /// The [TTFT objective](../guides/deploy/multi-tenancy.md#ttft-objective) of requests that have none of their
+    /// own, such as `5s`. A request that is predicted to wait longer goes to a peer cluster, or gets status 429.
+    #[serde(with = "optional_duration")]
+    pub ttft_objective: Option<Duration>,
+    /// Take a request's TTFT objective from the header `x-llm-d-slo-ttft-ms`, even without `ttft_objective`.
+    pub read_ttft_header: bool,
     pub fetch: FetchSettings,
     pub flow_control: FlowControlSettings,
     pub policy: Policy,
@@ -219,6 +226,8 @@ impl Default for PickerSettings {
             trust_clients: false,
             refuse_connecting_fields: false,
             pass_priority: false,
+            ttft_objective: None,
+            read_ttft_header: false,
             fetch: FetchSettings::default(),
             flow_control: FlowControlSettings::default(),
             policy: Policy::default(),
@@ -320,6 +329,9 @@ impl PickerSettings {
         }
         mistakes.shares(&[("hedge_share", self.hedge_share)]);
         self.check_times(mistakes);
+        if let Some(objective) = self.ttft_objective {
+            mistakes.nonzero_durations(&[("ttft_objective", objective)]);
+        }
 
         self.policy
             .validate(|key, saw, want| mistakes.push(format!("policy.{key}"), saw, want));
@@ -328,6 +340,15 @@ impl PickerSettings {
         });
         mistakes.below("fetch", |mistakes| self.fetch.validate(mistakes));
         mistakes.below("serve", |mistakes| self.serve.validate(mistakes));
+    }
+
+    /// The fewest missing tokens for which a request goes to a prefill engine.
+    pub(crate) fn prefill_tokens_min(&self) -> u32 {
+        match self.prefill_threshold {
+            _ if self.always_prefill => 0,
+            0 => u32::MAX,
+            threshold => threshold,
+        }
     }
 
     fn check_pool(&self, mistakes: &mut Mistakes) {

@@ -4,6 +4,7 @@
 
 mod labels;
 mod models;
+mod objective;
 mod predictions;
 mod queue;
 mod scorers;
@@ -16,6 +17,7 @@ use common_server::metrics::{Counter, Declare, Gauge, Histogram, Registry, secon
 pub(crate) use labels::PickReason;
 pub use labels::{FallbackReason, Mode};
 pub use models::{ModelStats, StatsByModel};
+pub use objective::ObjectiveOutcome;
 pub use predictions::PredictionStats;
 pub use queue::{QueueOutcome, QueueStats};
 pub use scorers::ScorerStats;
@@ -28,6 +30,7 @@ pub struct DecisionStats {
     reasons: [Counter; PickReason::ALL.len()],
     pub in_flight: Gauge,
     responses: [Counter; 5],
+    pub objectives: [Counter; ObjectiveOutcome::ALL.len()],
 
     pub prefix_routed: Counter,
     pub block_size_differs: Counter,
@@ -75,6 +78,14 @@ impl Default for DecisionStats {
                 "kvatlas_epp_responses",
                 "Requests of all front ends that were rejected or have ended, by status",
                 ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"]),
+            ),
+            objectives: all.declare_each(
+                "kvatlas_epp_ttft_objective_requests",
+                "Requests with a TTFT objective that were rejected or have ended, by outcome",
+                (
+                    "outcome",
+                    ObjectiveOutcome::ALL.map(ObjectiveOutcome::as_str),
+                ),
             ),
 
             prefix_routed: all.declare(

@@ -38,7 +38,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Host names that are resolved concurrently.
 const CONCURRENT_LOOKUPS: usize = 32;
 /// The limit on endpoints that operators add, and separately on those that engines announce.
-const ENDPOINTS_MAX: usize = 10_000;
+pub const ENDPOINTS_MAX: usize = 10_000;
 /// The most endpoints that an error message lists.
 const NAMES_IN_ERROR_MAX: usize = 20;
 

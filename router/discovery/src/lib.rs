@@ -23,8 +23,8 @@ mod view;
 
 pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
-    DrainTarget, EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError,
-    SightedDrain, Sighting, UnknownCandidates,
+    DrainTarget, ENDPOINTS_MAX, EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl,
+    PoolControlError, SightedDrain, Sighting, UnknownCandidates,
 };
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};

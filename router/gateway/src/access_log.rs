@@ -10,7 +10,7 @@ use router_openai::{RefusedKind, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::admit::api_keys::KeyOwner;
+use crate::admit::api_keys::{KeyOwner, UsedKey};
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -95,6 +95,7 @@ pub(crate) struct AccessLine {
     request_id: HeaderValue,
     client: SocketAddr,
     pub(crate) owner: Option<Arc<KeyOwner>>,
+    pub(crate) key: Option<UsedKey>,
     method: Method,
     path: String,
     began: Instant,
@@ -127,6 +128,7 @@ impl AccessLine {
             request_id: copied.unwrap_or_else(|_| request_id.clone()),
             client,
             owner: None,
+            key: None,
             method: method.clone(),
             path: truncated(path).to_owned(),
             began: Instant::now(),
@@ -151,6 +153,10 @@ impl AccessLine {
 
     pub(crate) fn request_id(&self) -> &str {
         self.request_id.to_str().unwrap_or_default()
+    }
+
+    pub(crate) fn is_key_revoked(&self) -> bool {
+        self.key.as_ref().is_some_and(UsedKey::is_revoked)
     }
 
     pub(crate) fn used(&self, usage: Option<Usage>) {

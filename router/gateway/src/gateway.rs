@@ -1,6 +1,7 @@
 //! Handles one request, from its head to the head of its response.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,10 +21,10 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
-use crate::admit::api_keys::Keys;
+use crate::admit::api_keys::{Keys, UsedKey};
 use crate::admit::body::BodyMemory;
 use crate::admit::circles::CircleGuard;
-use crate::admit::key_line::AllowedModels;
+use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::SamplePermits;
@@ -233,26 +234,37 @@ impl Gateway {
         line: &mut AccessLine,
         reached: &mut usize,
     ) -> Result<Responder, Refused> {
-        let route = request.route;
-        if *route == Route::Health {
+        if *request.route == Route::Health {
             return Ok(Responder::Own(self.health()));
         }
 
         // Browsers send CORS preflight requests without a key.
         let is_preflight = request.head.method == Method::OPTIONS && request.body.is_end_stream();
         if !is_preflight {
-            line.owner = self.keys.check(&mut request.head.headers)?;
+            let checked = self.keys.check(&mut request.head.headers)?;
+            line.owner = checked.owner;
+            line.key = checked.key;
         }
         self.check_open(&request, client)?;
 
+        let attributes = line.owner.as_ref().map(|owner| &owner.attributes);
+        let serving = pin!(self.serve_admitted(request, attributes, reached));
+        UsedKey::while_valid(line.key.as_ref(), serving).await?
+    }
+
+    async fn serve_admitted(
+        &self,
+        request: ClientRequest<'_>,
+        key: Option<&KeyAttributes>,
+        reached: &mut usize,
+    ) -> Result<Responder, Refused> {
         let ClientRequest {
             mut head,
             body,
             path,
+            route,
             upgrade_to,
-            ..
         } = request;
-        let key = line.owner.as_ref().map(|owner| &owner.attributes);
         let passed_models = take_passed_models(&mut head.headers);
         let key_models = key.and_then(|key| key.models.as_ref());
         let allowed = key_models.or(passed_models.as_ref());
@@ -295,7 +307,9 @@ impl Gateway {
         let location = self.locate_object(&request).await?;
         request.may_list_models = !has_listed && location != Location::Nowhere;
 
-        let subset = self.subset(&request, allowed, location.engine()).await?;
+        let subset = self
+            .subset(&mut request, allowed, location.engine())
+            .await?;
         let (answer, mut routed) = self.send(&request, &subset, reached).await?;
         self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;

@@ -20,7 +20,7 @@ impl Gateway {
     /// stored object that the request names.
     pub(crate) async fn subset(
         &self,
-        request: &EngineRequest,
+        request: &mut EngineRequest,
         allowed: Option<&AllowedModels>,
         object_engine: Option<EngineId>,
     ) -> Result<Vec<EngineId>, Refused> {
@@ -93,18 +93,28 @@ impl Gateway {
     /// not enough, because some engines answer under any name.
     async fn engines_for_key(
         &self,
-        request: &EngineRequest,
+        request: &mut EngineRequest,
         allowed: &AllowedModels,
         object_engine: Option<EngineId>,
     ) -> Result<Vec<EngineId>, Refused> {
         let names = self.checked_model_names(request, allowed).await?;
 
-        let roster = self.engines.current();
-        let engines = if names.is_empty() {
+        let mut roster = self.engines.current();
+        let mut engines = if names.is_empty() {
             engines_within(allowed, object_engine, &roster)
         } else {
             self.engines_serving(&names, &roster)
         };
+
+        // Only a queued request makes an autoscaler start a model.
+        if let ([name], []) = (&names[..], &engines[..]) {
+            let route = request.for_decision(Subset::Whole, self.settings.decision_timeout);
+            request.awaited_model_since = Some(route.arrived);
+            self.decide.await_model(name, route).await?;
+
+            roster = self.engines.current();
+            engines = self.engines_serving(&names, &roster);
+        }
 
         match object_engine {
             Some(object_engine) if engines.contains(&object_engine) => Ok(vec![object_engine]),

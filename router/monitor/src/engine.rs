@@ -326,8 +326,10 @@ impl Engine {
         let has_same_ranks = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
         let shows_hybrid_cache = sample.shows_hybrid_cache;
 
-        self.load.store(Some(Arc::new(sample.after(before))));
+        let sample = sample.after(before.filter(|_| !has_restarted));
+        self.load.store(Some(Arc::new(sample)));
         self.scrape_failures.store(0, Relaxed);
+        self.shared.changes.notify_waiters();
         if has_worked {
             *self.named_prefill.lock() = NamedPrefill::default();
         }

@@ -154,6 +154,11 @@ impl Engines {
         self.shared.generation()
     }
 
+    /// Completes once the load of an engine or a peer, or the generation, has changed after this call.
+    pub fn changed(&self) -> impl Future<Output = ()> + Send {
+        self.shared.changes.notified()
+    }
+
     /// If the last engine that listed the model has lately left or been drained: whether it is a base
     /// model.
     pub fn away(&self, model: &str) -> Option<bool> {

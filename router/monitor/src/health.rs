@@ -40,7 +40,7 @@ use crate::probes::HalfOpenProbe;
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A request leaves an engine that has been silent for this long.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
-/// Failures or idle samples in a row, or unanswered requests, that count as several.
+/// Failures in a row, or unanswered requests, that count as several.
 const SEVERAL: u32 = 3;
 /// Failures in a row of requests that other engines then served.
 const PROVEN_FAILURES: u32 = 2;
@@ -161,8 +161,6 @@ pub(crate) struct Health {
     waited_at: Option<Instant>,
     abandoned: Abandoned,
     is_stalled: bool,
-    /// Samples in a row that show no request and no work, since the last request.
-    idle_samples: u32,
     /// Set while the engine is failing or stalled.
     next_probe: Option<HalfOpenProbe>,
 }
@@ -225,12 +223,6 @@ impl Health {
 
     /// `activity` has a new sample. `is_own`: the engine has answered this picker.
     pub(crate) fn sampled(&mut self, has_worked: bool, is_own: bool, now: Instant) {
-        self.idle_samples = if self.activity.is_some_and(Activity::is_empty) {
-            self.idle_samples.saturating_add(1)
-        } else {
-            0
-        };
-
         if has_worked && !self.generation.may_cause_work(now) {
             self.progressed(now);
         }
@@ -252,7 +244,6 @@ impl Health {
         self.waited_at = Some(now);
         self.abandoned = Abandoned::default();
         self.is_stalled = false;
-        self.idle_samples = 0;
     }
 
     pub(crate) fn generation_checked(&mut self, check: GenerationCheck, now: Instant) {
@@ -278,8 +269,6 @@ impl Health {
 
     /// A request is sent. If the engine is half-open, the request is its probe.
     pub(crate) fn sent(&mut self, now: Instant) {
-        self.idle_samples = 0;
-
         let backoff = self.probe_backoff();
         if let Some(probe) = &mut self.next_probe {
             probe.sent(backoff, now);
@@ -504,11 +493,6 @@ impl Health {
     /// When the engine last answered this picker. `None` unless it [is heard](Self::is_heard).
     pub(crate) fn answered_at(&self) -> Option<Instant> {
         self.heard_at.filter(|_| self.is_heard())
-    }
-
-    /// Whether the engine is awake and has nothing to do.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.idle_samples >= SEVERAL && self.waiting.is_empty() && self.is_heard() && !self.sleeps
     }
 
     /// How long the oldest request without a first token has waited.

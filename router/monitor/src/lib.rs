@@ -44,5 +44,5 @@ pub use engines::{
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use metrics::{EngineLoad, ScrapeTrouble, Served};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
-pub use poll::{SampleExchange, SleepCounts};
+pub use poll::{KnownRequests, SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeMistake};

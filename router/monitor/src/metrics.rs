@@ -1,16 +1,20 @@
 //! An engine's load, as one sample of its metrics shows it.
 
+mod adapter_series;
 mod capacity;
 mod error;
 mod series;
 mod served;
 mod text;
 
+use std::time::Duration;
+
 use common_engine::{EngineKind, KvConnector};
-use router_cost::{Adapters, Load};
+use router_cost::{Adapters, CapacityLearner, Counters, Load, Policy};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub(crate) use self::adapter_series::without_old_adapter_series;
 pub use self::error::ScrapeTrouble;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
 pub use self::served::Served;
@@ -18,6 +22,9 @@ pub(crate) use self::text::read;
 
 /// The most ranks that are read of one engine.
 pub(crate) const RANKS_MAX: usize = 1024;
+
+/// An older sample's KV usage says nothing about the sizes of the present requests.
+const KV_USAGE_TTL: Duration = Duration::from_secs(60);
 
 /// One sample of an engine's metrics. Another field needs another `SampleExchange::FORMAT`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -46,15 +53,13 @@ pub struct EngineLoad {
     /// The prompt tokens that connectors have brought since the engine's start, if reported.
     pub(crate) external_hit_tokens: Option<u64>,
     pub(crate) sleeps: bool,
-    /// Generating shows in `work` or `tokens` before a request ends.
+    /// Generating shows in `work` or `counters` before a request ends.
     pub(crate) counts_tokens: bool,
     /// The sum of the counters that grow while the engine computes.
     pub(crate) work: f64,
-    /// Output tokens since the engine's start, without the first of each request; 0 if not
-    /// reported.
-    pub(crate) tokens: f64,
-    /// The sum of the inter-token latencies of `tokens`.
-    pub(crate) token_seconds: f64,
+    pub(crate) counters: Counters,
+    /// With this sample, once an engine has taken it.
+    pub(crate) learner: CapacityLearner,
 }
 
 impl EngineLoad {
@@ -76,38 +81,85 @@ impl EngineLoad {
             sleeps: false,
             counts_tokens: false,
             work: 0.0,
-            tokens: 0.0,
-            token_seconds: 0.0,
+            counters: Counters::default(),
+            learner: CapacityLearner::default(),
         }
+    }
+
+    /// A sample of this moment, from the text of an engine's `/metrics`. `None` if it shows no load.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        read(text.as_bytes(), Instant::now()).ok()
+    }
+
+    #[must_use]
+    pub fn with_counters(self, counters: Counters) -> Self {
+        Self { counters, ..self }
+    }
+
+    /// Whether every rank is saturated.
+    #[must_use]
+    pub fn is_saturated(&self, limits: &Policy) -> bool {
+        if self.ranks.is_empty() {
+            return limits.is_saturated(&self.load);
+        }
+        self.ranks.iter().all(|(_, load)| limits.is_saturated(load))
+    }
+
+    /// See [`Load::extrapolated`].
+    #[must_use]
+    pub fn extrapolated(&self, requests: u32) -> Option<Load> {
+        let mut load = self.load;
+        if self.sampled_at.elapsed() > KV_USAGE_TTL {
+            load.kv_usage = 0.0;
+        }
+        load.extrapolated(requests)
+    }
+
+    /// At least 1.
+    #[must_use]
+    pub fn rank_count(&self) -> u32 {
+        self.ranks.len().max(1) as u32
     }
 
     pub fn rank_numbers(&self) -> impl Iterator<Item = u32> {
         self.ranks.iter().map(|(rank, _)| *rank)
     }
 
-    /// Adds the decode speed since the previous sample.
+    /// Adds what this sample and those before it show of the engine's capacity. `before` is the previous sample
+    /// of the same process.
     pub(crate) fn after(mut self, before: Option<&Self>) -> Self {
         // A counter that decreases means that the engine has restarted.
-        let Some(before) = before.filter(|before| before.tokens <= self.tokens) else {
-            return self;
-        };
+        let before =
+            before.filter(|before| before.counters.output_tokens <= self.counters.output_tokens);
 
-        let tokens = self.tokens - before.tokens;
-        let seconds = self.token_seconds - before.token_seconds;
-        let running_per_rank = self.load.running.div_ceil(self.ranks.len().max(1) as u32);
-        self.load.decoding = before
-            .load
-            .decoding
-            .after(tokens, seconds, running_per_rank);
+        if let Some(before) = before {
+            let gained = self.counters.since(&before.counters);
+            let elapsed = self.sampled_at.duration_since(before.sampled_at);
+            let whole = self.ranks.is_empty().then_some(&self.load);
+            let ranks = self.ranks.iter().map(|(_, load)| load).chain(whole);
 
+            let of_reader = std::mem::replace(&mut self.learner, before.learner);
+            self.learner.note(ranks, &gained, elapsed);
+            self.learner.adopt(&of_reader);
+        }
+
+        let ranks = self.rank_count();
+        self.learner.describe(&mut self.load, ranks);
         for (_, load) in &mut self.ranks {
-            load.decoding = self.load.decoding;
+            self.learner.describe(load, 1);
         }
         self
     }
 
     pub(crate) fn shows_work_since(&self, before: &Self) -> bool {
-        let signs = |sample: &Self| (sample.work, sample.tokens, sample.load.kv_usage);
+        let signs = |sample: &Self| {
+            (
+                sample.work,
+                sample.counters.output_tokens,
+                sample.load.kv_usage,
+            )
+        };
         signs(self) != signs(before)
     }
 

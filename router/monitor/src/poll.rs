@@ -11,13 +11,13 @@
 //! | [`Engines::relist`] | lists the models of all engines | 5 times and 1,000 engines a second |
 //! | [`Engines::find_woken`], [`Engines::poll_sleeping`] | polls the sleeping engines | the same |
 //! | [`Engine::check_soon`] | checks that engine | 5 times a second |
-//! | [`Engine::attempt`] | ends the longer pause of an idle engine | a scrape for each interval |
 //! | [`Engine::refuses_fetches_at`] | probes that engine's P2P ports | once for each new port |
 
 mod check;
 mod connector;
 mod generation;
 mod p2p_ports;
+mod pace;
 mod reach;
 mod relist;
 mod scrape;
@@ -37,6 +37,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::p2p_ports::P2pPorts;
+pub use self::pace::KnownRequests;
+pub(crate) use self::pace::ScrapePace;
 pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
 pub use self::sharing::SampleExchange;
@@ -140,7 +142,7 @@ impl Engine {
         }
 
         let sent_at = Instant::now();
-        let delay = self.idle_delay();
+        let delay = self.longest_delay();
         let answer = client.get(path, timeout).await;
 
         match &answer {

@@ -77,6 +77,8 @@ pub enum RefusedKind {
     Reserved,
     /// The request goes round in a circle of gateways.
     LoopDetected,
+    /// The request would wait, or has waited, beyond its TTFT objective.
+    TtftObjective,
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
@@ -84,7 +86,7 @@ type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of the declaration: counters are indexed by it.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::BadRequest,
         Self::TooLarge,
         Self::Saturated,
@@ -102,6 +104,7 @@ impl RefusedKind {
         Self::NotCached,
         Self::Reserved,
         Self::LoopDetected,
+        Self::TtftObjective,
     ];
 
     const fn codes(self) -> RefusalCodes {
@@ -127,6 +130,7 @@ impl RefusedKind {
             Self::NotCached => (412, "not_cached", CLIENT, None),
             Self::Reserved => (204, "reserved", CLIENT, None),
             Self::LoopDetected => (508, "loop_detected", SERVICE, None),
+            Self::TtftObjective => (429, "ttft_objective", "rate_limit_error", SATURATED),
         }
     }
 
@@ -146,7 +150,11 @@ impl RefusedKind {
     const fn is_transient(self) -> bool {
         matches!(
             self,
-            Self::Saturated | Self::NoEndpoint | Self::Unavailable | Self::Crowded
+            Self::Saturated
+                | Self::NoEndpoint
+                | Self::Unavailable
+                | Self::Crowded
+                | Self::TtftObjective
         )
     }
 }
@@ -227,7 +235,7 @@ impl From<Refused> for Failure {
             RefusedKind::BadRequest => {
                 return Self::of_field(FailureKind::InvalidArgument, "input", refused.message);
             }
-            RefusedKind::Saturated => {
+            RefusedKind::Saturated | RefusedKind::TtftObjective => {
                 let busy = Self::new(FailureKind::Busy, refused.message);
                 return busy.with_retry_after(RETRY_AFTER);
             }
@@ -252,6 +260,7 @@ mod tests {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
             400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204, 508,
+            429,
         ];
         assert_eq!(statuses, expected);
     }
@@ -289,6 +298,7 @@ mod tests {
             RefusedKind::NoEndpoint,
             RefusedKind::Unavailable,
             RefusedKind::Crowded,
+            RefusedKind::TtftObjective,
         ];
         assert_eq!(kinds, expected);
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use proto_api::{Failure, limits};
+use proto_api::{Candidate, Failure, limits};
 use router_decision::{Subset, SubsetEntry};
 use router_discovery::{PoolControl, PoolView, UnknownCandidates};
 use router_monitor::{Cause, Engine, Engines};
@@ -26,6 +26,8 @@ const UNKNOWN_LISTED: usize = 16;
 pub(crate) struct NamedCandidates {
     pool: PoolControl,
     engines: Arc<Engines>,
+    /// `epp.cluster`.
+    cluster: Option<String>,
     cache: Mutex<AddressCache>,
 }
 
@@ -48,7 +50,7 @@ pub(crate) struct Resolved {
 }
 
 impl NamedCandidates {
-    pub(crate) fn new(pool: PoolControl, engines: Arc<Engines>) -> Self {
+    pub(crate) fn new(pool: PoolControl, engines: Arc<Engines>, cluster: Option<String>) -> Self {
         let cache = Mutex::new(AddressCache {
             view: Arc::default(),
             since: Instant::now(),
@@ -57,6 +59,7 @@ impl NamedCandidates {
         Self {
             pool,
             engines,
+            cluster,
             cache,
         }
     }
@@ -107,7 +110,8 @@ impl NamedCandidates {
         candidates: &[&str],
         strangers: UnknownCandidates,
     ) -> Vec<Vec<SocketAddr>> {
-        let found = self.pool.find(candidates, strangers).await;
+        let mut found = self.pool.find(candidates, strangers).await;
+        self.find_by_index_names(candidates, &mut found).await;
 
         let roster = self.engines.current();
         let is_named = |address| found.iter().any(|addresses| addresses.contains(address));
@@ -119,6 +123,35 @@ impl NamedCandidates {
             timeout(FIRST_CHECK_TIMEOUT, asked).await.ok();
         }
         found
+    }
+
+    /// Tries the candidates without an address in the form of `Score`: `[cluster/]address[#rank]`.
+    async fn find_by_index_names(&self, candidates: &[&str], found: &mut [Vec<SocketAddr>]) {
+        let is_of_own_cluster = |name: &Candidate| {
+            let clusters = name.cluster().zip(self.cluster.as_deref());
+            clusters.is_none_or(|(named, own)| named == own)
+        };
+
+        let mut missing = Vec::new();
+        for (text, addresses) in candidates.iter().zip(found) {
+            if addresses.is_empty()
+                && let Ok(name) = text.parse::<Candidate>()
+                && name.has_ip_address()
+                && !name.is_alias()
+                && is_of_own_cluster(&name)
+            {
+                missing.push((name, addresses));
+            }
+        }
+        if missing.is_empty() {
+            return;
+        }
+
+        let texts: Vec<_> = missing.iter().map(|(name, _)| name.address()).collect();
+        let in_pool = self.pool.find(&texts, UnknownCandidates::Ignore).await;
+        for ((_, addresses), in_pool) in missing.into_iter().zip(in_pool) {
+            *addresses = in_pool;
+        }
     }
 
     /// Empties the cache first if the pool has changed or the TTL has passed.

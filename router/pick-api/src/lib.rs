@@ -67,7 +67,11 @@ impl Picks {
         });
 
         Self {
-            named: NamedCandidates::new(pool, Arc::clone(decider.engines())),
+            named: NamedCandidates::new(
+                pool,
+                Arc::clone(decider.engines()),
+                decider.settings().cluster.clone(),
+            ),
             tickets,
             hold_permits: Semaphore::new(PickService::CALLS_MAX * 3 / 4),
             takes_candidates: decider.settings().takes_candidates(),

@@ -148,8 +148,8 @@ impl Prompt {
             client: Some(KnownClient {
                 tenant: stable_hash(&fields.tenant.as_str()),
                 priority: fields.priority,
-                key_name: None,
                 tenant_name: (!fields.tenant.is_empty()).then(|| fields.tenant.as_str().into()),
+                ..KnownClient::default()
             }),
             arrived,
             deadline: arrived + timeout,

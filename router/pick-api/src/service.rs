@@ -11,6 +11,7 @@ use proto_api::v1::picker_server::{self, PickerServer};
 use proto_api::{Failure, FailureKind, limits, v1};
 use router_decision::{PickerSettings, REGIONS_HEADER};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::codec::CompressionEncoding;
 use tonic::service::{LayerExt, Routes};
 use tonic::{Request, Response, Status};
 use tower::ServiceBuilder;
@@ -66,8 +67,9 @@ impl PickService {
             .layer(timeout)
             .layer(GlobalConcurrencyLimitLayer::new(2 * Self::CALLS_MAX));
 
-        let server =
-            PickerServer::new(self.clone()).max_decoding_message_size(limits::MESSAGE_BYTES);
+        let server = PickerServer::new(self.clone())
+            .accept_compressed(CompressionEncoding::Gzip)
+            .max_decoding_message_size(limits::MESSAGE_BYTES);
         Routes::new(layers.named_layer(server))
     }
 

@@ -277,6 +277,17 @@ async fn candidates_come_back_as_they_were_spelled() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_names_of_the_index_are_candidates_too() {
+    let world = World::new(&ENGINES, |it| it.cluster = Some("east".to_owned())).await;
+    for name in ["east/127.0.0.1:2", "east/127.0.0.1:2#1", "127.0.0.1:2#0"] {
+        let pick = world.pick(among(&[name, "west/127.0.0.1:3"])).await;
+        assert_eq!(first(&pick), "127.0.0.1:2");
+        assert_eq!(pick.endpoints[0].candidate, name);
+        assert_eq!(pick.unknown_candidates, ["west/127.0.0.1:3"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_writers_bring_engines_and_unnamed_ones_leave() {
     let world = World::new(&[], |it| it.endpoints = vec!["candidates".to_owned()]).await;
     let pooled = || world.engines.current().engines.len();

@@ -3,24 +3,31 @@
 //!
 //! A block has one slot, which a later block may take. Old blocks are therefore forgotten at random,
 //! and a block that no engine had is practically never found. A key stands for its whole prefix, so
-//! the last block that is remembered of a prompt proves all before it. One key in 16 and one in 256
-//! have tables of their own, and last that many times as long. After 4 million block events the history
-//! has one block in three, and after 40 million one in 30.
+//! the last block that is remembered of a prompt proves all before it.
+//!
+//! | table | keys | blocks at most | memory |
+//! |---|---|---|---|
+//! | recent | all, with the time of their removal | 1 million | 2 to 8 MB |
+//! | first sample | one in 16 | 4 million, which stand for 64 million | 1 to 16 MB |
+//! | second sample | one in 256 | 4 million, which stand for a billion | 1 to 16 MB |
 
 use std::collections::VecDeque;
+use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use proto_model::BlockKey;
+use proto_model::processor::prefetch_to_write;
 
-const TABLES: usize = 3;
-
-/// A key goes to the next table for every so many trailing zeros.
-const BITS_PER_TABLE: u32 = 4;
-
-/// A table takes from 2 MB to 32 MB.
 const SLOTS_MIN: usize = 1 << 18;
-const SLOTS_MAX: usize = 1 << 22;
+const RECENT_SLOTS_MAX: usize = 1 << 20;
+const SAMPLE_SLOTS_MAX: usize = 1 << 22;
+
+/// A key goes to the next sample for every so many trailing zeros.
+const BITS_PER_SAMPLE: u32 = 4;
+
+/// The keys whose slots are prefetched together.
+const PREFETCH_KEYS: usize = 64;
 
 /// A window ends after one write for every so many slots.
 const SLOTS_PER_WRITE: usize = 8;
@@ -28,46 +35,54 @@ const SLOTS_PER_WRITE: usize = 8;
 /// A table doubles while its windows are shorter than this.
 const WINDOW_WANTED: Duration = Duration::from_secs(450);
 
-/// After this many windows, even the last table has forgotten most.
-const WINDOWS_MAX: usize = 4096;
+/// A table that cannot grow is flooded while its windows are shorter than this.
+const WINDOW_FLOODED: Duration = Duration::from_secs(30);
+
+/// After this many windows, even the second sample has forgotten most.
+const WINDOWS_MAX: usize = 8192;
 
 /// A run of unknown blocks of this many mean gaps is the end of a known prefix.
 const GAPS_MAX: usize = 8;
 
-/// A search ends at this many unknown blocks in a row, of which the last table would have had 8.
+/// A search ends at this many unknown blocks in a row, of which the second sample would have had 8.
 const UNKNOWN_MAX: usize = 2048;
 
-/// A slot has the high bits of a key, and an [`Entry`] in the others. An empty slot is 0.
-const IS_USED: u64 = 1 << 29;
-const IS_REMOVED: u64 = 1 << 28;
-const REMOVED_AT: u64 = IS_REMOVED - 1;
+/// A [`Mark`] has the high bits of a key, and these two. An empty slot is 0.
+const IS_USED: u32 = 2;
+const IS_REMOVED: u32 = 1;
 
 #[derive(Debug)]
 pub struct BlockHistory(RwLock<State>);
 
 #[derive(Debug)]
 struct State {
-    tables: [Table; TABLES],
+    recent: Table<RecentBlock>,
+    samples: [Table<Mark>; 2],
     began: Instant,
     /// When blocks last left the index without a removal of their own.
     lost_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Table {
-    slots: Vec<u64>,
+struct Table<T> {
+    slots: Vec<T>,
+    slots_max: usize,
     window_began: Instant,
     writes_in_window: usize,
     /// The latest first.
     window_ends: VecDeque<Instant>,
+    flooded_until: Option<Instant>,
 }
 
+/// A block's fingerprint, and whether its latest event is its removal.
 #[derive(Debug, Clone, Copy, Default)]
-struct Entry {
-    /// The block's latest event is its removal.
-    is_removed: bool,
+struct Mark(u32);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct RecentBlock {
+    mark: Mark,
     /// The second of its latest removal, counted from 1, or 0.
-    removed_at: u64,
+    removed_at: u32,
 }
 
 /// The leading blocks of a list that engines have had.
@@ -82,7 +97,8 @@ impl Default for BlockHistory {
     fn default() -> Self {
         let now = Instant::now();
         Self(RwLock::new(State {
-            tables: std::array::from_fn(|_| Table::new(now)),
+            recent: Table::new(RECENT_SLOTS_MAX, now),
+            samples: std::array::from_fn(|_| Table::new(SAMPLE_SLOTS_MAX, now)),
             began: now,
             lost_at: None,
         }))
@@ -95,9 +111,9 @@ impl BlockHistory {
         let state = self.0.read();
         let mut past = PastBlocks::default();
         for (key, blocks) in keys.iter().zip(1..) {
-            if let Some(entry) = state.entry(*key) {
+            if let Some(mark) = state.mark(*key) {
                 past.stored = blocks;
-                if entry.is_removed {
+                if mark.is_removed() {
                     past.removed = blocks;
                 }
             } else if blocks - past.stored >= UNKNOWN_MAX {
@@ -111,7 +127,7 @@ impl BlockHistory {
     /// remembered must be no more than a few of the gaps between those that are.
     pub fn may_continue(&self, keys: &[BlockKey]) -> bool {
         let state = self.0.read();
-        let is_remembered = |key: &BlockKey| state.entry(*key).is_some();
+        let is_remembered = |key: &BlockKey| state.mark(*key).is_some();
         let Some(last) = keys.iter().rposition(is_remembered) else {
             return false;
         };
@@ -124,13 +140,10 @@ impl BlockHistory {
     /// Whether an engine has removed the block in the last `period`, even if one has stored it since.
     pub fn was_removed_within(&self, key: BlockKey, period: Duration, now: Instant) -> bool {
         let state = self.0.read();
-        let first_second = state
-            .second(now)
+        let first_second = u64::from(state.second(now))
             .saturating_sub(period.as_secs() + 1)
             .max(1);
-        state
-            .entry(key)
-            .is_some_and(|entry| entry.removed_at >= first_second)
+        u64::from(state.removed_at(key)) >= first_second
     }
 
     /// Whether an engine has ended or cleared its cache, or a snapshot has replaced the index.
@@ -144,108 +157,191 @@ impl BlockHistory {
         now - state.lost_at.unwrap_or(state.began)
     }
 
-    /// How long ago the first table's 1st, 2nd, 4th, 8th... last window ended. After `n` windows, about
+    /// How long ago the recent table's 1st, 2nd, 4th, 8th... last window ended. After `n` windows, about
     /// one block in `n / 2` is remembered.
     pub fn window_ages(&self, now: Instant) -> Vec<Duration> {
-        let ends = &self.0.read().tables[0].window_ends;
+        let ends = &self.0.read().recent.window_ends;
         let numbers = std::iter::successors(Some(1), |number| Some(2 * number));
         numbers
             .map_while(|number: usize| Some(now - *ends.get(number - 1)?))
             .collect()
     }
 
+    /// Announces that these blocks are about to be noted.
+    pub(crate) fn prefetch(&self, keys: &[BlockKey]) {
+        self.0.read().recent.prefetch(keys);
+    }
+
     pub(crate) fn note_stored(&self, keys: &[BlockKey], now: Instant) {
-        self.note(keys, false, now);
+        let mut state = self.0.write();
+        state.note_in_samples(keys, Mark::stored, now);
+
+        // A stored block is in the index, so its slot matters only if its engine ends. A flooded
+        // table has forgotten it by then.
+        let skipped = if state.recent.is_flooded(now) {
+            keys.len().saturating_sub(1)
+        } else {
+            0
+        };
+        for keys in keys[skipped..].chunks(PREFETCH_KEYS) {
+            state.recent.prefetch(keys);
+            for &key in keys {
+                state.recent[key] = RecentBlock {
+                    mark: Mark::stored(key),
+                    removed_at: state.removed_at(key),
+                };
+            }
+            state.recent.count_writes(keys.len(), now);
+        }
     }
 
     pub(crate) fn note_removed(&self, keys: &[BlockKey], now: Instant) {
-        self.note(keys, true, now);
+        let mut state = self.0.write();
+        state.note_in_samples(keys, Mark::removed, now);
+
+        let removed_at = state.second(now);
+        for keys in keys.chunks(PREFETCH_KEYS) {
+            state.recent.prefetch(keys);
+            for &key in keys {
+                let mark = Mark::removed(key);
+                state.recent[key] = RecentBlock { mark, removed_at };
+            }
+            state.recent.count_writes(keys.len(), now);
+        }
     }
 
     pub(crate) fn note_loss(&self, now: Instant) {
         self.0.write().lost_at = Some(now);
     }
-
-    fn note(&self, keys: &[BlockKey], is_removed: bool, now: Instant) {
-        let mut state = self.0.write();
-        let second = state.second(now);
-        for key in keys {
-            let before = state.entry(*key).unwrap_or_default();
-            let entry = Entry {
-                is_removed,
-                removed_at: if is_removed {
-                    second
-                } else {
-                    before.removed_at
-                },
-            };
-            state.tables[table_of(*key)].write(*key, entry, now);
-        }
-    }
 }
 
 impl State {
-    fn second(&self, now: Instant) -> u64 {
-        ((now - self.began).as_secs() + 1) & REMOVED_AT
+    fn second(&self, now: Instant) -> u32 {
+        (now - self.began).as_secs() as u32 + 1
     }
 
-    fn entry(&self, key: BlockKey) -> Option<Entry> {
-        let table = &self.tables[table_of(key)];
-        let slot = table.slots[table.slot_of(key)];
-        (slot & !(IS_REMOVED | REMOVED_AT) == fingerprint(key)).then_some(Entry {
-            is_removed: slot & IS_REMOVED != 0,
-            removed_at: slot & REMOVED_AT,
-        })
+    /// A sample goes first, because it has seen every event of its keys.
+    fn mark(&self, key: BlockKey) -> Option<Mark> {
+        let is_own = |mark: &Mark| mark.is_of(key);
+        let sampled = sample_of(key).map(|sample| self.samples[sample][key]);
+        let recent = Some(self.recent[key].mark).filter(is_own);
+        sampled.filter(is_own).or(recent)
     }
-}
 
-impl Table {
-    fn new(now: Instant) -> Self {
-        Self {
-            slots: vec![0; SLOTS_MIN],
-            window_began: now,
-            writes_in_window: 0,
-            window_ends: VecDeque::new(),
+    fn removed_at(&self, key: BlockKey) -> u32 {
+        let block = self.recent[key];
+        if block.mark.is_of(key) {
+            block.removed_at
+        } else {
+            0
         }
     }
 
-    fn slot_of(&self, key: BlockKey) -> usize {
-        let table_bits = BITS_PER_TABLE * (TABLES as u32 - 1);
-        (key.0 >> table_bits) as usize & (self.slots.len() - 1)
+    fn note_in_samples(
+        &mut self,
+        keys: &[BlockKey],
+        mark: impl Fn(BlockKey) -> Mark,
+        now: Instant,
+    ) {
+        for &key in keys {
+            if let Some(sample) = sample_of(key) {
+                let table = &mut self.samples[sample];
+                // Stores wait for memory one at a time, whereas prefetches overlap.
+                table.prefetch(&[key]);
+                table[key] = mark(key);
+                table.count_writes(1, now);
+            }
+        }
+    }
+}
+
+impl<T: Copy + Default> Table<T> {
+    fn new(slots_max: usize, now: Instant) -> Self {
+        Self {
+            slots: vec![T::default(); SLOTS_MIN],
+            slots_max,
+            window_began: now,
+            writes_in_window: 0,
+            window_ends: VecDeque::new(),
+            flooded_until: None,
+        }
     }
 
-    fn write(&mut self, key: BlockKey, entry: Entry, now: Instant) {
-        let slot = self.slot_of(key);
-        let removed = if entry.is_removed { IS_REMOVED } else { 0 };
-        self.slots[slot] = fingerprint(key) | removed | entry.removed_at;
+    fn is_flooded(&self, now: Instant) -> bool {
+        self.flooded_until.is_some_and(|until| now < until)
+    }
 
-        self.writes_in_window += 1;
+    fn prefetch(&self, keys: &[BlockKey]) {
+        for key in keys {
+            prefetch_to_write(&self[*key]);
+        }
+    }
+
+    fn count_writes(&mut self, writes: usize, now: Instant) {
+        self.writes_in_window += writes;
         if self.writes_in_window >= self.slots.len() / SLOTS_PER_WRITE {
             self.end_window(now);
         }
     }
 
+    #[cold]
     fn end_window(&mut self, now: Instant) {
-        let is_too_short = now - self.window_began < WINDOW_WANTED;
+        let window = now - self.window_began;
         self.window_ends.truncate(WINDOWS_MAX - 1);
         self.window_ends.push_front(now);
         self.window_began = now;
         self.writes_in_window = 0;
 
-        // One more bit of a key chooses its slot then, and both halves have its entry.
-        if is_too_short && self.slots.len() < SLOTS_MAX {
+        if window < WINDOW_WANTED && self.slots.len() < self.slots_max {
+            // One more bit of a key chooses its slot then, and both halves have its entry.
             self.slots.extend_from_within(..);
+        } else if window < WINDOW_FLOODED {
+            self.flooded_until = Some(now + WINDOW_FLOODED);
         }
     }
 }
 
-fn table_of(key: BlockKey) -> usize {
-    let table = key.0.trailing_zeros() / BITS_PER_TABLE;
-    (table as usize).min(TABLES - 1)
+impl<T> Index<BlockKey> for Table<T> {
+    type Output = T;
+
+    fn index(&self, key: BlockKey) -> &T {
+        &self.slots[slot_of(key, self.slots.len())]
+    }
 }
 
-fn fingerprint(key: BlockKey) -> u64 {
-    (key.0 & !(IS_REMOVED | REMOVED_AT)) | IS_USED
+impl<T> IndexMut<BlockKey> for Table<T> {
+    fn index_mut(&mut self, key: BlockKey) -> &mut T {
+        let slot = slot_of(key, self.slots.len());
+        &mut self.slots[slot]
+    }
+}
+
+impl Mark {
+    fn stored(key: BlockKey) -> Self {
+        Self(((key.0 >> 32) as u32 | IS_USED) & !IS_REMOVED)
+    }
+
+    fn removed(key: BlockKey) -> Self {
+        Self(Self::stored(key).0 | IS_REMOVED)
+    }
+
+    fn is_of(self, key: BlockKey) -> bool {
+        self.0 & !IS_REMOVED == Self::stored(key).0
+    }
+
+    fn is_removed(self) -> bool {
+        self.0 & IS_REMOVED != 0
+    }
+}
+
+/// Takes the bits between those that choose a sample and those of the fingerprint.
+fn slot_of(key: BlockKey, slots: usize) -> usize {
+    (key.0 >> (2 * BITS_PER_SAMPLE)) as usize & (slots - 1)
+}
+
+fn sample_of(key: BlockKey) -> Option<usize> {
+    let zeros = key.0.trailing_zeros();
+    (zeros >= BITS_PER_SAMPLE).then_some(usize::from(zeros >= 2 * BITS_PER_SAMPLE))
 }
 
 #[cfg(test)]
@@ -287,9 +383,37 @@ mod tests {
     }
 
     #[test]
+    fn a_flood_leaves_removals_exact_and_stored_prefixes_nearly_so() {
+        let history = BlockHistory::default();
+        let now = Instant::now();
+        history.note_removed(&keys(0, RECENT_SLOTS_MAX / 4), now);
+        assert!(history.0.read().recent.is_flooded(now));
+
+        let mut found_of_halves = 0;
+        for seed in 1..=20 {
+            let prompt = keys(seed, 1_000);
+            history.note_stored(&prompt, now);
+            assert_eq!(history.find(&prompt).stored, 1_000);
+            found_of_halves += history.find(&prompt[..500]).stored;
+
+            history.note_removed(&prompt[300..], now);
+            assert_eq!(history.find(&prompt[..500]).removed, 500);
+            assert!(history.was_removed_within(prompt[499], Duration::ZERO, now));
+        }
+        assert!(found_of_halves >= 20 * 475, "{found_of_halves}");
+
+        let after_flood = keys(21, 10);
+        history.note_stored(&after_flood, now + WINDOW_FLOODED);
+        assert!((1..10).all(|end| history.find(&after_flood[..end]).stored == end));
+    }
+
+    #[test]
     fn an_old_prefix_is_found_nearly_whole_and_an_unknown_one_never() {
         // Only the fast writes make the tables grow.
-        for (window, slots) in [(2 * WINDOW_WANTED, SLOTS_MIN), (Duration::ZERO, SLOTS_MAX)] {
+        for (window, slots) in [
+            (2 * WINDOW_WANTED, SLOTS_MIN),
+            (Duration::ZERO, RECENT_SLOTS_MAX),
+        ] {
             let history = BlockHistory::default();
             let began = Instant::now();
             let old = keys(0, 1_000);
@@ -299,7 +423,7 @@ mod tests {
                 history.note_removed(&others, began + window * number);
             }
 
-            assert_eq!(history.0.read().tables[0].slots.len(), slots);
+            assert_eq!(history.0.read().recent.slots.len(), slots);
             assert!(history.find(&old).removed >= 950);
             assert!(history.may_continue(&old[..500]));
             assert!(!history.may_continue(&[old, keys(99, 200)].concat()));

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
-use crate::shared::{Core, PREFETCH_BATCH, SharedIndex, TornRead};
+use crate::shared::{Core, SharedIndex, TornRead};
 use crate::sharing::{MAX_SETS, sharing};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
@@ -71,9 +71,8 @@ impl PrefixIndex {
     /// Begins to load what [`holders`](Self::holders) reads of these blocks, so that the waits for
     /// memory overlap. A few hundred blocks stay in the processor's cache.
     pub fn prefetch(&self, keys: &[BlockKey]) {
-        let core = self.shared.core.load();
-        for keys in keys.chunks(PREFETCH_BATCH) {
-            core.prefetch_keys(keys);
+        if !keys.is_empty() {
+            self.shared.core.load().prefetch_keys(keys);
         }
     }
 
@@ -84,12 +83,13 @@ impl PrefixIndex {
         shard: usize,
         is_wanted: impl Fn(BlockKey) -> bool,
     ) -> Vec<BlockKey> {
-        let writer = self.writer.lock();
+        let mut writer = self.writer.lock();
+        writer.remove_stale_of(shard);
         let core = writer.core();
         let table = &core.table[shard];
         table
             .taken()
-            .filter_map(|position| core.page(table.get(position).slot).ok())
+            .filter_map(|position| core.page(table.slot(position)).ok())
             .map(|(page, offset)| BlockKey(page.key(offset)))
             .filter(|key| is_wanted(*key))
             .collect()
@@ -138,7 +138,9 @@ impl PrefixIndex {
 
     #[cfg(test)]
     pub(crate) fn inspect(&self, look: impl FnOnce(&Core)) {
-        look(self.writer.lock().core());
+        let mut writer = self.writer.lock();
+        writer.remove_stale();
+        look(writer.core());
     }
 
     /// Runs `attempt` until the epoch stays the same during a run, as with a seqlock. The last

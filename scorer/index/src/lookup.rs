@@ -15,12 +15,16 @@ use std::ops::Range;
 use proto_model::BlockKey;
 
 use crate::HolderFilter;
-use crate::page::{GROUP, PAGE};
-use crate::shared::{Core, Found, PREFETCH_BATCH, TornRead};
+use crate::lanes::SetId;
+use crate::page::{GROUP, PAGE, Page};
+use crate::shared::{Core, Found, TornRead};
 use survivors::Step;
 
 /// After a run shorter than this, the next blocks are assumed to be scattered in memory.
 const SCATTERED: usize = 4;
+
+/// Keys that are prefetched together when blocks are scattered.
+const PREFETCH_BATCH: usize = 16;
 
 /// Fills `scratch.collector`, whose content is invalid after an error.
 pub(crate) fn lookup(
@@ -40,15 +44,20 @@ pub(crate) fn lookup(
     };
     survivors.begin(core, walk.current.set, candidates)?;
 
+    // The walk stays one run ahead, so that a set's record is loaded while its keys are compared.
+    walk.skip_same_set();
     while !survivors.is_empty() {
-        walk.skip_same_set();
         let previous_set = walk.current.set;
         let position = walk.done;
         if !walk.advance()? {
             break;
         }
-        if walk.current.set != previous_set {
-            survivors.intersect(walk.current.set, &mut Step::new(core, position, collector))?;
+
+        let set = walk.current.set;
+        core.prefetch_set(set);
+        walk.skip_same_set();
+        if set != previous_set {
+            survivors.intersect(set, &mut Step::new(core, position, collector))?;
         }
     }
 
@@ -86,6 +95,9 @@ pub(crate) fn visit_runs(
     }
 }
 
+/// A matching block or group: its last block and its length.
+type Run<'a> = (Found<'a>, usize);
+
 /// The position of a lookup.
 struct Walk<'a> {
     core: &'a Core,
@@ -102,58 +114,65 @@ struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     fn begin(core: &'a Core, keys: &'a [BlockKey]) -> Result<Option<Self>, TornRead> {
-        let Some(first) = keys.first() else {
+        if keys.is_empty() {
             return Ok(None);
-        };
-        Ok(core.find(first.0)?.map(|current| Self {
+        }
+        Ok(find_run(core, keys)?.map(|(_, (current, blocks))| Self {
             core,
             keys,
-            done: 1,
+            done: blocks,
             current,
             run_start: 0,
             prefetched: 1,
         }))
     }
 
-    /// Advances over all matching blocks that are next in memory and have the same set.
+    /// Advances over the matching blocks that are next in memory and have the same set. It may stop
+    /// at the beginning of the group in which they end.
     #[inline]
     fn skip_same_set(&mut self) {
-        loop {
-            let next = self.current.offset + 1;
-            let keys = &self.keys[self.done..];
-            if next >= PAGE || keys.is_empty() {
+        let Found { page, set, .. } = self.current;
+        while !(self.current.offset + 1).is_multiple_of(GROUP) {
+            let key = self.keys.get(self.done);
+            if key.and_then(|key| page.set_of(self.current.offset + 1, key.0)) != Some(set) {
                 return;
             }
-
-            // Whole groups are compared by their checksums.
-            let page = self.current.page;
-            let mut blocks = 0;
-            if next.is_multiple_of(GROUP) {
-                blocks = page.groups_with(next, self.current.set, keys, &self.core.checksum);
-                if blocks == 0 {
-                    self.prefetch_run_end(next);
-                }
-            }
-
-            // Where no group matches, a single block still may.
-            if blocks == 0 {
-                if page.set_of(next, keys[0].0) != Some(self.current.set) {
-                    return;
-                }
-                blocks = 1;
-            }
-
-            self.current.offset += blocks;
-            self.done += blocks;
+            self.current.offset += 1;
+            self.done += 1;
         }
+
+        // The sets show where the run probably ends, before its keys are compared.
+        let next = self.current.offset + 1;
+        let keys = &self.keys[self.done..];
+        let expected = page.blocks_with_common_set(next, set, keys.len());
+        self.prefetch_run_end(next + expected, self.done + expected);
+
+        let blocks = page.matching_blocks(next, &keys[..expected], self.core.checksum);
+        if blocks < expected {
+            self.prefetch_run_end(next + blocks, self.done + blocks);
+        }
+        self.current.offset += blocks;
+        self.done += blocks;
     }
 
-    /// Prefetches both the block at `offset` and the next key's table entry. If the run ends here,
-    /// three cache misses then overlap.
+    /// Prefetches where the key at `index` may be: behind a shortcut, at `offset`, or anywhere by
+    /// the table.
     #[inline]
-    fn prefetch_run_end(&self, offset: usize) {
-        self.current.page.prefetch(offset);
-        self.core.prefetch_entry(self.keys[self.done].0);
+    fn prefetch_run_end(&self, offset: usize, index: usize) {
+        let Some(key) = self.keys.get(index) else {
+            return;
+        };
+        let page = self.current.page;
+        if let Some(slot) = page.shortcut(offset - 1, *key)
+            && let Ok((next_page, next_offset)) = self.core.page(slot)
+        {
+            return next_page.prefetch_groups(next_offset);
+        }
+
+        self.core.prefetch_entry(key.0);
+        if offset < PAGE && page.common_set(offset) == SetId::EMPTY {
+            page.prefetch(offset);
+        }
     }
 
     /// Advances to the next block or group. Returns false if the keys end or the next block is not
@@ -164,7 +183,7 @@ impl<'a> Walk<'a> {
             return Ok(false);
         }
 
-        let (last, blocks) = match self.next_adjacent() {
+        let (last, blocks) = match self.next_by_shortcut().or_else(|| self.next_adjacent()) {
             Some(next) => next,
             None => {
                 let Some(next) = self.next_by_table()? else {
@@ -180,9 +199,17 @@ impl<'a> Walk<'a> {
         Ok(true)
     }
 
-    /// The next block or group, if it is next in memory too: its last block and its length.
+    /// The next block or group, if it is where an earlier lookup has found it.
     #[inline]
-    fn next_adjacent(&self) -> Option<(Found<'a>, usize)> {
+    fn next_by_shortcut(&self) -> Option<Run<'a>> {
+        let keys = &self.keys[self.done..];
+        let slot = self.current.page.shortcut(self.current.offset, keys[0])?;
+        run_at(self.core, slot, keys)
+    }
+
+    /// The next block or group, if it is next in memory too.
+    #[inline]
+    fn next_adjacent(&self) -> Option<Run<'a>> {
         let next = self.current.offset + 1;
         let keys = &self.keys[self.done..];
         if next >= PAGE {
@@ -190,22 +217,18 @@ impl<'a> Walk<'a> {
         }
 
         let page = self.current.page;
-        let found = |set, blocks| {
-            let offset = next + blocks - 1;
-            (Found { page, offset, set }, blocks)
-        };
-
         if next.is_multiple_of(GROUP)
-            && let Some(group) = keys.first_chunk()
-            && let Some(set) = page.group_set(next, || self.core.checksum.sum(group))
+            && keys.len() >= GROUP
+            && page.common_set(next) != SetId::EMPTY
         {
-            return Some(found(set, GROUP));
+            // A group with other keys nearly always belongs to another prompt.
+            return group_at(self.core, page, next, keys);
         }
-        page.set_of(next, keys[0].0).map(|set| found(set, 1))
+        block_at(page, next, keys[0])
     }
 
     /// Like [`Walk::next_adjacent`], but searches the table.
-    fn next_by_table(&mut self) -> Result<Option<(Found<'a>, usize)>, TornRead> {
+    fn next_by_table(&mut self) -> Result<Option<Run<'a>>, TornRead> {
         if self.done - self.run_start < SCATTERED && self.done >= self.prefetched {
             self.prefetched = self.keys.len().min(self.done + PREFETCH_BATCH);
             self.core
@@ -213,25 +236,58 @@ impl<'a> Walk<'a> {
         }
 
         let keys = &self.keys[self.done..];
-        let Some(mut block) = self.core.find(keys[0].0)? else {
+        let Some((slot, run)) = find_run(self.core, keys)? else {
             return Ok(None);
         };
-        let blocks = self.matched_at(&block, keys);
-        block.offset += blocks - 1;
-        Ok(Some((block, blocks)))
+        if self.done - self.run_start >= GROUP {
+            let Found { page, offset, .. } = self.current;
+            page.put_shortcut(offset, keys[0], slot);
+        }
+        Ok(Some(run))
+    }
+}
+
+/// Searches the table for the first of `keys`. Returns its likely slot too.
+#[inline]
+fn find_run<'a>(core: &'a Core, keys: &[BlockKey]) -> Result<Option<(u32, Run<'a>)>, TornRead> {
+    let hash = core.hash(keys[0].0);
+    let Some(slot) = core.table[hash.sub].likely_slot(hash.tag) else {
+        return Ok(None);
+    };
+    if let Some(run) = run_at(core, slot, keys) {
+        return Ok(Some((slot, run)));
     }
 
-    /// How many of `keys` match at a block just found: eight if it begins a matching group with a
-    /// common set, otherwise one.
-    #[inline]
-    fn matched_at(&self, block: &Found<'_>, keys: &[BlockKey]) -> usize {
-        match keys.first_chunk() {
-            Some(keys) if block.offset.is_multiple_of(GROUP) => {
-                let sum = || self.core.checksum.sum(keys);
-                let is_whole = block.page.group_set(block.offset, sum) == Some(block.set);
-                if is_whole { GROUP } else { 1 }
-            }
-            _ => 1,
-        }
+    // Another key has the same tag, or the block has just moved.
+    Ok(core.find(keys[0].0)?.map(|block| (slot, (block, 1))))
+}
+
+/// The group or else the block that `keys` begin with, if it is at this slot.
+#[inline]
+fn run_at<'a>(core: &'a Core, slot: u32, keys: &[BlockKey]) -> Option<Run<'a>> {
+    let (page, offset) = core.page(slot).ok()?;
+    page.prefetch_groups(offset);
+
+    // A group is known by its summary, which saves the cache misses for its keys and sets.
+    if offset.is_multiple_of(GROUP)
+        && let Some(group) = group_at(core, page, offset, keys)
+    {
+        return Some(group);
     }
+    page.prefetch(offset);
+    block_at(page, offset, keys[0])
+}
+
+#[inline]
+fn group_at<'a>(core: &Core, page: &'a Page, first: usize, keys: &[BlockKey]) -> Option<Run<'a>> {
+    let keys = keys.first_chunk()?;
+    let set = page.group_set(first, || core.checksum.sum(keys))?;
+    let offset = first + GROUP - 1;
+    Some((Found { page, offset, set }, GROUP))
+}
+
+#[inline]
+fn block_at(page: &Page, offset: usize, key: BlockKey) -> Option<Run<'_>> {
+    let set = page.set_of(offset, key.0)?;
+    Some((Found { page, offset, set }, 1))
 }

@@ -25,12 +25,18 @@ pub(crate) const GROUP: usize = 8;
 
 const GROUPS: usize = PAGE / GROUP;
 
+const SLOTS_PER_SHORTCUT: usize = 64;
+
 /// Bytes of a cache line.
 const LINE: usize = 64;
 
 /// Adjacent blocks, in prefix order as far as possible.
 #[derive(Debug)]
+#[repr(C)]
 pub(crate) struct Page {
+    /// Where prompts have continued after runs in this page: a slot, and the low half of its key.
+    /// Lookups write them, so that a conversation's next turn needs fewer table searches.
+    shortcuts: [AtomicU64; PAGE / SLOTS_PER_SHORTCUT],
     /// The set of all blocks of a group; empty if they have different ones.
     common: [AtomicU32; GROUPS],
     /// The checksum of a group's keys, including the stale keys of free slots.
@@ -45,6 +51,7 @@ impl Page {
     pub(crate) fn new(checksum: &GroupChecksum) -> Self {
         let empty = checksum.sum(&[BlockKey(0); GROUP]);
         Self {
+            shortcuts: std::array::from_fn(|_| AtomicU64::new(0)),
             common: std::array::from_fn(|_| AtomicU32::new(0)),
             sums: std::array::from_fn(|_| AtomicU64::new(empty)),
             sets: std::array::from_fn(|_| AtomicU32::new(0)),
@@ -72,17 +79,42 @@ impl Page {
 
     #[inline]
     pub(crate) fn prefetch(&self, offset: usize) {
+        prefetch(&self.common[offset / GROUP]);
         prefetch(&self.sets[offset]);
         prefetch(&self.keys[offset]);
     }
 
-    /// Prefetches a slot and the summaries of the groups from there on.
+    /// The slot in which a lookup has found `key` after a run that ended at `offset`. The block may
+    /// have left that slot since.
     #[inline]
-    pub(crate) fn prefetch_run(&self, offset: usize) {
-        self.prefetch(offset);
+    pub(crate) fn shortcut(&self, offset: usize, key: BlockKey) -> Option<u32> {
+        let shortcut = self.shortcuts[offset / SLOTS_PER_SHORTCUT].load(Ordering::Relaxed);
+        (shortcut as u32 == key.0 as u32).then_some((shortcut >> 32) as u32)
+    }
+
+    #[inline]
+    pub(crate) fn put_shortcut(&self, offset: usize, key: BlockKey, slot: u32) {
+        let shortcut = u64::from(slot) << 32 | u64::from(key.0 as u32);
+        self.shortcuts[offset / SLOTS_PER_SHORTCUT].store(shortcut, Ordering::Relaxed);
+    }
+
+    /// The offset may lie beyond the page.
+    #[inline]
+    pub(crate) fn prefetch_set(&self, offset: usize) {
+        if let Some(set) = self.sets.get(offset) {
+            prefetch(set);
+            prefetch(&self.sums[offset / GROUP]);
+        }
+    }
+
+    /// Prefetches the summaries and the shortcuts of the next groups.
+    #[inline]
+    pub(crate) fn prefetch_groups(&self, offset: usize) {
+        prefetch(&self.shortcuts[offset / SLOTS_PER_SHORTCUT]);
+        prefetch(&self.shortcuts[self.shortcuts.len() - 1]);
 
         let groups = offset / GROUP..GROUPS;
-        for group in groups.clone().step_by(LINE / 4).take(2) {
+        for group in groups.clone().step_by(LINE / 4).take(3) {
             prefetch(&self.common[group]);
         }
         for group in groups.step_by(LINE / 8).take(4) {
@@ -104,24 +136,40 @@ impl Page {
         (set != SetId::EMPTY && is_same()).then_some(set)
     }
 
-    /// How many of `keys` match from `offset` on, counting only whole groups with the common set
-    /// `set`.
+    /// How many of the `limit` slots from `offset` on are in whole groups with the common set `set`.
+    /// Prefetches the checksums of these groups.
     #[inline]
-    pub(crate) fn groups_with(
+    pub(crate) fn blocks_with_common_set(&self, offset: usize, set: SetId, limit: usize) -> usize {
+        let begin = offset / GROUP;
+        let commons = &self.common[begin..GROUPS.min(begin + limit / GROUP)];
+        let differs = |common: &AtomicU32| common.load(Ordering::Acquire) != set.0;
+
+        let mut groups = 0;
+        for line in commons.as_chunks::<{ LINE / 8 }>().0 {
+            prefetch(&self.sums[begin + groups + line.len() - 1]);
+            if line.iter().any(differs) {
+                break;
+            }
+            groups += line.len();
+        }
+
+        let rest = &commons[groups..];
+        (groups + rest.iter().position(differs).unwrap_or(rest.len())) * GROUP
+    }
+
+    /// How many of `keys` match the checksums of whole groups from `offset` on. Read the groups' sets
+    /// first, or a sum could still include a free slot's stale key.
+    #[inline]
+    pub(crate) fn matching_blocks(
         &self,
         offset: usize,
-        set: SetId,
         keys: &[BlockKey],
-        checksum: &GroupChecksum,
+        checksum: GroupChecksum,
     ) -> usize {
-        let begin = offset / GROUP;
-        let groups = self.common[begin..].iter().zip(&self.sums[begin..]);
-
+        let sums = self.sums[offset / GROUP..].iter();
         let mut matched = 0;
-        for ((common, sum), keys) in groups.zip(keys.as_chunks::<GROUP>().0) {
-            // Read the set first, or the sum could still include a free slot's stale key.
-            let is_common = common.load(Ordering::Acquire) == set.0;
-            if !is_common || sum.load(Ordering::Relaxed) != checksum.sum(keys) {
+        for (sum, keys) in sums.zip(keys.as_chunks::<GROUP>().0) {
+            if sum.load(Ordering::Relaxed) != checksum.sum(keys) {
                 break;
             }
             matched += GROUP;
@@ -163,20 +211,18 @@ impl Page {
         self.put_set(offset, set);
     }
 
-    /// Puts eight blocks into a group of free slots, the keys before the sets.
+    /// Writes the keys of a group of free slots. They stay free until they get their sets.
     #[inline]
-    pub(crate) fn put_new_group(
+    pub(crate) fn put_keys(
         &self,
         offset: usize,
         keys: &[BlockKey; GROUP],
-        set: SetId,
         checksum: &GroupChecksum,
     ) {
         self.sums[offset / GROUP].store(checksum.sum(keys), Ordering::Relaxed);
         for (slot, key) in self.keys[offset..][..GROUP].iter().zip(keys) {
             slot.store(key.0, Ordering::Relaxed);
         }
-        self.put_group(offset, set);
     }
 
     /// Recomputes the common set of a slot's group.

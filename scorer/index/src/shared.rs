@@ -1,16 +1,16 @@
 //! The structures that readers see. One writer changes them while any number of readers read them,
-//! through atomics only, except for [`Core::slots`].
+//! through atomics only, except for [`Core::slots`]. Readers write nothing but the pages' shortcuts.
 
 #[cfg(test)]
 mod interleave;
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use hashbrown::HashMap;
 use parking_lot::RwLock;
+use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Holder, Medium, MediumSet};
 
 use crate::lanes;
@@ -22,8 +22,8 @@ use crate::table::{KeyHash, SUB_TABLES, SubTable};
 /// Words per set page; no record is longer.
 pub(crate) const SET_PAGE: usize = 8192;
 
-/// Keys that are prefetched together when blocks are scattered.
-pub(crate) const PREFETCH_BATCH: usize = 16;
+/// The most keys that are prefetched together. Their lines stay in the first-level cache.
+const PREFETCH_BURST: usize = 64;
 
 /// Marks a live holder in the roster.
 const LIVE: u64 = 1 << 32;
@@ -103,7 +103,7 @@ pub(crate) struct TornRead;
 pub(crate) struct Core {
     pub(crate) seed: u64,
     pub(crate) checksum: GroupChecksum,
-    pub(crate) table: Box<[SubTable]>,
+    pub(crate) table: [SubTable; SUB_TABLES],
     pub(crate) pages: Directory<Page>,
     pub(crate) set_pages: Directory<SetPage>,
     /// Holder slot to holder.
@@ -126,7 +126,7 @@ impl Core {
         Self {
             seed,
             checksum: GroupChecksum::new(seed),
-            table: (0..SUB_TABLES).map(|_| SubTable::new(0)).collect(),
+            table: std::array::from_fn(|_| SubTable::new(0)),
             pages: directory(&[], 64, |_| false),
             set_pages: directory(&[], 1024, |_| false),
             roster: (0..64).map(|_| AtomicU64::new(0)).collect(),
@@ -153,42 +153,22 @@ impl Core {
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Result<Option<Found<'_>>, TornRead> {
         let hash = self.hash(key);
-        let table = &self.table[hash.sub];
-
-        let mut bucket = table.home(hash.tag);
-        for _ in 0..table.bucket_count() {
-            let scan = table.scan(bucket, hash.tag);
-            for position in scan.candidates() {
-                if let Some(found) = self.follow(table, position, hash.tag, key)? {
-                    return Ok(Some(found));
-                }
-            }
-            if scan.is_last() {
-                return Ok(None);
-            }
-            bucket = table.next(bucket);
-        }
-        Ok(None)
+        let mut result = Ok(None);
+        self.table[hash.sub].find_entry(hash.tag, |entry| {
+            result = self.follow(entry, key);
+            !matches!(result, Ok(None))
+        });
+        result
     }
 
-    /// The block that a table entry points to, if it has this tag and key.
+    /// The block that a table entry points to, if it has this key.
     #[inline]
-    fn follow(
-        &self,
-        table: &SubTable,
-        position: usize,
-        tag: u32,
-        key: u64,
-    ) -> Result<Option<Found<'_>>, TornRead> {
+    fn follow(&self, entry: &AtomicU32, key: u64) -> Result<Option<Found<'_>>, TornRead> {
         loop {
-            let entry = table.get(position);
-            if entry.tag != tag {
-                return Ok(None);
-            }
-
-            let found = self.block_at(entry.slot, key)?;
+            let slot = entry.load(Ordering::Acquire);
+            let found = self.block_at(slot, key)?;
             // If the entry has changed, the block has just moved, and the next round follows it.
-            if found.is_some() || table.get(position) == entry {
+            if found.is_some() || entry.load(Ordering::Acquire) == slot {
                 return Ok(found);
             }
         }
@@ -200,7 +180,7 @@ impl Core {
         #[cfg(test)]
         interleave::now(self);
         let (page, offset) = self.page(slot)?;
-        page.prefetch_run(offset);
+        page.prefetch(offset);
         Ok(page
             .set_of(offset, key)
             .map(|set| Found { page, offset, set }))
@@ -209,12 +189,15 @@ impl Core {
     /// Prefetches the table entries and then the blocks of the keys, so that their cache misses
     /// overlap.
     pub(crate) fn prefetch_keys(&self, keys: &[BlockKey]) {
-        let mut hashes = [KeyHash::default(); PREFETCH_BATCH];
-        for (hash, key) in hashes.iter_mut().zip(keys) {
-            *hash = self.prefetch_entry(key.0);
-        }
-        for hash in &hashes[..keys.len().min(PREFETCH_BATCH)] {
-            self.prefetch_block(*hash);
+        for keys in keys.chunks(PREFETCH_BURST) {
+            for key in keys {
+                self.prefetch_entry(key.0);
+            }
+            for key in keys {
+                let hash = self.hash(key.0);
+                self.table[hash.sub].prefetch_overflow(hash.tag);
+            }
+            self.prefetch_blocks(keys);
         }
     }
 
@@ -226,39 +209,52 @@ impl Core {
         hash
     }
 
-    #[inline]
-    pub(crate) fn prefetch_entry_to_write(&self, key: u64) -> KeyHash {
-        let hash = self.hash(key);
-        self.table[hash.sub].prefetch_to_write(hash.tag);
-        hash
+    /// Prefetches the blocks that the first keys probably have. Their entries should have arrived.
+    pub(crate) fn prefetch_blocks(&self, keys: &[BlockKey]) {
+        let mut slots = [0; PREFETCH_BURST];
+        let mut found = 0;
+        for key in keys.iter().take(PREFETCH_BURST) {
+            let hash = self.hash(key.0);
+            if let Some(slot) = self.table[hash.sub].likely_slot(hash.tag) {
+                slots[found] = slot;
+                found += 1;
+            }
+        }
+
+        let slots = &slots[..found];
+        let entries = slots
+            .iter()
+            .filter_map(|slot| self.pages.get(*slot as usize / PAGE));
+        entries.for_each(prefetch);
+        for (page, offset) in slots.iter().filter_map(|slot| self.page(*slot).ok()) {
+            page.prefetch(offset);
+        }
     }
 
-    /// Prefetches the block that probably has this hash.
+    /// Prefetches the beginning of a set's record, if it has one.
     #[inline]
-    pub(crate) fn prefetch_block(&self, hash: KeyHash) {
-        if let Some(slot) = self.table[hash.sub].likely_slot(hash.tag)
-            && let Ok((page, offset)) = self.page(slot)
+    pub(crate) fn prefetch_set(&self, set: SetId) {
+        if let SetView::Record(record) = set.view()
+            && let Ok(words) = self.words_from(record)
         {
-            page.prefetch(offset);
+            words.iter().step_by(8).take(3).for_each(prefetch);
         }
     }
 
     /// The lanes of a record.
     #[inline]
     pub(crate) fn lanes(&self, record: u32) -> Result<&[AtomicU64], TornRead> {
-        let page = record as usize / SET_PAGE;
-        let words = &self
-            .set_pages
-            .get(page)
-            .and_then(OnceLock::get)
-            .ok_or(TornRead)?
-            .0;
+        let (header, words) = self.words_from(record)?.split_first().ok_or(TornRead)?;
+        let lane_count = header.load(Ordering::Acquire) & 0xffff;
+        words.get(..lane_count as usize).ok_or(TornRead)
+    }
 
-        let header = record as usize % SET_PAGE;
-        let lane_count = words[header].load(Ordering::Acquire) & 0xffff;
-        words
-            .get(header + 1..header + 1 + lane_count as usize)
-            .ok_or(TornRead)
+    /// The words from a record's header to the end of its page.
+    #[inline]
+    fn words_from(&self, record: u32) -> Result<&[AtomicU64], TornRead> {
+        let entry = self.set_pages.get(record as usize / SET_PAGE);
+        let page = entry.and_then(OnceLock::get).ok_or(TornRead)?;
+        Ok(&page.0[record as usize % SET_PAGE..])
     }
 
     /// Replaces `into` by the lanes of a set.
@@ -289,19 +285,18 @@ impl Core {
         let mut lanes = Vec::new();
         self.read_set(found.set, &mut lanes)?;
 
-        let mut media = BTreeMap::new();
-        for lane in lanes {
-            let medium = Medium::ALL[lanes::medium(lane)];
-            for slot in lanes::members(lane) {
-                let held = media.entry(slot).or_insert(MediumSet::EMPTY);
-                *held = held.with(medium);
+        let mut holders = Vec::new();
+        for span in lanes.chunk_by(|a, b| lanes::span(*a) == lanes::span(*b)) {
+            for slot in lanes::members(span.iter().fold(0, |all, lane| all | lane)) {
+                let (_, bit) = lanes::locate(slot);
+                let holding = span.iter().filter(|lane| *lane & bit != 0);
+                let media = holding.fold(MediumSet::EMPTY, |media, lane| {
+                    media.with(Medium::ALL[lanes::medium(*lane)])
+                });
+                holders.extend(self.holder(slot).map(|holder| (holder, media)));
             }
         }
-
-        Ok(media
-            .into_iter()
-            .filter_map(|(slot, media)| Some((self.holder(slot)?, media)))
-            .collect())
+        Ok(holders)
     }
 
     /// The holder in a slot, unless it has ended.

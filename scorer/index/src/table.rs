@@ -4,46 +4,49 @@
 //! sub-table is an array of buckets of one cache line each:
 //!
 //! ```text
-//!  word 0: marks     words 1 to 7: entries
-//! ┌───────────────┬──────────────────┬─────────
-//! │ p m6 ... m1 m0│ tag 32 │ slot 32 │ ...        m: 0 if the entry is vacant, else from the tag
-//! └───────────────┴──────────────────┴─────────   p: entries that overflowed this bucket
+//!  marks       8 × 1 B   the low byte of each entry's tag, or 0 if the entry is vacant
+//!  overflows   8 × 1 B   the entries that found this bucket full, by three bits of their tags
+//!  high_tags   8 × 2 B   the rest of each tag
+//!  slots       8 × 4 B
 //! ```
 //!
 //! A search compares all marks of the key's home bucket at once. It continues to the next bucket
-//! only if entries have overflowed this one. The home bucket is a monotonic function of the tag, so
-//! a sub-table is rebuilt in one pass, without reading any key.
+//! only if an entry with a similar tag has overflowed this one. The home bucket is a monotonic
+//! function of the tag, so a sub-table is rebuilt in one pass, without reading any key.
+//!
+//! An entry is only a hint. Different keys may have one tag, and a reader may pair a tag with the
+//! slot of a later entry, so the key in the slot decides.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
-use proto_model::processor::{prefetch, prefetch_to_write};
+use proto_model::processor::prefetch;
 
 pub(crate) const SUB_TABLES: usize = 256;
 
-/// Entries of a bucket: with the marks a cache line of 64 bytes.
-const BUCKET: usize = 7;
+const BUCKET: usize = 8;
+
+/// The entries of a bucket that count as capacity. The last one keeps overflows rare.
+const BUCKET_CAPACITY: usize = BUCKET - 1;
 
 /// The minimum capacity of a sub-table, in entries.
-const MIN_LEN: usize = 2 * BUCKET;
+const MIN_LEN: usize = 2 * BUCKET_CAPACITY;
 
-/// The high bit of each mark.
-const HIGH: u64 = 0x0080_8080_8080_8080;
-/// The low seven bits of each mark.
-const LOW: u64 = 0x007f_7f7f_7f7f_7f7f;
+const TAG_BITS: u32 = 24;
+
 /// 1 in each mark.
-const ONES: u64 = 0x0001_0101_0101_0101;
-/// 1 in a bucket's count of entries that overflowed to the next bucket.
-const OVERFLOW_ONE: u64 = 1 << 56;
-/// Mask and maximum of the overflow count. A count that reaches it stays there.
-const OVERFLOW_MAX: u64 = 0xff << 56;
+const ONES: u64 = u64::MAX / 0xff;
+/// The high bit of each mark.
+const HIGH: u64 = 0x80 * ONES;
+/// The low seven bits of each mark.
+const LOW: u64 = !HIGH;
 
 /// Where a key belongs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct KeyHash {
     /// The index of the sub-table.
     pub(crate) sub: usize,
-    /// Decides the home bucket, and tells most other keys apart.
+    /// Decides the home bucket, and tells most other keys apart. Its low byte is not 0.
     pub(crate) tag: u32,
 }
 
@@ -53,53 +56,69 @@ impl KeyHash {
     pub(crate) fn of(key: u64, seed: u64) -> Self {
         let product = u128::from(key ^ seed) * 0x9e37_79b9_7f4a_7c15_u128;
         let hash = (product >> 64) as u64 ^ product as u64;
+        let packed = (hash >> 32) as u32;
+        Self::unpack(packed | u32::from(packed as u8 == 0))
+    }
+
+    #[inline]
+    pub(crate) fn pack(self) -> u32 {
+        (self.sub as u32) << TAG_BITS | self.tag
+    }
+
+    #[inline]
+    pub(crate) fn unpack(packed: u32) -> Self {
         Self {
-            sub: (hash >> 56) as usize,
-            tag: (hash >> 24) as u32,
+            sub: (packed >> TAG_BITS) as usize,
+            tag: packed % (1 << TAG_BITS),
         }
     }
 }
 
 #[derive(Debug, Default)]
-#[repr(align(64))]
+#[repr(C, align(64))]
 struct Bucket {
     marks: AtomicU64,
-    entries: [AtomicU64; BUCKET],
+    /// A count that reaches its maximum stays there.
+    overflows: [AtomicU8; 8],
+    high_tags: [AtomicU16; BUCKET],
+    slots: [AtomicU32; BUCKET],
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct SubTable {
-    buckets: Arc<[Bucket]>,
-}
-
-/// A bucket's marks, read for one tag.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Scan {
-    /// The position of the bucket's first entry.
-    begin: usize,
-    marks: u64,
-    /// The tag's mark, repeated for each entry.
-    wanted: u64,
-}
-
-impl Scan {
-    /// Positions of all entries with the tag, and possibly of others with the same mark.
-    #[inline]
-    pub(crate) fn candidates(self) -> impl Iterator<Item = usize> {
-        let mut rest = zeros(self.marks ^ self.wanted);
-        std::iter::from_fn(move || {
-            (rest != 0).then(|| {
-                let index = rest.trailing_zeros() as usize / 8;
-                rest &= rest - 1;
-                self.begin + index
-            })
-        })
+impl Bucket {
+    /// The index of the first entry that has the tag and whose slot `accepts` accepts.
+    #[inline(always)]
+    fn find(&self, tag: u32, mut accepts: impl FnMut(&AtomicU32) -> bool) -> Option<usize> {
+        let wanted = u64::from(tag as u8) * ONES;
+        let mut candidates = zeros(self.marks.load(Ordering::Acquire) ^ wanted);
+        while candidates != 0 {
+            let index = first_index(candidates);
+            let has_tag = self.high_tags[index].load(Ordering::Relaxed) == (tag >> 8) as u16;
+            if has_tag && accepts(&self.slots[index]) {
+                return Some(index);
+            }
+            candidates &= candidates - 1;
+        }
+        None
     }
 
-    /// Whether no search goes beyond this bucket.
     #[inline]
-    pub(crate) fn is_last(self) -> bool {
-        self.marks & OVERFLOW_MAX == 0
+    fn overflow_count(&self, tag: u32) -> &AtomicU8 {
+        &self.overflows[tag as usize % self.overflows.len()]
+    }
+
+    /// Whether no search for the tag goes beyond this bucket.
+    #[inline]
+    fn is_last(&self, tag: u32) -> bool {
+        self.overflow_count(tag).load(Ordering::Acquire) == 0
+    }
+
+    #[inline]
+    fn count_overflow(&self, tag: u32, change: i8) {
+        let count = self.overflow_count(tag);
+        let before = count.load(Ordering::Relaxed);
+        if before != u8::MAX {
+            count.store(before.wrapping_add_signed(change), Ordering::Release);
+        }
     }
 }
 
@@ -109,21 +128,29 @@ fn zeros(marks: u64) -> u64 {
     !(((marks & LOW) + LOW) | marks) & HIGH
 }
 
+/// The index of the first mark that has a bit.
 #[inline]
-fn mark(tag: u32) -> u64 {
-    u64::from((tag as u8).max(1))
+fn first_index(bits: u64) -> usize {
+    bits.trailing_zeros() as usize / 8 % BUCKET
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct SubTable {
+    buckets: Arc<[Bucket]>,
 }
 
 impl SubTable {
     pub(crate) fn new(len: usize) -> Self {
-        let buckets = len.max(MIN_LEN).div_ceil(BUCKET);
+        let buckets = len.max(MIN_LEN).div_ceil(BUCKET_CAPACITY);
         Self {
             buckets: (0..buckets).map(|_| Bucket::default()).collect(),
         }
     }
 
+    /// The capacity, in entries.
+    #[inline]
     pub(crate) fn len(&self) -> usize {
-        self.buckets.len() * BUCKET
+        self.buckets.len() * BUCKET_CAPACITY
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -132,12 +159,12 @@ impl SubTable {
 
     /// The bucket where a search for the tag begins.
     #[inline]
-    pub(crate) fn home(&self, tag: u32) -> usize {
-        ((u64::from(tag) * self.buckets.len() as u64) >> 32) as usize
+    fn home(&self, tag: u32) -> usize {
+        ((u64::from(tag) * self.buckets.len() as u64) >> TAG_BITS) as usize
     }
 
     #[inline]
-    pub(crate) fn next(&self, bucket: usize) -> usize {
+    fn next(&self, bucket: usize) -> usize {
         if bucket + 1 == self.buckets.len() {
             0
         } else {
@@ -145,55 +172,52 @@ impl SubTable {
         }
     }
 
-    pub(crate) fn bucket_count(&self) -> usize {
-        self.buckets.len()
-    }
-
     #[inline]
-    pub(crate) fn scan(&self, bucket: usize, tag: u32) -> Scan {
-        Scan {
-            begin: bucket * BUCKET,
-            marks: self.buckets[bucket].marks.load(Ordering::Acquire),
-            wanted: mark(tag) * ONES,
-        }
+    pub(crate) fn slot(&self, position: usize) -> u32 {
+        self.buckets[position / BUCKET].slots[position % BUCKET].load(Ordering::Acquire)
     }
 
+    /// Points the entry at another slot.
     #[inline]
-    pub(crate) fn get(&self, position: usize) -> Entry {
-        self.word(position).load(Ordering::Acquire).into()
+    pub(crate) fn set_slot(&self, position: usize, slot: u32) {
+        self.buckets[position / BUCKET].slots[position % BUCKET].store(slot, Ordering::Release);
     }
 
-    /// The slot of the first entry with the tag in its home bucket. This is nearly always the right
-    /// one.
+    /// The slot of the first entry with the tag. This is nearly always the right one.
     #[inline]
     pub(crate) fn likely_slot(&self, tag: u32) -> Option<u32> {
-        self.scan(self.home(tag), tag)
-            .candidates()
-            .map(|position| self.get(position))
-            .find(|entry| entry.tag == tag)
-            .map(|entry| entry.slot)
+        self.find(tag, |_| true).map(|position| self.slot(position))
     }
 
     /// The position of the first entry that has the tag and whose slot `accepts` accepts.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find(&self, tag: u32, accepts: impl Fn(u32) -> bool) -> Option<usize> {
-        let is_wanted = |position: &usize| {
-            let entry = self.get(*position);
-            entry.tag == tag && accepts(entry.slot)
-        };
+        self.find_entry(tag, |slot| accepts(slot.load(Ordering::Acquire)))
+    }
 
-        let mut bucket = self.home(tag);
-        for _ in 0..self.bucket_count() {
-            let scan = self.scan(bucket, tag);
-            if let Some(position) = scan.candidates().find(is_wanted) {
-                return Some(position);
+    /// Like [`SubTable::find`] for a reader, which may have to read an entry's slot again.
+    #[inline(always)]
+    pub(crate) fn find_entry(
+        &self,
+        tag: u32,
+        mut accepts: impl FnMut(&AtomicU32) -> bool,
+    ) -> Option<usize> {
+        let home = self.home(tag);
+        let mut number = home;
+        loop {
+            let bucket = &self.buckets[number];
+            if let Some(index) = bucket.find(tag, &mut accepts) {
+                return Some(number * BUCKET + index);
             }
-            if scan.is_last() {
+            if bucket.is_last(tag) {
                 return None;
             }
-            bucket = self.next(bucket);
+
+            number = self.next(number);
+            if number == home {
+                return None;
+            }
         }
-        None
     }
 
     /// Prefetches the tag's home bucket.
@@ -202,59 +226,60 @@ impl SubTable {
         prefetch(&self.buckets[self.home(tag)]);
     }
 
+    /// Reads the tag's home bucket, and prefetches the next one if a search or an insert may need
+    /// it. A branch on that would often be mispredicted.
     #[inline]
-    pub(crate) fn prefetch_to_write(&self, tag: u32) {
-        prefetch_to_write(&self.buckets[self.home(tag)]);
-    }
-
-    /// Points the entry at another slot.
-    #[inline]
-    pub(crate) fn set(&self, position: usize, tag: u32, slot: u32) {
-        let entry = Entry { tag, slot };
-        self.word(position).store(entry.into(), Ordering::Release);
+    pub(crate) fn prefetch_overflow(&self, tag: u32) {
+        let home = self.home(tag);
+        let bucket = &self.buckets[home];
+        let is_full = zeros(bucket.marks.load(Ordering::Relaxed)) == 0;
+        let step = usize::from(is_full) | usize::from(!bucket.is_last(tag));
+        if let Some(bucket) = self.buckets.get(home + step) {
+            prefetch(bucket);
+        }
     }
 
     /// Adds an entry in the first bucket with a vacancy, starting at its home. The table must not
     /// be full.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn insert(&self, tag: u32, slot: u32) {
-        let mut bucket = self.home(tag);
+        let mut number = self.home(tag);
         loop {
-            let marks = &self.buckets[bucket].marks;
-            let before = marks.load(Ordering::Relaxed);
+            let bucket = &self.buckets[number];
+            let before = bucket.marks.load(Ordering::Relaxed);
             let vacant = zeros(before);
             if vacant != 0 {
-                let index = vacant.trailing_zeros() as usize / 8;
-                self.set(bucket * BUCKET + index, tag, slot);
-                marks.store(before | mark(tag) << (index * 8), Ordering::Release);
+                let index = first_index(vacant);
+                let mark = u64::from(tag as u8) << (index * 8);
+                bucket.high_tags[index].store((tag >> 8) as u16, Ordering::Relaxed);
+                bucket.slots[index].store(slot, Ordering::Release);
+                bucket.marks.store(before | mark, Ordering::Release);
                 return;
             }
 
             // The bucket is full, so searches must learn to go beyond it.
-            if before & OVERFLOW_MAX != OVERFLOW_MAX {
-                marks.store(before + OVERFLOW_ONE, Ordering::Release);
-            }
-            bucket = self.next(bucket);
+            bucket.count_overflow(tag, 1);
+            number = self.next(number);
         }
     }
 
-    /// Removes the entry at `position`, which must have this tag.
-    #[inline]
-    pub(crate) fn remove(&self, position: usize, tag: u32) {
+    /// Removes the entry with this tag and slot. Returns whether there was one.
+    #[inline(always)]
+    pub(crate) fn remove(&self, tag: u32, slot: u32) -> bool {
+        let mut number = self.home(tag);
+        let Some(position) = self.find(tag, |other| other == slot) else {
+            return false;
+        };
         let marks = &self.buckets[position / BUCKET].marks;
         let others = !(0xff << (position % BUCKET * 8));
         marks.store(marks.load(Ordering::Relaxed) & others, Ordering::Release);
 
         // Every bucket that the entry overflowed has counted it.
-        let mut bucket = self.home(tag);
-        while bucket != position / BUCKET {
-            let marks = &self.buckets[bucket].marks;
-            let before = marks.load(Ordering::Relaxed);
-            if before & OVERFLOW_MAX != OVERFLOW_MAX {
-                marks.store(before - OVERFLOW_ONE, Ordering::Release);
-            }
-            bucket = self.next(bucket);
+        while number != position / BUCKET {
+            self.buckets[number].count_overflow(tag, -1);
+            number = self.next(number);
         }
+        true
     }
 
     /// A copy with capacity for `len` entries. Home buckets keep their order, so both tables are
@@ -262,11 +287,13 @@ impl SubTable {
     pub(crate) fn rebuilt(&self, len: usize) -> Self {
         let table = Self::new(len);
         for bucket in &*self.buckets {
-            let mut taken = !zeros(bucket.marks.load(Ordering::Relaxed)) & HIGH;
+            let marks = bucket.marks.load(Ordering::Relaxed);
+            let mut taken = !zeros(marks) & HIGH;
             while taken != 0 {
-                let entry = &bucket.entries[taken.trailing_zeros() as usize / 8];
-                let Entry { tag, slot } = entry.load(Ordering::Relaxed).into();
-                table.insert(tag, slot);
+                let index = first_index(taken);
+                let high_tag = bucket.high_tags[index].load(Ordering::Relaxed);
+                let tag = u32::from(high_tag) << 8 | u32::from((marks >> (index * 8)) as u8);
+                table.insert(tag, bucket.slots[index].load(Ordering::Relaxed));
                 taken &= taken - 1;
             }
         }
@@ -291,38 +318,12 @@ impl SubTable {
 
     /// Positions of all entries.
     pub(crate) fn taken(&self) -> impl Iterator<Item = usize> {
-        (0..self.len()).filter(|position| {
+        (0..self.buckets.len() * BUCKET).filter(|position| {
             let marks = self.buckets[position / BUCKET]
                 .marks
                 .load(Ordering::Relaxed);
             marks >> (position % BUCKET * 8) & 0xff != 0
         })
-    }
-
-    #[inline]
-    fn word(&self, position: usize) -> &AtomicU64 {
-        &self.buckets[position / BUCKET].entries[position % BUCKET]
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) tag: u32,
-    pub(crate) slot: u32,
-}
-
-impl From<u64> for Entry {
-    fn from(word: u64) -> Self {
-        Self {
-            tag: (word >> 32) as u32,
-            slot: word as u32,
-        }
-    }
-}
-
-impl From<Entry> for u64 {
-    fn from(entry: Entry) -> Self {
-        Self::from(entry.tag) << 32 | Self::from(entry.slot)
     }
 }
 
@@ -334,37 +335,48 @@ mod tests {
     #[test]
     fn entries_that_went_on_are_found_and_leave_no_trace() {
         let table = SubTable::new(10 * BUCKET);
-        let find = |table: &SubTable, tag: u32| {
-            let at = table.find(tag, |_| true)?;
-            Some(table.get(at).slot)
-        };
-        for tag in 0..20 {
+        for tag in 1..=20 {
             table.insert(tag, tag + 100);
         }
-        for gone in 0..15 {
-            let at = table.taken().find(|at| table.get(*at).tag == gone);
-            table.remove(at.expect("inserted"), gone);
-            for tag in 0..20 {
-                assert_eq!(find(&table, tag), (tag > gone).then_some(tag + 100));
+        for gone in 1..=15 {
+            assert!(table.remove(gone, gone + 100));
+            for tag in 1..=20 {
+                assert_eq!(table.likely_slot(tag), (tag > gone).then_some(tag + 100));
             }
         }
-        let table = table.rebuilt(3 * BUCKET);
-        assert_eq!(table.taken().count(), 5);
-        assert!((15..20).all(|tag| find(&table, tag) == Some(tag + 100)));
-        assert!(table.scan(0, 0).is_last(), "all are at home again");
-        for tag in 15..20 {
-            let at = table.taken().find(|at| table.get(*at).tag == tag);
-            table.remove(at.expect("inserted"), tag);
+
+        let rebuilt = table.rebuilt(3 * BUCKET);
+        let has_no_overflow = |bucket: &Bucket| (1..=20).all(|tag| bucket.is_last(tag));
+        assert_eq!(rebuilt.taken().count(), 5);
+        assert!((16..=20).all(|tag| rebuilt.likely_slot(tag) == Some(tag + 100)));
+        assert!(
+            has_no_overflow(&rebuilt.buckets[0]),
+            "all are at home again"
+        );
+
+        for table in [table, rebuilt] {
+            assert!((16..=20).all(|tag| table.remove(tag, tag + 100)));
+            assert_eq!(table.taken().count(), 0);
+            assert!(table.buckets.iter().all(has_no_overflow));
         }
-        assert!((0..3).all(|bucket| table.scan(bucket, 0).marks == 0));
     }
 
     #[test]
     fn a_vacant_place_is_found_behind_marks_of_one() {
         let table = SubTable::new(BUCKET);
-        for (at, tag) in [0_u32, 1, 256, 0x101].into_iter().enumerate() {
+        for (at, tag) in [1_u32, 0x101, 0x201, 0x301].into_iter().enumerate() {
             table.insert(tag, 9);
             assert_eq!(table.find(tag, |_| true), Some(at));
         }
+    }
+
+    #[test]
+    fn entries_with_one_tag_are_told_apart_beyond_the_largest_overflow_count() {
+        let table = SubTable::new(400);
+        for slot in 0..300 {
+            table.insert(7, slot);
+        }
+        assert!((0..300).all(|slot| table.remove(7, slot)));
+        assert_eq!(table.likely_slot(7), None);
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! These rules make lock-free reads correct:
 //!
-//! 1. Write order: a block's key, then its set, then its table entry. A set's record is written
-//!    before its id. A group's sum is written before its common set, and the common set is cleared
-//!    before any block of the group changes. Readers read a slot's set before its key, and a
-//!    group's set before its sum, so they never pair a set with the wrong key.
+//! 1. Write order: a block's key comes before its set and its table entry. A block whose set is
+//!    empty counts as absent, even with an entry. A set's record is written before its id. A group's
+//!    sum is written before its common set, and the common set is cleared before any block of the
+//!    group changes. Readers read a slot's set before its key, and a group's set before its sum, so
+//!    they never pair a set with the wrong key.
 //! 2. A freed block slot, set record or holder slot is *retired*, and *reclaimed* only after the
 //!    epoch has advanced. A lookup restarts if the epoch changed while it ran.
 //! 3. A sub-table or directory that changes size is rebuilt and published in a new core. A moved
@@ -23,7 +24,9 @@ mod blocks;
 mod changes;
 mod compact;
 mod groups;
+mod prefetch;
 mod roster;
+mod stale;
 mod sweep;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -40,6 +43,7 @@ use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use arena::Arena;
 use roster::Roster;
+use stale::StaleEntry;
 use sweep::Round;
 
 /// Keys handled between two calls of [`Writer::maintain`].
@@ -63,8 +67,9 @@ pub(crate) struct Writer {
     pub(crate) limits: IndexLimits,
     pub(crate) shared: Arc<SharedIndex>,
     core: Arc<Core>,
-    /// The number of entries in each sub-table.
-    counts: Vec<u32>,
+    /// The number of entries in each sub-table, including the stale ones.
+    counts: [u32; SUB_TABLES],
+    stale: [Vec<StaleEntry>; SUB_TABLES],
     table_bytes: usize,
     arena: Arena,
     sets: Interner,
@@ -89,7 +94,8 @@ impl Writer {
             shared: Arc::new(SharedIndex::new(Arc::clone(&core))),
             table_bytes: core.table.iter().map(SubTable::bytes).sum(),
             core,
-            counts: vec![0; SUB_TABLES],
+            counts: [0; SUB_TABLES],
+            stale: [const { Vec::new() }; SUB_TABLES],
             arena: Arena::default(),
             sets: Interner::default(),
             roster: Roster::default(),
@@ -159,6 +165,9 @@ impl Writer {
 
         if self.has_retired() {
             self.reclaim();
+        }
+        if !self.has_deferred_work() {
+            self.remove_stale();
         }
         self.drop_empty_pages(true);
         self.shrink_table(budget) || self.has_deferred_work()
@@ -286,6 +295,9 @@ impl Writer {
 
     fn drop_empty_pages(&mut self, idle: bool) {
         if self.arena.drop_empty_pages(idle) {
+            // A reader takes an entry without a page for a torn read.
+            self.remove_stale();
+
             let mut core = (*self.core).clone();
             let keep =
                 |page: usize| page < self.arena.high_water_mark() && self.arena.is_present(page);

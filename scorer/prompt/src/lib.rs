@@ -5,7 +5,7 @@
 //! | read the body | `read` |
 //! | make the chat that the engine gives to its template | `conversation` |
 //! | render the template | `render` |
-//! | tokenize the text | `model/prompt_text`, `model/tokenizer` |
+//! | tokenize the text | `model/prompt_text`, `model/tokenizer`, `token_cache` |
 //!
 //! Sync throughout; [`ModelLibrary::get`] and the hub client block on files and the network,
 //! everything else only computes.
@@ -20,6 +20,7 @@ mod model;
 mod prompt;
 mod read;
 mod render;
+mod token_cache;
 
 pub use engine::{Engine, EngineError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
@@ -36,6 +37,7 @@ pub use read::{
     PlainPrompt, PromptLogprobs, TokenizeOptions, Truncate,
 };
 pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};
+pub use token_cache::TokenCacheStats;
 
 /// The error and its chain of causes in one line, for logs and statuses.
 pub fn with_causes(error: &dyn std::error::Error) -> String {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{HybridLayers, LoadError, Model, ServingSettings, read_model_config};
+use crate::token_cache::{MODEL_BYTES, TokenCache, TokenCacheStats};
 use crate::with_causes;
 use layers::LayersByModel;
 use location::Described;
@@ -32,6 +33,8 @@ pub struct LibrarySettings {
     pub hub: HubSettings,
     /// The most models in memory, at least 1. The least recently used one is evicted.
     pub capacity: usize,
+    /// The limit of the token cache of all models. With `None` it grows with the number of loaded models.
+    pub token_cache_bytes: Option<u64>,
     /// How long a failure to load is remembered before the next attempt.
     pub failure_ttl: Duration,
     /// The clock that `failure_ttl` and stalled loads are measured with.
@@ -45,6 +48,7 @@ impl Default for LibrarySettings {
             unlisted: Unlisted::FromCache,
             hub: HubSettings::default(),
             capacity: 16,
+            token_cache_bytes: None,
             failure_ttl: Duration::from_secs(30),
             now: Instant::now,
         }
@@ -120,6 +124,7 @@ pub struct ModelLibrary {
     config: LibrarySettings,
     slots: Mutex<Slots>,
     layers: LayersByModel,
+    token_cache: Arc<TokenCache>,
     described: Mutex<HashMap<String, Described>>,
 }
 
@@ -138,8 +143,10 @@ struct LibraryEntry {
 
 impl ModelLibrary {
     pub fn new(config: LibrarySettings) -> Self {
+        let token_cache = TokenCache::new(config.token_cache_bytes.unwrap_or(MODEL_BYTES));
         Self {
             config,
+            token_cache: Arc::new(token_cache),
             slots: Mutex::default(),
             layers: LayersByModel::new(),
             described: Mutex::default(),
@@ -167,7 +174,24 @@ impl ModelLibrary {
             }
             loaded
         });
+
+        self.resize_token_cache();
         loaded.map(|loaded| loaded.model)
+    }
+
+    fn resize_token_cache(&self) {
+        if self.config.token_cache_bytes.is_some() {
+            return;
+        }
+
+        let slots = self.slots.lock();
+        let is_loaded = |entry: &&LibraryEntry| matches!(entry.slot.known(), Some(Ok(_)));
+        let models = slots.by_name.values().filter(is_loaded).count().max(1);
+        self.token_cache.set_capacity(MODEL_BYTES * models as u64);
+    }
+
+    pub fn token_cache_stats(&self) -> TokenCacheStats {
+        self.token_cache.stats()
     }
 
     /// The model or its last load error; never blocks. A load or retry that is due starts on a
@@ -315,7 +339,7 @@ impl ModelLibrary {
         }
 
         Ok(LoadedModel {
-            model,
+            model: Arc::new(model.with_token_cache(Arc::clone(&self.token_cache))),
             directory: directory.into(),
             commit,
         })
@@ -365,7 +389,7 @@ fn load_directory(
     name: &str,
     directory: &Path,
     options: ServingSettings,
-) -> Result<Arc<Model>, LibraryError> {
+) -> Result<Model, LibraryError> {
     let load = || Model::from_directory(name, directory, options);
     // The tokenizer's library panics on some files that it does not expect.
     let model = catch_unwind(AssertUnwindSafe(load)).unwrap_or_else(|_| {
@@ -373,8 +397,7 @@ fn load_directory(
             reason: "the library panicked".to_owned(),
         })
     });
-    let model = model.map_err(|error| LibraryError::Load(Arc::new(error)))?;
-    Ok(Arc::new(model))
+    model.map_err(|error| LibraryError::Load(Arc::new(error)))
 }
 
 impl Slots {

@@ -40,6 +40,7 @@ use crate::read::{
     TokenizeOptions, Truncate,
 };
 use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
+use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
@@ -79,6 +80,7 @@ pub struct ServingSettings {
 pub struct Model {
     name: String,
     tokenizer: Arc<ModelTokenizer>,
+    token_cache: Arc<TokenCache>,
     sources: Arc<ModelSources>,
     templates: Templates,
     /// The model's kind, if the engine renders its chats in code instead of a template.
@@ -137,10 +139,17 @@ impl Model {
                 family,
             },
         });
-        Self::with_templates(name, sources, options)
+        let token_cache = Arc::new(TokenCache::new(MODEL_BYTES));
+        Self::with_templates(name, sources, token_cache, options)
     }
 
-    /// The model as `engine` renders it. All renderings share the tokenizers and their caches. The
+    /// Replaces the model's own cache by one that it shares with others.
+    pub(crate) fn with_token_cache(mut self, token_cache: Arc<TokenCache>) -> Self {
+        self.token_cache = token_cache;
+        self
+    }
+
+    /// The model as `engine` renders it. All renderings share the tokenizers and the cache. The
     /// first call for an engine compiles the templates, and reads no file.
     pub fn rendered_by(self: Arc<Self>, engine: Engine) -> Result<Arc<Self>, LoadError> {
         if engine == self.engine() {
@@ -158,6 +167,7 @@ impl Model {
         let rendering = Arc::new(Self::with_templates(
             &self.name,
             Arc::clone(&self.sources),
+            Arc::clone(&self.token_cache),
             ServingSettings {
                 engine,
                 ..self.options.clone()
@@ -175,6 +185,7 @@ impl Model {
     fn with_templates(
         name: &str,
         sources: Arc<ModelSources>,
+        token_cache: Arc<TokenCache>,
         options: ServingSettings,
     ) -> Result<Self, LoadError> {
         let templates = Templates::load(&sources.files, &sources.config, &options)?;
@@ -202,6 +213,7 @@ impl Model {
             name: name.to_owned(),
             harmony,
             tokenizer,
+            token_cache,
             sources,
             templates,
             least_effort: OnceLock::new(),

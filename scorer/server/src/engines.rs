@@ -3,12 +3,14 @@
 //! | question | modules |
 //! |---|---|
 //! | which engines serve a model, and which of them render alike | `follow`, `served`, `model_engine`, `adapters`, `renderings` |
+//! | which engine a caller's name stands for | `aliases` |
 //! | which template an engine has | `probing`, `probe_round`, `probes`, `template` |
 //! | the tokens of a prompt that the scorer cannot make | `asking`, `budget`, `selection`, `publishers`, `render`, `clients`, `call` |
 //! | whether the tokens are right | `agreement`, `answers`, `hits`, `comparisons` |
 
 mod adapters;
 mod agreement;
+mod aliases;
 mod answers;
 mod asking;
 mod budget;

@@ -2,54 +2,56 @@
 
 mod drains;
 mod headers;
+mod health;
 mod index;
 mod live_view;
 mod more;
 mod pods;
+mod port;
 mod routes;
 mod scorer;
 
-use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common_server::guard::{RequestTimeout, catch_panics};
-use common_server::listener::{BoundPort, ListenerSettings};
-use common_server::telemetry::TraceRequests;
+use common_server::admin::Readiness;
+use common_server::guard::RequestTimeout;
+use common_server::listener::BoundPort;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use indexer_store::IndexWatch;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
-use proto_api::v1::drains_server::{self, DrainsServer};
+use proto_api::v1::drains_server::DrainsServer;
 use proto_api::v1::index_server::IndexServer;
 use proto_api::v1::live_view_server::LiveViewServer;
 use proto_api::v1::routes_server::RoutesServer;
 use proto_api::v1::scorer_server::ScorerServer;
-use proto_api::{DESCRIPTORS, Failure, FailureKind, limits};
+use proto_api::{Failure, FailureKind, ReplicaState, limits};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::http::Response;
 use tonic::service::LayerExt;
-use tonic::transport::Server;
-use tonic_health::ServingStatus;
-use tonic_health::pb::health_server::{Health, HealthServer};
-use tonic_health::server::HealthReporter;
-use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
+use self::health::{Condition, PortHealth};
 pub use self::more::MoreServices;
+use self::port::GrpcPort;
 use crate::panics::panicked;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 
-/// The largest HTTP/2 frame: enough for a prompt of some ten thousand tokens. Each frame costs a
-/// poll of the connection, and most prompts need several frames of the default 16 KiB. A connection
-/// buffers at most one incomplete frame.
-const FRAME_BYTES: u32 = 256 << 10;
-
-/// Size limit of health and reflection requests, which hold little more than names.
-const SMALL_MESSAGE_BYTES: usize = 4 << 10;
+/// The services that health and reflection know.
+const SERVICES: [&str; 5] = [
+    "kvatlas.v1.Scorer",
+    "kvatlas.v1.Index",
+    "kvatlas.v1.Routes",
+    "indexer.v1.IndexerService",
+    "kvatlas.v1.Drains",
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GrpcSettings {
@@ -57,6 +59,8 @@ pub struct GrpcSettings {
     pub per_connection: u32,
     /// Idle time after which a connection is pinged.
     pub keepalive: Duration,
+    /// After at most this time, a client is asked to make its next calls on a new connection.
+    pub connection_age: Duration,
     /// How long a new connection may take to send the HTTP/2 preface.
     pub preface: Duration,
     /// How long a message may take to get a permit and to arrive. Queries get the scorer's deadline
@@ -72,6 +76,7 @@ impl Default for GrpcSettings {
         Self {
             per_connection: 1024,
             keepalive: Duration::from_secs(30),
+            connection_age: Duration::from_secs(60),
             preface: Duration::from_secs(10),
             arrival: Duration::from_secs(10),
             last_answers: Duration::from_secs(2),
@@ -81,8 +86,6 @@ impl Default for GrpcSettings {
 
 #[derive(Debug, thiserror::Error)]
 pub enum GrpcError {
-    #[error("gRPC server failed")]
-    Transport(#[from] tonic::transport::Error),
     #[error("reflection descriptors cannot be read")]
     Reflection(#[from] tonic_reflection::server::Error),
     #[error("{stores} stores given for {replicas} replicas; give one for each, in the same order")]
@@ -118,59 +121,69 @@ pub fn serve(
             return Err(GrpcError::Stores { stores, replicas });
         }
 
-        let deadline = scorer.settings().deadline;
-        let access = port.access().grpc();
-        let connections = ListenerSettings {
-            connections_max: usize::MAX,
-            opening_timeout: settings.preface,
-        };
-        let incoming = port
-            .listen(connections, stop.clone())
-            .grpc(deadline.saturating_add(settings.last_answers));
+        let names = [&SERVICES[..], &more.names].concat();
+        let is_loaded = Arc::new(AtomicBool::new(false));
+        let health = PortHealth::new(
+            [&names[..], &[health::LIVE]].concat(),
+            condition(Arc::clone(&scorer), Arc::clone(&is_loaded), more.readiness),
+            stop.clone(),
+        );
+        let loading = stop.run_until_cancelled(async {
+            scorer.scoring().replicas().ready().await;
+            is_loaded.store(true, Ordering::Relaxed);
+        });
 
-        let (reporter, health) = tonic_health::server::health_reporter();
-        let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
-        let metrics = scorer.metrics().clone();
-        let catch = catch_panics(move || failed(panicked(&metrics)));
         let service = GrpcService {
-            scorer,
+            scorer: Arc::clone(&scorer),
             routes,
             stores,
             stop: stop.clone(),
         };
-        let services = all_services(service, health, more, settings.arrival)?;
-
-        let served = Server::builder()
-            .layer(TraceRequests)
-            .layer(access)
-            .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
-            .layer(catch)
-            .concurrency_limit_per_connection(settings.per_connection as usize)
-            .max_concurrent_streams(settings.per_connection)
-            .http2_keepalive_interval(Some(settings.keepalive))
-            .max_frame_size(FRAME_BYTES)
-            .add_routes(services)
-            .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
-
-        // The end of the health reports must not end the server.
-        let reported = async {
-            reporting.await;
-            std::future::pending::<Infallible>().await
+        let metrics = scorer.metrics().clone();
+        let deadline = scorer.settings().deadline;
+        let served = GrpcPort {
+            services: add_services(more.routes, service, settings.arrival),
+            names,
+            health,
+            on_panic: Arc::new(move || panicked(&metrics)),
+            connections_max: usize::MAX,
+            close_after: deadline.saturating_add(settings.last_answers),
+            settings,
+            stop: stop.clone(),
         };
-        tokio::select! {
-            served = served => Ok(served?),
-            never = reported => match never {},
-        }
+
+        tokio::try_join!(loading.map(Ok), served.serve(port)).map(drop)
     })
 }
 
-/// The services of the port, each with its limits. `arrival` is [`GrpcSettings::arrival`].
-fn all_services(
+/// A scorer that loses a store stays ready, because its answers report their age.
+fn condition(
+    scorer: Arc<Scorer>,
+    is_loaded: Arc<AtomicBool>,
+    readiness: Readiness,
+) -> impl Fn() -> Condition {
+    move || {
+        if !is_loaded.load(Ordering::Relaxed) || scorer.is_draining() || !readiness.report().ready {
+            return Condition::NotReady;
+        }
+
+        let mut replicas = scorer.scoring().replicas().iter();
+        if replicas.all(|replica| replica.state() == ReplicaState::Live) {
+            Condition::Live
+        } else {
+            Condition::Ready
+        }
+    }
+}
+
+/// Adds the scorer's services, each with its limits. `arrival` is [`GrpcSettings::arrival`].
+///
+/// Responses are never compressed. Stock clients always offer gzip, so every call would pay for it.
+fn add_services(
+    others: tonic::service::Routes,
     service: GrpcService,
-    health: HealthServer<impl Health>,
-    more: MoreServices,
     arrival: Duration,
-) -> Result<tonic::service::Routes, GrpcError> {
+) -> tonic::service::Routes {
     let settings = service.scorer.settings();
     let max_bytes = settings.message_bytes();
 
@@ -193,24 +206,14 @@ fn all_services(
     let drains = DrainsServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
     let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
-    let health = health.max_decoding_message_size(SMALL_MESSAGE_BYTES);
-    let services = more
-        .routes
-        .add_service(limited.named_layer(scores))
-        .add_service(limited.named_layer(index))
-        .add_service(limited.named_layer(routes))
-        .add_service(limited.named_layer(drains))
-        .add_service(limited.named_layer(pods))
-        .add_service(timeout.named_layer(live_view))
-        .add_service(timeout.named_layer(health));
 
-    let names = [
-        &HEALTH_SERVICES[1..],
-        &[drains_server::SERVICE_NAME, "grpc.health.v1.Health"],
-        &more.names,
-    ]
-    .concat();
-    with_reflection(services, &names)
+    others
+        .add_service(limited.named_layer(scores.accept_compressed(Gzip)))
+        .add_service(limited.named_layer(index.accept_compressed(Gzip)))
+        .add_service(limited.named_layer(routes.accept_compressed(Gzip)))
+        .add_service(limited.named_layer(drains.accept_compressed(Gzip)))
+        .add_service(limited.named_layer(pods.accept_compressed(Gzip)))
+        .add_service(timeout.named_layer(live_view))
 }
 
 pub(crate) fn failed(failure: Failure) -> Response<Body> {
@@ -226,62 +229,4 @@ fn timed_out(limit: Duration) -> Failure {
         limit.as_millis()
     );
     Failure::new(FailureKind::DeadlineExceeded, text)
-}
-
-/// The service names of gRPC health checks. The empty name is the whole server.
-const HEALTH_SERVICES: [&str; 5] = [
-    "",
-    "kvatlas.v1.Scorer",
-    "kvatlas.v1.Index",
-    "kvatlas.v1.Routes",
-    "indexer.v1.IndexerService",
-];
-
-/// Reports the scorer as serving from when its stores are loaded until `stop` or until it turns
-/// callers away. A scorer that loses a store later still serves, because its answers report their
-/// age.
-async fn report_health(reporter: HealthReporter, scorer: Arc<Scorer>, stop: CancellationToken) {
-    set_health(&reporter, ServingStatus::NotServing).await;
-
-    let ready = scorer.scoring().replicas().ready();
-    let draining = stop.run_until_cancelled(scorer.draining());
-    tokio::pin!(draining);
-    tokio::select! {
-        _ = &mut draining => return,
-        () = ready => {}
-    }
-
-    set_health(&reporter, ServingStatus::Serving).await;
-    draining.await;
-    set_health(&reporter, ServingStatus::NotServing).await;
-}
-
-async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
-    for name in HEALTH_SERVICES {
-        reporter.set_service_status(name, status).await;
-    }
-}
-
-/// Adds both versions of reflection.
-fn with_reflection(
-    services: tonic::service::Routes,
-    names: &[&str],
-) -> Result<tonic::service::Routes, GrpcError> {
-    let v1 = reflection(names).build_v1()?;
-    let v1alpha = reflection(names).build_v1alpha()?;
-    Ok(services
-        .add_service(v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
-        .add_service(v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES)))
-}
-
-/// Lists only these services. The descriptors have those of every port.
-fn reflection(names: &[&str]) -> Builder<'static> {
-    let all = Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-    let names = names
-        .iter()
-        .copied()
-        .chain(["grpc.reflection.v1.ServerReflection"]);
-    names.fold(all, Builder::with_service_name)
 }

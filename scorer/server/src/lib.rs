@@ -45,7 +45,7 @@ pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
-pub use metrics::{Rpc, ScorerMetrics};
+pub use metrics::{QueryTotals, Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
 pub use peer_sync::{PeerGateways, PeerSampleCollector, follow_peer};
 pub use replica::{

@@ -2,22 +2,26 @@
 //! callers.
 
 mod collectors;
+mod totals;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use proto_api::FailureKind;
 use scorer_analytics::{SavingsCollector, Tally};
 
 use crate::replica::Replicas;
 use crate::scoring::{Outcome, Row};
 use collectors::ReplicaCollector;
-pub(crate) use collectors::{CacheCollector, LiveViewCollector};
+pub(crate) use collectors::{CacheCollector, LiveViewCollector, TokenCacheCollector};
+pub use totals::QueryTotals;
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [
@@ -77,6 +81,7 @@ pub struct ScorerMetrics {
     matched_ratio: Histogram,
     in_flight: Gauge,
     panics: Counter,
+    totals: Arc<Mutex<QueryTotals>>,
     pub(crate) routes: RouteMetrics,
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
@@ -92,6 +97,7 @@ impl Default for ScorerMetrics {
             matched_ratio: Histogram::new(RATIO),
             in_flight: Gauge::default(),
             panics: Counter::default(),
+            totals: Arc::default(),
             routes: RouteMetrics::default(),
             links: LinkMetrics::default(),
             causes: Arc::default(),
@@ -149,26 +155,37 @@ impl ScorerMetrics {
         self.panics.inc();
     }
 
-    pub(crate) fn answered(&self, rpc: Rpc, result: &'static str, elapsed: Duration) {
+    /// The sums of all queries since the start.
+    pub fn totals(&self) -> QueryTotals {
+        self.totals.lock().clone()
+    }
+
+    pub(crate) fn answered(&self, rpc: Rpc, outcome: &Outcome, elapsed: Duration) {
+        let tokens = outcome.answer.prompt_tokens;
+        let reusable = outcome.rows.iter().map(Row::reusable_tokens);
+        let best = reusable.max().unwrap_or(0);
+
+        self.count(rpc, "ok", elapsed);
+        self.totals.lock().count_answer(tokens, best, elapsed);
+        if tokens > 0 {
+            self.prompt_tokens.observe(f64::from(tokens));
+            self.matched_ratio
+                .observe(f64::from(best) / f64::from(tokens));
+        }
+    }
+
+    pub(crate) fn failed(&self, rpc: Rpc, kind: FailureKind, elapsed: Duration) {
+        self.count(rpc, kind.as_str(), elapsed);
+        self.totals.lock().count_failure(kind);
+    }
+
+    fn count(&self, rpc: Rpc, result: &'static str, elapsed: Duration) {
         let rpc = ("rpc", rpc.as_str());
         let answered = [rpc, ("result", result)];
         self.requests.get_or_create(&answered).inc();
         self.seconds
             .get_or_create(&[rpc])
             .observe(elapsed.as_secs_f64());
-    }
-
-    pub(crate) fn matched(&self, outcome: &Outcome) {
-        let tokens = outcome.answer.prompt_tokens;
-        if tokens == 0 {
-            return;
-        }
-        self.prompt_tokens.observe(f64::from(tokens));
-
-        let reusable = outcome.rows.iter().map(Row::reusable_tokens);
-        let best = reusable.max().unwrap_or(0);
-        self.matched_ratio
-            .observe(f64::from(best) / f64::from(tokens));
     }
 }
 

@@ -205,7 +205,7 @@ impl Scorer {
         &self.settings
     }
 
-    pub(crate) fn metrics(&self) -> &ScorerMetrics {
+    pub fn metrics(&self) -> &ScorerMetrics {
         &self.metrics
     }
 
@@ -215,9 +215,8 @@ impl Scorer {
         self.draining.cancel();
     }
 
-    /// Returns once [`start_draining`](Self::start_draining) was called.
-    pub(crate) async fn draining(&self) {
-        self.draining.cancelled().await;
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.is_cancelled()
     }
 
     /// Answers one query, within `timeout` or the scorer's own deadline.
@@ -248,13 +247,8 @@ impl Scorer {
             let result = result.map_err(Failure::from);
 
             match &result {
-                Ok(outcome) => {
-                    self.metrics.answered(rpc, "ok", start.elapsed());
-                    self.metrics.matched(outcome);
-                }
-                Err(failure) => self
-                    .metrics
-                    .answered(rpc, failure.kind.as_str(), start.elapsed()),
+                Ok(outcome) => self.metrics.answered(rpc, outcome, start.elapsed()),
+                Err(failure) => self.metrics.failed(rpc, failure.kind, start.elapsed()),
             }
             result
         })
@@ -281,6 +275,7 @@ impl Scorer {
         };
         let _permit = self.in_flight.try_acquire().map_err(busy)?;
         let _counted = self.metrics.began();
+        self.scoring.resolve_aliases(&mut query.candidates)?;
 
         let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
         if is_short(&input) {
@@ -501,9 +496,16 @@ fn needs_estimate(result: &Result<Outcome, ScoreError>) -> bool {
         Ok(outcome) => {
             outcome.answer.prompt_extent() == PromptExtent::UntilMedia
                 || outcome.rows.iter().any(Row::has_incomplete_events)
+                || has_no_events(outcome)
         }
         Err(error) => !Failure::from(error).retryable(),
     }
+}
+
+/// Whether the answer is about endpoints, and none of them has published an event.
+fn has_no_events(outcome: &Outcome) -> bool {
+    let has_endpoints = !outcome.rows.is_empty() || !outcome.answer.unknown_candidates.is_empty();
+    has_endpoints && outcome.rows.iter().all(Row::is_routed_only)
 }
 
 /// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes

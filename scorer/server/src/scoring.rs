@@ -38,7 +38,7 @@ use scorer_prompt::{Engine, ModelLibrary};
 use crate::EngineSettings;
 use crate::engines::{Engines, Rendering, RenderingId};
 use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
-use crate::metrics::CacheCollector;
+use crate::metrics::{CacheCollector, TokenCacheCollector};
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
@@ -115,10 +115,11 @@ impl Scoring {
         &self.prompts
     }
 
-    /// Registers the metrics of the key cache and of requests to engines.
+    /// Registers the metrics of the caches and of requests to engines.
     pub fn register(&self, registry: &mut Registry) {
         self.engines.register(registry);
         registry.register_collector(Box::new(CacheCollector(Arc::clone(&self.key_cache))));
+        registry.register_collector(Box::new(TokenCacheCollector(Arc::clone(self.library()))));
     }
 
     pub fn replicas(&self) -> &Replicas {

@@ -30,7 +30,8 @@ pub struct ScorerSettings {
     /// The maximum number of prompts that are tokenized concurrently. Further prompts wait. `0`
     /// means one for each CPU core.
     pub tokenizing: usize,
-    /// Has no effect.
+    /// The memory for [caching the tokens](sizing.md#the-token-cache) of recent prompts, for all models
+    /// together. `0` disables the cache. Default: 64MiB for each loaded model.
     pub token_cache: Option<ByteSize>,
     /// The memory for caching the block hashes of recent prompts, for models with the `engine`
     /// profile. It must be at least 1MiB, or `0` to disable the cache.

@@ -444,6 +444,10 @@ impl From<&PromptsError> for Failure {
         match error {
             // Not `Unavailable`, even if a retry may help: callers would stop using this scorer for
             // all models.
+            PromptsError::NoTokenizer {
+                error: LibraryError::Loading,
+                ..
+            } => Self::loading(text),
             PromptsError::NoTokenizer { .. } => {
                 Self::of_field(Kind::FailedPrecondition, "model", text)
             }

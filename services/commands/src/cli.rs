@@ -31,12 +31,13 @@ pub(crate) const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
 #[command(
     name = "kvatlas",
     version,
-    about = "KVAtlas is a KV-cache-aware router for LLM inference engines such as vLLM and SGLang",
-    long_about = "KVAtlas is a KV-cache-aware router for LLM inference engines such as vLLM and SGLang.\n\n\
+    about = "KVAtlas is a KV-cache index and router for LLM inference engines such as vLLM and SGLang",
+    long_about = "KVAtlas is a KV-cache index and router for LLM inference engines such as vLLM and SGLang.\n\n\
                   It builds an index of the engines' prefix caches from their KV events, and routes each\n\
                   request by cached prefix and load to lower the time to first token (TTFT). It runs as a\n\
                   gateway, as an endpoint picker behind Envoy, or beside your own scheduler.",
     after_help = "Start here:\n  \
+                  kvatlas demo --replicated --serve    run the replicated index, and call its Score API\n  \
                   kvatlas demo --serve                 watch it route to simulated engines, without a GPU\n  \
                   kvatlas gateway --endpoint IP:PORT   route requests to your engines, on port 8080\n  \
                   kvatlas standalone                   run without the proxy, for Envoy or your own scheduler\n  \
@@ -170,7 +171,8 @@ pub enum Command {
         kvatlas store init --at store-1:7400 --node 1=store-1:7400 --node 2=store-2:7400 --node 3=store-3:7400"
     )]
     Store(StoreArgs),
-    /// Try KVAtlas without a GPU: check its predictions against recordings of vLLM, or watch it route (--serve).
+    /// Try KVAtlas without a GPU: check its predictions against recordings of vLLM, watch it route (--serve),
+    /// or run the replicated index (--replicated).
     Demo(DemoArgs),
     #[command(flatten)]
     Client(ClientCommand),
@@ -223,12 +225,17 @@ pub enum ClientCommand {
 
 #[derive(Debug, Args)]
 pub struct DemoArgs {
+    /// Run the replicated index as seven processes, call Score, and kill the store's leader and a scorer.
+    /// With --serve, the index then stays up for your own calls.
+    #[arg(long, conflicts_with_all = ["recordings", "only", "profile", "all_rows", "json"])]
+    pub replicated: bool,
     /// Route simulated chats to simulated engines, beside round robin, and serve the dashboard at this
     /// address. The default is 127.0.0.1:8090, and a bare port is on loopback.
     #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:8090", conflicts_with_all = ["all_rows", "json"])]
     pub serve: Option<String>,
     /// Where the gateway of --serve takes your own requests. The default is port 8080 of the dashboard's
-    /// host, or a free port if 8080 is in use.
+    /// host, or a free port if 8080 is in use. With --replicated, the gRPC address of Score, by default
+    /// port 50051 beside a dashboard on 8090.
     #[arg(long, value_name = "ADDRESS", requires = "serve")]
     pub listen: Option<String>,
     /// A directory with recordings to play instead of the built-in ones.

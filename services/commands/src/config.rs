@@ -1,5 +1,6 @@
 //! `kvatlas config`: check or print the configuration.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use common_server::access::{check_clients, read_keys};
 use common_server::config::{Mistakes, to_yaml};
 use common_server::tls::{Certificates, TlsSource};
 use router_decision::PickerSettings;
-use router_discovery::{EndpointLists, follow_files};
+use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
 use router_gateway::Keys;
 use scorer_prompt::{HubError, LibraryError, LoadError, ModelLibrary, with_causes};
 use serde_json::{Value, json};
@@ -77,15 +78,41 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
     let config = services_config::load(source, Vec::new(), role)?;
 
     let mut notes = config.notes(Cli::variables()).await;
+    check_endpoint_count(&config.epp, no_files)?;
     if !no_files {
         check_files(&config, role, &mut notes).await?;
     }
     if role.is_none_or(Role::scores) {
         notes.extend(check_models(&config)?);
     }
-    notes.extend(config.scorer.without_effect().map(str::to_owned));
     notes.extend(config.epp.policy.without_effect());
     Ok(notes)
+}
+
+/// Other checks report the endpoints and files that cannot be read.
+fn check_endpoint_count(section: &PickerSettings, no_files: bool) -> Result<(), Mistakes> {
+    let mut named: Vec<_> = section.named_endpoints().flatten().collect();
+    named.extend(section.disaggregated_endpoints().unwrap_or_default());
+
+    let mut setting = "epp.endpoints";
+    if named.len() <= ENDPOINTS_MAX
+        && !no_files
+        && let Ok((mut lists, _)) = EndpointLists::among(&section.manifests)
+    {
+        lists.add_to(&mut named);
+        setting = "epp.manifests";
+    }
+
+    let urls: HashSet<_> = named
+        .iter()
+        .map(|endpoint| endpoint.url().to_string())
+        .collect();
+    let mut mistakes = Mistakes::new();
+    if urls.len() > ENDPOINTS_MAX {
+        let want = format!("at most {ENDPOINTS_MAX} in a pool; split it");
+        mistakes.push(setting, format!("{} endpoints", urls.len()), want);
+    }
+    mistakes.into_result()
 }
 
 /// Reads the files that `role` reads at its start, or those of all roles. A file that the role
@@ -207,7 +234,7 @@ fn is_left_to_engines(config: &Config, error: &LibraryError) -> bool {
 /// Loads every model's tokenizer and chat template, as a scorer does, but without
 /// the network.
 fn check_models(config: &Config) -> Result<Vec<String>> {
-    let mut library = services_config::library_settings(&config.hub)?;
+    let mut library = services_config::library_settings(config)?;
     let offline = std::mem::replace(&mut library.hub.offline, true);
     let library =
         ModelLibrary::new(services_config::models_settings(config)?.with_sources(library));
@@ -248,4 +275,23 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
         );
     }
     Ok(notes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_has_a_limit_on_its_endpoints() {
+        let is_valid = |count: usize| {
+            let section = PickerSettings {
+                endpoints: (1..=count)
+                    .map(|port| format!("127.0.0.1:{port}"))
+                    .collect(),
+                ..PickerSettings::default()
+            };
+            check_endpoint_count(&section, false).is_ok()
+        };
+        assert!(is_valid(ENDPOINTS_MAX) && !is_valid(ENDPOINTS_MAX + 1));
+    }
 }

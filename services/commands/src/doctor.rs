@@ -129,6 +129,7 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
         processes: listed,
         index: evidence.index.as_ref().map(IndexSummary::of),
         learning: learning.or_else(|| evidence.learning()),
+        hint: evidence.hint(),
         scope,
     })
 }
@@ -161,6 +162,9 @@ fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
 fn as_text(answer: &FindingsAnswer) -> String {
     let mut text: String = answer.findings.iter().map(format_finding).collect();
     text.extend(answer.learning.as_ref().map(format_learning));
+    if let Some(hint) = &answer.hint {
+        text += &format!("hint: {}\n", escaped(hint));
+    }
     if answer.processes.len() > 1 {
         text += &format!(
             "processes: {}\n",
@@ -175,14 +179,16 @@ fn as_text(answer: &FindingsAnswer) -> String {
             text += &format!("model {name}: files of commit {}\n", escaped(&model.commit));
         }
 
-        let models = index.models.len();
-        let noun = if models == 1 { "model" } else { "models" };
-        text += &format!(
-            "{} endpoints in the index, {models} {noun}, ",
-            index.endpoints
-        );
+        let endpoints = counted(index.endpoints, "endpoint");
+        let models = counted(index.models.len(), "model");
+        text += &format!("{endpoints} in the index, {models}, ");
     }
-    text + &format!("{} findings\n", answer.findings.len())
+    text + &counted(answer.findings.len(), "finding") + "\n"
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    let ending = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{ending}")
 }
 
 /// Such as `gateway 2 ready, 1 left; scorer 2 ready`.
@@ -210,13 +216,9 @@ fn format_trust(summary: &TrustSummary) -> String {
         meaning,
         endpoints,
     } = summary;
-    let noun = if *endpoints == 1 {
-        "endpoint"
-    } else {
-        "endpoints"
-    };
 
-    let line = format!("{endpoints} {noun} {trust} ({trust_reason}): {meaning}");
+    let endpoints = counted(*endpoints, "endpoint");
+    let line = format!("{endpoints} {trust} ({trust_reason}): {meaning}");
     format!("{}\n", escaped(&line))
 }
 
@@ -285,5 +287,6 @@ mod tests {
     fn an_older_scorer_says_nothing_of_learning() {
         let answer = serde_json::from_value(json!({"findings": [], "processes": []}));
         assert_eq!(as_text(&answer.unwrap()), "0 findings\n");
+        assert_eq!(counted(1, "finding"), "1 finding");
     }
 }

@@ -16,6 +16,9 @@ use crate::table::{Table, ago, escaped, or_dash};
 /// Decisions that the command lists.
 const LISTED_MAX: usize = 20;
 
+/// The latest decisions among which the beginning of an id is looked for. A scorer lists no more.
+const SEARCHED_MAX: usize = 1000;
+
 /// How long pickers may take to report a request that has just ended.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(800);
 
@@ -31,6 +34,28 @@ impl Decisions {
         let newest = self.decisions.first();
         newest.is_some_and(|decision| decision.result.is_some())
     }
+
+    /// Keeps the one request whose id has this beginning, which may end with an ellipsis.
+    fn keep_request(&mut self, beginning: &str) -> Result<()> {
+        let beginning = beginning.trim_end_matches(['…', '.']);
+        self.decisions
+            .retain(|decision| !beginning.is_empty() && decision.request_id.starts_with(beginning));
+
+        let mut ids = self.decisions.iter().map(|decision| &decision.request_id);
+        if let Some(first) = ids.next()
+            && let Some(other) = ids.find(|id| *id != first)
+        {
+            bail!(
+                "several requests begin with {}, such as {} and {}; give more of the id",
+                escaped(beginning),
+                escaped(first),
+                escaped(other)
+            );
+        }
+
+        self.decisions.truncate(LISTED_MAX);
+        Ok(())
+    }
 }
 
 /// Exits with status 1 if the scorer does not know the request.
@@ -39,11 +64,18 @@ impl Decisions {
     clippy::print_stderr,
     reason = "the explanation is this command's output"
 )]
-pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
-    let mut found = fetch_decisions(&args).await?;
+pub(crate) async fn run(mut args: WhyArgs) -> Result<ExitCode> {
+    let mut found = fetch_decisions(&args, LISTED_MAX).await?;
     if !found.has_ended() && args.request_id.is_some() {
         tokio::time::sleep(REPORT_DELAY_MAX).await;
-        found = fetch_decisions(&args).await?;
+        found = fetch_decisions(&args, LISTED_MAX).await?;
+    }
+    if found.decisions.is_empty()
+        && let Some(beginning) = args.request_id.take()
+    {
+        found = fetch_decisions(&args, SEARCHED_MAX).await?;
+        found.keep_request(&beginning)?;
+        args.request_id = Some(beginning);
     }
 
     if args.ask.json {
@@ -60,8 +92,9 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
         && found.decisions.is_empty()
     {
         eprintln!(
-            "kvatlas: no decision for request {}: that is not its whole id, its picker does not \
-             ask this scorer, it is more than ten minutes old, or a filter leaves it out; \
+            "kvatlas: no decision for request {}: its picker does not ask this scorer, it is more \
+             than ten minutes old, or a filter leaves it out. The beginning of an id finds only the \
+             latest {SEARCHED_MAX} requests; \
              `kvatlas why` without an id lists the latest",
             escaped(id)
         );
@@ -70,8 +103,8 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
-    let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.ask.http_url());
+async fn fetch_decisions(args: &WhyArgs, limit: usize) -> Result<Decisions> {
+    let mut url = format!("{}/v1/decisions?limit={limit}", args.ask.http_url());
 
     // A client's id for its conversation may be a secret, so only its label goes into the URL.
     let conversation = args.conversation.as_deref().map(conversation_label);
@@ -515,6 +548,25 @@ mod tests {
         assert_eq!(
             "a b/é".bytes().map(percent_encoded).collect::<String>(),
             "a%20b%2F%C3%A9"
+        );
+    }
+
+    #[test]
+    fn the_beginning_of_an_id_must_name_one_request() {
+        let found = |beginning: &str| {
+            let decisions = ["3f9a01", "3f9a01", "3f7c02"].map(|id| Decision {
+                request_id: id.to_owned(),
+                ..Default::default()
+            });
+            let mut found = Decisions {
+                decisions: decisions.into(),
+            };
+            found.keep_request(beginning).ok()?;
+            Some(found.decisions.len())
+        };
+        assert_eq!(
+            ["3f9", "3f7…", "9a", "3f"].map(found),
+            [Some(2), Some(1), Some(0), None]
         );
     }
 }

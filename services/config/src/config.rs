@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSection;
 use crate::models::{self, HubSection, ModelSection};
+use crate::paths::PATH_SETTINGS;
 use crate::role::Role;
 use crate::store::StoreSection;
 
@@ -45,7 +46,9 @@ pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>)
         overrides.push((key.to_owned(), value.to_owned()));
     }
 
-    let sources = Sources::new(args.config.as_deref(), overrides).with_process_environment();
+    let sources = Sources::new(args.config.as_deref(), overrides)
+        .with_path_settings(PATH_SETTINGS)
+        .with_process_environment();
     let mut config = sources.load(|config: &Config, mistakes| config.check(role, mistakes))?;
 
     // A private process takes events from other machines only at sockets that are named.

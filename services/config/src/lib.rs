@@ -4,6 +4,7 @@ mod access;
 mod config;
 mod models;
 mod notes;
+mod paths;
 mod role;
 mod store;
 mod wiring;

@@ -19,7 +19,7 @@ use scorer_prompt::{
 use scorer_server::ModelsSettings;
 
 use crate::config::Config;
-use crate::models::{EngineSection, HubSection, ModelSection, is_directory};
+use crate::models::{EngineSection, ModelSection, is_directory};
 
 /// The longest pause before a replay when other ingestors may subscribe to the same engine.
 const SHARED_REPLAY_PAUSE: Duration = Duration::from_secs(1);
@@ -130,7 +130,8 @@ fn hasher(model: &ModelSection) -> Result<Option<EngineHasher>> {
     hasher.with_context(|| format!("models {}", model.name))
 }
 
-pub fn library_settings(hub: &HubSection) -> Result<LibrarySettings> {
+pub fn library_settings(config: &Config) -> Result<LibrarySettings> {
+    let hub = &config.hub;
     let mut settings = HubSettings::from_variables(|name| std::env::var(name).ok());
 
     if let Some(endpoint) = &hub.endpoint {
@@ -148,6 +149,7 @@ pub fn library_settings(hub: &HubSection) -> Result<LibrarySettings> {
 
     Ok(LibrarySettings {
         hub: settings,
+        token_cache_bytes: config.scorer.token_cache.map(|size| size.0),
         ..Default::default()
     })
 }

@@ -4,11 +4,15 @@
 //! Before each recorded request, exactly the messages that preceded it are published. The scorer's
 //! prediction over gRPC must then equal what vLLM reported for that request.
 //!
-//! With `--serve` the command [routes simulated traffic](serve) instead.
+//! With `--serve` the command [routes simulated traffic](serve) instead, and with `--replicated` it
+//! [runs the index service](replicated).
 
+mod chat_client;
+mod conversation;
 mod plan;
 mod player;
 mod recording;
+mod replicated;
 mod report;
 mod request;
 mod serve;
@@ -17,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use common_server::config::ListenAddress;
 use common_server::drain::ServeError;
 use services_commands::{DemoArgs, Progress};
 use services_config::Config;
@@ -26,11 +31,18 @@ use tokio_util::sync::CancellationToken;
 
 use self::player::Player;
 use self::recording::Recording;
+pub(crate) use self::replicated::end_with_demo;
 use self::report::DemoReport;
 use crate::roles::Process;
 use crate::roles::standalone::{Addresses, FrontEnd, Standalone};
 
+/// The model that the simulated engines serve.
+const MODEL: &str = "demo";
+
 pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
+    if args.replicated {
+        return Box::pin(replicated::run(args)).await;
+    }
     if let Some(address) = &args.serve {
         return Box::pin(serve::run(args, address)).await;
     }
@@ -87,6 +99,20 @@ async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Resu
         folder.display()
     );
     Ok(())
+}
+
+/// Reads the value of `flag`, and checks that the address can be bound. A bare port is on loopback.
+async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
+    let address = match text.trim().parse() {
+        Ok(port) => ListenAddress::loopback(port),
+        Err(_) => serde_json::from_value(text.into()).context(flag)?,
+    };
+
+    address
+        .bind()
+        .await
+        .with_context(|| format!("give {flag} another address"))?;
+    Ok(address)
 }
 
 /// The standalone in this process.

@@ -29,6 +29,7 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
 
 fn main() -> ExitCode {
     exit_on_broken_pipe();
+    demo::end_with_demo();
     let cli = Cli::read(LONG_VERSION.as_str());
 
     let runtime = match tokio::runtime::Runtime::new() {

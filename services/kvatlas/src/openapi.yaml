@@ -239,7 +239,8 @@ paths:
                         causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count, not_indexed: *count,
                           unexplained: *count, reasons: {type: array, items: *text}, unused_ms: *countOrNull, changed_at: *textOrNull}},
                         result: {type: [object, "null"], properties: {served_by: *text, status: *countOrNull, complete: *flag, predicted_tokens: *countOrNull, fetched_tokens: *countOrNull, cached_tokens: *countOrNull,
-                          prompt_tokens: *countOrNull, completion_tokens: *countOrNull, duration_us: *countOrNull, first_token_us: *countOrNull, refusal: *textOrNull}}}
+                          prompt_tokens: *countOrNull, completion_tokens: *countOrNull, duration_us: *countOrNull, first_token_us: *countOrNull, refusal: *textOrNull,
+                          objective_met: {type: [boolean, "null"], description: "Null without a TTFT objective, or if the outcome is unknown"}}}}
         default: *error
   /v1/savings:
     get:
@@ -311,6 +312,7 @@ paths:
                     trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
                   learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
                     properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
+                  hint: &hint {type: [string, "null"], description: "Why the index knows no engine's cache, where that is no finding"}
                   own_part_only: &ownPartOnly {type: [string, "null"], description: "Set if the response covers only this process. It says why no scorer responded"}
         default: *error
   /v1/overview:
@@ -335,7 +337,25 @@ paths:
                   has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index}
                   peers: *members
                   stores: {type: array, items: *members, description: The nodes of each Raft store}
-                  index: {type: [object, "null"], properties: {state: *text, blocks: *count}}
+                  index:
+                    type: [object, "null"]
+                    properties:
+                      state: *text
+                      blocks: *count
+                      history:
+                        type: object
+                        description: The Score calls of all scorers and models, and the KV event messages, over `range`
+                        properties:
+                          now: &indexSpan
+                            type: object
+                            properties: {seconds: *count, calls: *count, failed: *count, rejected: *count, prompt_tokens: *count, matched_tokens: *count,
+                              p50_seconds: {type: [number, "null"]}, p99_seconds: {type: [number, "null"]},
+                              messages: *count, age_ms: *countOrNull, blocks: *countOrNull, engines: *countOrNull}
+                          total: *indexSpan
+                          steps: {type: array, items: *indexSpan}
+                          age_seconds: {type: number, description: Since the end of the last step}
+                  hint: *hint
+                  awaits_candidates: {type: boolean, description: "The pool is empty, and callers of Pick are to bring its engines"}
                   learning: *fleetLearning
                   processes: *processes
                   under_way: {type: [object, "null"], description: "The requests at this moment, of `model` or `engine` if that is given",
@@ -350,6 +370,7 @@ paths:
                     type: object
                     description: A span of time. `now` is the last 30 s, `total` the range, and a step 5 s or 30 s.
                     properties: {seconds: *number, engines: {type: [object, "null"], properties: {up: *count, all: *count}}, requests: *count, failed: *count, rejected: *count,
+                      objective_requests: {type: integer, description: "The requests with a TTFT objective whose outcome is known"}, objective_met: *count,
                       retried: {type: integer, description: "With `engine`: the requests that went there first, and ended at another engine"},
                       under_way: {type: [object, "null"], description: The moment with the most requests waiting, properties: {waiting: *count, running: *count}},
                       prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, estimated_tokens: *count, saved_seconds: *number,
@@ -607,7 +628,7 @@ components:
           type: array
           items:
             type: object
-            properties: {cluster: *text, address: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
+            properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
               by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         unlisted_blocks: *count

@@ -32,5 +32,5 @@ pub(crate) use self::processes::{
 };
 pub use self::status::Identity;
 pub(crate) use self::status::{
-    Phase, PickerPools, ProcessStatus, SaturatedModel, Status, ThrashingModel,
+    Phase, PickerPools, ProcessStatus, SaturatedModel, ScorerStatus, Status, ThrashingModel,
 };

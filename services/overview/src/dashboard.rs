@@ -42,6 +42,7 @@ const FILES: &[(&str, &str, &str)] = &[
     script!("trouble.js"),
     script!("overview.js"),
     script!("panels.js"),
+    script!("index.js"),
     script!("comparison.js"),
     script!("processes.js"),
     script!("savings.js"),

@@ -32,6 +32,9 @@ use crate::learning::FleetLearning;
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
 
+const AWAITS_CANDIDATES: &str = "Engines are added when a Pick call names them as candidates. Score \
+    adds none, so for Score alone name each engine with --endpoint.";
+
 /// What findings are made from.
 #[derive(Default)]
 pub struct Evidence {
@@ -41,6 +44,8 @@ pub struct Evidence {
     /// What processes say of themselves.
     pub of_processes: Vec<Diagnosis>,
     pub pool: Option<PoolListing>,
+    /// The pool is empty, and callers of `Pick` are to bring its engines.
+    pub awaits_candidates: bool,
     pub backlog: Backlog,
     pub silent_after_s: u64,
 }
@@ -50,6 +55,19 @@ impl Evidence {
     pub fn learning(&self) -> Option<FleetLearning> {
         let (endpoints, _) = self.index.as_ref()?;
         FleetLearning::of(endpoints, self.pool.as_ref())
+    }
+
+    /// Why the index knows no engine's cache, in setups that may be meant that way and so have no finding.
+    pub fn hint(&self) -> Option<String> {
+        let (endpoints, _) = self.index.as_ref()?;
+        if endpoints.iter().any(|endpoint| endpoint.incarnation > 0) {
+            return None;
+        }
+
+        if self.awaits_candidates {
+            return Some(AWAITS_CANDIDATES.to_owned());
+        }
+        publishers::hint_at_events(&ingestors::publisher_context(&self.ingestors, false))
     }
 
     /// The publishers that were connected to an ingestor, and are to none.
@@ -100,9 +118,11 @@ fn examine_publishers(
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
 ) -> Vec<Diagnosis> {
-    // A gateway that only forwards to other clusters needs no events.
+    // A gateway that only forwards to other clusters needs no events, nor does a picker before its first call.
     let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
-    if !has_heard_events && evidence.pool.as_ref().is_some_and(has_only_peers) {
+    let needs_no_events =
+        evidence.awaits_candidates || evidence.pool.as_ref().is_some_and(has_only_peers);
+    if !has_heard_events && needs_no_events {
         return Vec::new();
     }
 
@@ -167,6 +187,17 @@ mod tests {
         assert!(seen(&[("prefill", false)]).unwrap().contains("no decode"));
         let drained = seen(&[("prefill", false), ("decode", true)]);
         assert!(drained.unwrap().contains("drained"));
+    }
+
+    #[test]
+    fn a_picker_that_awaits_candidates_has_a_hint_and_no_finding() {
+        let evidence = Evidence {
+            index: Some(Default::default()),
+            awaits_candidates: true,
+            ..Evidence::default()
+        };
+        assert_eq!(examine(&evidence), []);
+        assert!(evidence.hint().unwrap().contains("Pick"));
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod dashboard;
 mod findings;
 mod fleet;
 mod history;
+mod index_history;
 mod learning;
 mod names;
 mod overview;

@@ -9,7 +9,9 @@ use common_live::Member;
 use common_server::admin::Readiness;
 use common_server::diagnosis;
 use indexer_ingest::{IngestReport, Monitor};
+use parking_lot::Mutex;
 use proto_api::Failure;
+use proto_api::v1::ReplicaState;
 use router_admin::PoolListing;
 use router_monitor::{EngineId, Served};
 use scorer_analytics::history::{EngineCounters, SAMPLE_S};
@@ -19,12 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
     AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
-    Phase, PoolParts, ProcessStatus, Processes, Status, merge_pools,
+    Phase, PoolParts, ProcessStatus, Processes, ScorerStatus, Status, merge_pools,
 };
 use crate::comparison::Comparison;
 use crate::findings::{self, Evidence, SILENT_AFTER_S, examine, not_ready};
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
+use crate::index_history::IndexHistory;
 use crate::store_nodes::StoreNodes;
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
@@ -54,6 +57,7 @@ pub struct OverviewParts {
 
 pub struct Overview {
     pub(crate) parts: OverviewParts,
+    pub(crate) index_history: Mutex<IndexHistory>,
     was_ready: AtomicBool,
     others: OtherProcesses,
     disagreements: Disagreements,
@@ -63,6 +67,7 @@ impl Overview {
     pub fn new(parts: OverviewParts) -> Arc<Self> {
         Arc::new(Self {
             parts,
+            index_history: Mutex::default(),
             was_ready: AtomicBool::new(false),
             others: OtherProcesses::default(),
             disagreements: Disagreements::default(),
@@ -84,8 +89,16 @@ impl Overview {
         let readiness = self.parts.readiness.report();
 
         let mut found = Vec::new();
+        let mut scorer_status = None;
         if let Some(scorer) = &self.parts.scorer {
-            found.extend(findings::examine_scorer(&index_stats(scorer.scoring())));
+            let stats = index_stats(scorer.scoring());
+            found.extend(findings::examine_scorer(&stats));
+
+            let has_index = matches!(stats.state(), ReplicaState::Live | ReplicaState::Stale);
+            scorer_status = Some(Arc::new(ScorerStatus {
+                queries: scorer.metrics().totals(),
+                age_ms: has_index.then_some(stats.age_ms),
+            }));
         } else if let Some(member) = &self.parts.member
             && self.parts.counter.started_at.elapsed() > JOIN_GRACE
         {
@@ -105,6 +118,7 @@ impl Overview {
         if let Some(pools) = pools {
             pools.add_to(&mut status);
         }
+        status.scorer = scorer_status;
         status.queue = self.parts.pool.as_ref().map(|pool| Arc::new(pool.queue()));
         if let Some(ingestor) = &self.parts.ingestor {
             status.set_ingestor(IngestReport::of(ingestor).await);
@@ -190,18 +204,25 @@ impl Overview {
         let endpoints = pool.as_ref().map_or(&[][..], |pool| &pool.endpoints);
         let backlog = Backlog::of(processes, endpoints);
 
+        let mut pickers = processes
+            .present()
+            .filter_map(|process| process.status.pools.as_ref());
+        let awaits_candidates =
+            endpoints.is_empty() && pickers.any(|picker| picker.takes_candidates);
+
         Ok(Evidence {
             index,
             ingestors,
             of_processes: findings::of_processes(processes, is_index_empty),
             pool,
+            awaits_candidates,
             backlog,
             silent_after_s,
         })
     }
 
-    /// At the end of each fine step, notes the fleet for the history and counts the findings for their
-    /// gauge. A scrape therefore examines nothing. Never returns.
+    /// At the end of each fine step, notes the fleet and the index for the history, and counts the
+    /// findings for their gauge. A scrape therefore examines nothing. Never returns.
     pub(crate) async fn record_history(self: Arc<Self>) {
         let started_at = self.parts.counter.started_at;
         let step = Duration::from_secs(SAMPLE_S);
@@ -221,6 +242,10 @@ impl Overview {
             let processes = self.processes(None).await;
             if let Ok(evidence) = self.evidence(&processes, None) {
                 Fleet::of(&evidence).note(last_second, &self.parts.counter.history);
+                if let Some((publishers, stats)) = &evidence.index {
+                    let mut history = self.index_history.lock();
+                    history.note(last_second + 1, &processes, publishers, stats.blocks);
+                }
                 diagnosis::count_in_all(examine(&evidence).len());
             }
         }

@@ -73,7 +73,8 @@ impl Cache {
         cached.external_unspecified = sequence.transferred_tokens.saturating_sub(cached.total());
         let computed = cached.total().min(sequence.tokens.len() - 1);
         let tokens = (sequence.tokens.len() - computed).min(budget);
-        self.blocks_to_take(sequence, &found, computed + tokens)?;
+        // As with vLLM's default `scheduler_reserve_full_isl`, the whole prompt must fit.
+        self.blocks_to_take(sequence, &found, sequence.tokens.len())?;
         // vLLM publishes the loaded blocks before it allocates the others.
         if cached.external() > 0 {
             self.allocate(sequence, &found, cached.external());

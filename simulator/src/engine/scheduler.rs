@@ -55,9 +55,11 @@ impl Scheduler {
     }
 
     pub(crate) fn load(&self) -> Load {
+        let deferred = self.waiting.iter().filter(|sequence| sequence.is_deferred);
         Load {
             running: self.running.len(),
             waiting: self.waiting.len(),
+            deferred: deferred.count(),
             kv_usage: self.cache.usage(),
         }
     }
@@ -73,7 +75,7 @@ impl Scheduler {
         };
         self.schedule_running(&mut plan);
         if !plan.preempted {
-            self.schedule_waiting(&mut plan);
+            self.schedule_waiting(now, &mut plan);
         }
         let load = self.load();
         let duration = calibration.step(&plan.work);
@@ -114,13 +116,14 @@ impl Scheduler {
         true
     }
 
-    fn schedule_waiting(&mut self, plan: &mut Plan) {
+    fn schedule_waiting(&mut self, now: Duration, plan: &mut Plan) {
         let mut without_slot = VecDeque::new();
         while plan.budget > 0
             && self.running.len() < self.max_num_seqs
             && let Some(mut sequence) = self.waiting.pop_front()
         {
-            if !self.has_adapter_slot(&sequence) {
+            sequence.is_deferred = !self.has_adapter_slot(&sequence);
+            if sequence.is_deferred {
                 without_slot.push_back(sequence);
                 continue;
             }
@@ -130,6 +133,7 @@ impl Scheduler {
             };
             if sequence.cached.is_none() {
                 sequence.cached = Some(cached);
+                sequence.scheduled = now;
                 self.totals.prefix_queries += sequence.tokens.len() as u64;
                 self.totals.prefix_hits += cached.device as u64;
             }
@@ -164,6 +168,7 @@ impl Scheduler {
                 cached_tokens: cached.total(),
                 cached,
                 after: end.saturating_sub(sequence.submitted),
+                prefill: end.saturating_sub(sequence.scheduled),
             });
             if first.is_some() {
                 self.totals.prompt_tokens += sequence.prompt_tokens as u64;

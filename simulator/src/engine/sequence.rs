@@ -47,6 +47,10 @@ pub(crate) struct Sequence {
     /// The blocks that it has loaded from the CPU tier or offered to it.
     pub(crate) offloaded: Range<usize>,
     pub(crate) submitted: Duration,
+    /// The beginning of its first step.
+    pub(crate) scheduled: Duration,
+    /// The scheduler has passed it over for want of an adapter's slot.
+    pub(crate) is_deferred: bool,
 }
 
 impl Sequence {
@@ -66,6 +70,8 @@ impl Sequence {
             fetched: HashMap::new(),
             offloaded: 0..0,
             submitted,
+            scheduled: submitted,
+            is_deferred: false,
         }
     }
 

@@ -109,6 +109,7 @@ impl Driver {
         self.update_state(self.engine.load());
         self.report(Load {
             waiting: self.engine.fetching(),
+            deferred: self.engine.fetching(),
             ..Load::default()
         });
         let command = match self.engine.next_arrival() {

@@ -14,7 +14,7 @@ use super::Apart;
 use super::ongoing::End;
 use super::rank::Rank;
 use super::shared::{Activity, Shared};
-use crate::engine::{Generation, Totals};
+use crate::engine::{First, Generation, Load, Totals};
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [
@@ -30,11 +30,19 @@ const END_TO_END: [f64; 21] = [
     480.0, 960.0, 1920.0, 7680.0,
 ];
 
+/// Upper bounds in tokens.
+const PROMPT: [f64; 16] = [
+    1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4, 2e4, 5e4, 1e5,
+];
+
 /// What is counted when a request ends. Times are in seconds.
 pub(crate) struct RequestMetrics {
     pub(crate) first_token: Histogram,
     pub(crate) between_tokens: Histogram,
     pub(crate) end_to_end: Histogram,
+    prefill: Histogram,
+    prompt_tokens: Histogram,
+    computed_tokens: Histogram,
     by_reason: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -44,6 +52,9 @@ impl RequestMetrics {
             first_token: Histogram::new(FIRST_TOKEN),
             between_tokens: Histogram::new(BETWEEN_TOKENS),
             end_to_end: Histogram::new(END_TO_END),
+            prefill: Histogram::new(END_TO_END),
+            prompt_tokens: Histogram::new(PROMPT),
+            computed_tokens: Histogram::new(PROMPT),
             by_reason: Family::default(),
         };
         for reason in ["stop", "length", "abort"] {
@@ -59,6 +70,17 @@ impl RequestMetrics {
             Some(End::Refused) => {}
             Some(End::Cut) | None => self.count("abort", 1),
         }
+    }
+
+    /// The time is by the machine's clock, because routers predict real waits from it.
+    pub(crate) fn prefilled(&self, first: First, prompt_tokens: usize, speed: f64) {
+        let seconds = first.prefill.as_secs_f64();
+        let computed_tokens = prompt_tokens.saturating_sub(first.cached_tokens);
+
+        self.prefill
+            .observe(if speed > 0.0 { seconds / speed } else { 0.0 });
+        self.prompt_tokens.observe(prompt_tokens as f64);
+        self.computed_tokens.observe(computed_tokens as f64);
     }
 
     fn count(&self, reason: &'static str, requests: u64) {
@@ -139,6 +161,7 @@ fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
         registry.register(format!("vllm:{name}"), "", histogram.clone());
     }
     if config.engine.generation == Generation::V0_32 {
+        register_capacity(registry, load, requests);
         register_sources(registry, &totals, config.engine.cpu_tokens > 0);
         let is_asleep = *shared.activity.borrow() == Activity::Asleep;
         let states = [
@@ -165,6 +188,27 @@ fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
     ];
     let cache = registry.sub_registry_with_labels(cache.into_iter());
     cache.register("vllm:cache_config_info", "", ConstGauge::new(1_u64));
+}
+
+/// Why requests wait, and how fast prompts are computed.
+fn register_capacity(registry: &mut Registry, load: Load, requests: &RequestMetrics) {
+    let for_capacity = load.waiting.saturating_sub(load.deferred);
+    for (reason, waiting) in [("capacity", for_capacity), ("deferred", load.deferred)] {
+        let registry = registry.sub_registry_with_label(label("reason", reason));
+        let gauge = ConstGauge::new(waiting as f64);
+        registry.register("vllm:num_requests_waiting_by_reason", "", gauge);
+    }
+
+    for (name, histogram) in [
+        ("request_prefill_time_seconds", &requests.prefill),
+        ("request_prompt_tokens", &requests.prompt_tokens),
+        (
+            "request_prefill_kv_computed_tokens",
+            &requests.computed_tokens,
+        ),
+    ] {
+        registry.register(format!("vllm:{name}"), "", histogram.clone());
+    }
 }
 
 /// Where the tokens of prompts came from.

@@ -98,6 +98,7 @@ impl Drop for Ongoing {
             let later = progress.generated.saturating_sub(1);
             let gap = took.saturating_sub(first.after).as_secs_f64() / later as f64;
             (0..later).for_each(|_| metrics.between_tokens.observe(gap));
+            metrics.prefilled(first, self.prompt_tokens, self.shared.config.speed);
             self.shared.remember(Truth {
                 request_id: std::mem::take(&mut self.request_id),
                 engine: self.shared.config.name.clone(),

@@ -114,6 +114,27 @@ fn no_more_run_than_may() {
 }
 
 #[test]
+fn a_prompt_begins_only_if_all_of_it_fits() {
+    let mut engine = Engine::new(&EngineConfig {
+        max_num_batched_tokens: 20,
+        ..config()
+    })
+    .unwrap();
+    submit(&mut engine, 1, 0..16, 2);
+    submit(&mut engine, 2, 100..128, 1);
+
+    // Six blocks are free, which is enough for its first chunk but not for its seven blocks.
+    let load = outcome(&mut engine).load;
+    assert_eq!((load.running, load.waiting, load.deferred), (1, 1, 0));
+    assert_eq!(step(&mut engine), [1]);
+
+    engine.step(Duration::from_secs(2));
+    let last_chunk = engine.step(Duration::from_secs(3)).unwrap();
+    let first = last_chunk.tokens[0].first.unwrap();
+    assert_eq!((first.after.as_secs(), first.prefill.as_secs()), (4, 2));
+}
+
+#[test]
 fn who_came_last_gives_up_its_blocks_and_computes_again() {
     let mut engine = Engine::new(&config()).unwrap();
     submit(&mut engine, 1, 0..16, 12);

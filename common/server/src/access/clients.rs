@@ -22,6 +22,8 @@ pub(super) struct Clients {
     by_account: HashMap<String, Client>,
     /// A note on each line that replaces an earlier one.
     repeated: Vec<String>,
+    /// The file has not even a comment.
+    pub(super) is_blank: bool,
 }
 
 /// Reads a file of clients, and returns notes on the lines that replace earlier ones.
@@ -47,7 +49,10 @@ impl Clients {
 
     /// Fails with the number of the first line that is wrong.
     fn parse(text: &str) -> Result<Self, usize> {
-        let mut clients = Self::default();
+        let mut clients = Self {
+            is_blank: text.trim().is_empty(),
+            ..Self::default()
+        };
         for (number, line) in (1_usize..).zip(text.lines()) {
             let replaced = clients.add_line(line).map_err(|()| number)?;
             if let Some(Client { name, .. }) = replaced {

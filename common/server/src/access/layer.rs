@@ -1,114 +1,135 @@
 //! The tower layer that lets only known clients through, for HTTP and gRPC alike.
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use axum::body::Bytes;
 use axum::http::header::WWW_AUTHENTICATE;
-use axum::http::{Request, Response, StatusCode};
+use axum::http::{HeaderMap, Request, Response, StatusCode};
 use axum::response::IntoResponse;
 use futures::future::BoxFuture;
+use hyper::body::{Body, Frame};
 use tonic::Status;
 use tower::{Layer, Service};
 
+use super::revocable::Revocable;
 use super::{AllowedClients, Denied};
 use crate::http::error_response;
 
-#[derive(Clone)]
-pub struct AccessLayer<R> {
-    clients: AllowedClients,
-    /// Builds the response to a denied request.
-    refusal: R,
-}
+/// HTTP refuses with status 401 or 403, and gRPC with `UNAUTHENTICATED` or `PERMISSION_DENIED`. A
+/// client that loses its right also loses its open requests.
+impl<S> Layer<S> for AllowedClients {
+    type Service = GuardedService<S>;
 
-impl AllowedClients {
-    /// Refuses with status 401 or 403.
-    #[must_use]
-    pub fn http(&self) -> AccessLayer<fn(Denied) -> axum::response::Response> {
-        AccessLayer {
-            clients: self.clone(),
-            refusal: |denied| {
-                let status = match denied {
-                    Denied::Unknown => StatusCode::UNAUTHORIZED,
-                    Denied::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
-                    _ => StatusCode::FORBIDDEN,
-                };
-                let headers = [(WWW_AUTHENTICATE, "Bearer")];
-                (headers, error_response(status, &denied.to_string(), None)).into_response()
-            },
-        }
-    }
-
-    /// Refuses with `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-    #[must_use]
-    pub fn grpc(&self) -> AccessLayer<fn(Denied) -> Response<tonic::body::Body>> {
-        AccessLayer {
-            clients: self.clone(),
-            refusal: |denied| {
-                let message = denied.to_string();
-                let status = match denied {
-                    Denied::Unknown => Status::unauthenticated(message),
-                    Denied::Unreviewed => Status::unavailable(message),
-                    _ => Status::permission_denied(message),
-                };
-                status.into_http()
-            },
-        }
-    }
-}
-
-impl<S, R: Clone> Layer<S> for AccessLayer<R> {
-    type Service = GuardedService<S, R>;
-
-    fn layer(&self, inner: S) -> GuardedService<S, R> {
-        let layer = self.clone();
-        GuardedService { inner, layer }
+    fn layer(&self, inner: S) -> GuardedService<S> {
+        let clients = self.clone();
+        GuardedService { inner, clients }
     }
 }
 
 #[derive(Clone)]
-pub struct GuardedService<S, R> {
+pub struct GuardedService<S> {
     inner: S,
-    layer: AccessLayer<R>,
+    clients: AllowedClients,
 }
 
-impl<S, R, B> Service<Request<B>> for GuardedService<S, R>
+impl<S, B> Service<Request<B>> for GuardedService<S>
 where
-    S: Service<Request<B>, Response: Send, Error: Send, Future: Send> + Clone + Send + 'static,
-    R: Fn(Denied) -> S::Response + Clone + Send + 'static,
-    B: Send + 'static,
+    S: Service<Request<B>, Response = Response<B>, Error: Send, Future: Send>,
+    S: Clone + Send + 'static,
+    B: GuardedBody,
 {
-    type Response = S::Response;
+    type Response = Response<B>;
     type Error = S::Error;
-    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
+    type Future = BoxFuture<'static, Result<Response<B>, S::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        // Only `self` has been polled ready, so use it and leave the clone behind.
-        let next = self.clone();
-        let GuardedService { mut inner, layer } = std::mem::replace(self, next);
+        // Only `self.inner` has been polled ready, so use it and leave the clone behind.
+        let next = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, next);
+        let claim = self.clients.claim(&request);
 
         Box::pin(async move {
-            if let Some(boundary) = layer.clients.boundary
-                && let Err(denied) = boundary.check(&request)
-            {
-                return Ok((layer.refusal)(denied));
-            }
-
-            let review = layer.clients.review(&request);
-            let account = match review {
-                Some(review) => review.await,
-                None => Ok(None),
+            let claim = match claim {
+                Ok(Some(claim)) => claim,
+                Ok(None) => return inner.call(request).await,
+                Err(denied) => return Ok(B::refusal(denied)),
             };
+            let client = match claim.check().await {
+                Ok(client) => client,
+                Err(denied) => return Ok(B::refusal(denied)),
+            };
+            request.extensions_mut().insert(client);
 
-            // A failed review matters only if no other credential identifies the client.
-            let reviewed_account = account.as_ref().ok().and_then(Option::as_deref);
-            match layer.clients.authorize(&mut request, reviewed_account) {
-                Ok(()) => inner.call(request).await,
-                Err(Denied::Unknown) if account.is_err() => Ok((layer.refusal)(Denied::Unreviewed)),
-                Err(denied) => Ok((layer.refusal)(denied)),
-            }
+            // Both directions end, because a client that does not read could go on writing.
+            let request = request.map(|body| Revocable::request(body, Arc::clone(&claim)));
+            let response = inner.call(request).await?;
+            Ok(response.map(|body| Revocable::response(body, claim)))
         })
+    }
+}
+
+/// The body of a protocol, which knows how that protocol refuses a client.
+pub trait GuardedBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
+    fn boxed(body: impl Body<Data = Bytes, Error = Self::Error> + Send + 'static) -> Self;
+
+    fn refusal(denied: Denied) -> Response<Self>;
+
+    fn error(denied: Denied) -> Self::Error;
+
+    /// The end of a response that has begun.
+    fn last_frame(denied: Denied) -> Result<Frame<Bytes>, Self::Error>;
+}
+
+impl GuardedBody for axum::body::Body {
+    fn boxed(body: impl Body<Data = Bytes, Error = axum::Error> + Send + 'static) -> Self {
+        Self::new(body)
+    }
+
+    fn refusal(denied: Denied) -> Response<Self> {
+        let status = match denied {
+            Denied::Unknown => StatusCode::UNAUTHORIZED,
+            Denied::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::FORBIDDEN,
+        };
+        let headers = [(WWW_AUTHENTICATE, "Bearer")];
+        (headers, error_response(status, &denied.to_string(), None)).into_response()
+    }
+
+    fn error(denied: Denied) -> axum::Error {
+        axum::Error::new(denied)
+    }
+
+    fn last_frame(denied: Denied) -> Result<Frame<Bytes>, axum::Error> {
+        Err(Self::error(denied))
+    }
+}
+
+impl GuardedBody for tonic::body::Body {
+    fn boxed(body: impl Body<Data = Bytes, Error = Status> + Send + 'static) -> Self {
+        Self::new(body)
+    }
+
+    fn refusal(denied: Denied) -> Response<Self> {
+        Self::error(denied).into_http()
+    }
+
+    fn error(denied: Denied) -> Status {
+        let message = denied.to_string();
+        match denied {
+            Denied::Unknown => Status::unauthenticated(message),
+            Denied::Unreviewed => Status::unavailable(message),
+            _ => Status::permission_denied(message),
+        }
+    }
+
+    fn last_frame(denied: Denied) -> Result<Frame<Bytes>, Status> {
+        let mut trailers = HeaderMap::new();
+        Self::error(denied).add_header(&mut trailers)?;
+        Ok(Frame::trailers(trailers))
     }
 }

@@ -11,18 +11,22 @@ use super::key_path::KeyPath;
 use super::lines::{line_of, nearest_line_of};
 use super::mistakes::{Mistakes, Origin};
 use super::read::read_all;
-use super::text::read_text;
+use super::relative_paths;
+use super::text::{from_home, read_text};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The deepest nesting of sections and lists.
 pub(super) const MAX_DEPTH: usize = 16;
+/// The deepest nesting of brackets. Parsing time is quadratic in it.
+pub const OPEN_BRACKETS_MAX: usize = 1_000;
 const ENV_PREFIX: &str = "KVATLAS__";
 
 /// Where settings come from. Later sources win: file, environment, overrides.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     file: Option<PathBuf>,
+    path_settings: &'static [&'static str],
     environment: Vec<Setting>,
     overrides: Vec<Setting>,
 }
@@ -51,9 +55,18 @@ impl Sources {
         };
         Self {
             file: yaml_path.map(Path::to_path_buf),
+            path_settings: &[],
             environment: Vec::new(),
             overrides: overrides.into_iter().map(setting).collect(),
         }
+    }
+
+    /// Names the settings that hold paths, as `section.key` without the positions in lists. The
+    /// file's relative paths there are also looked for in the file's own folder.
+    #[must_use]
+    pub fn with_path_settings(mut self, settings: &'static [&'static str]) -> Self {
+        self.path_settings = settings;
+        self
     }
 
     /// Adds this process's variables.
@@ -106,6 +119,13 @@ impl Sources {
         };
 
         let mut tree = normalise(file_tree, &defaults);
+        let file = self.file.as_deref().map(from_home);
+        if let Some(folder) = file.as_deref().and_then(Path::parent) {
+            for setting in self.path_settings {
+                relative_paths::find_in(folder, setting, &mut tree);
+            }
+        }
+
         let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
             if let Some(path) = apply(&mut tree, setting, &mut mistakes) {
@@ -165,6 +185,14 @@ fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
     let text = read_text(path, MAX_FILE_BYTES)
         .map_err(|error| mistake(&error.to_string(), "a file of at most 1 MiB of text", None))?;
 
+    let too_deep = || {
+        let want = "at most 16 sections or lists inside each other";
+        mistake("deeper nesting", want, None)
+    };
+    if is_nested_too_deeply(&text) {
+        return Err(too_deep());
+    }
+
     // YAML refuses the surrogate pairs that JSON has for emoji, so JSON is tried too.
     let parsed = serde_yaml_ng::from_str::<Value>(&text)
         .or_else(|yaml_error| serde_json::from_str(&text).map_err(|_| yaml_error));
@@ -177,13 +205,29 @@ fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
     })?;
 
     if depth(&tree) > MAX_DEPTH {
-        let want = "at most 16 sections or lists inside each other";
-        return Err(mistake("deeper nesting", want, None));
+        return Err(too_deep());
     }
     if !matches!(tree, Value::Mapping(_) | Value::Null) {
         return Err(mistake("no section", "lines of the form key: value", None));
     }
     Ok((text, tree))
+}
+
+/// Also counts brackets in strings and comments: real files stay far below the limit.
+#[must_use]
+pub fn is_nested_too_deeply(text: &str) -> bool {
+    let mut open = 0_usize;
+    for byte in text.bytes() {
+        match byte {
+            b'[' | b'{' => open += 1,
+            b']' | b'}' => open = open.saturating_sub(1),
+            _ => {}
+        }
+        if open > OPEN_BRACKETS_MAX {
+            return true;
+        }
+    }
+    false
 }
 
 /// Finds characters that break YAML and are invisible or come from copy and paste. Returns the line
@@ -262,8 +306,9 @@ fn apply(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option
     };
 
     // A value that is not valid YAML, or is nested too deeply, is taken as a string.
-    *slot = match serde_yaml_ng::from_str(&setting.text) {
-        Ok(value) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
+    let yaml = Some(setting.text.as_str()).filter(|text| !is_nested_too_deeply(text));
+    *slot = match yaml.map(serde_yaml_ng::from_str::<Value>) {
+        Some(Ok(value)) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
         _ => Value::String(setting.text.clone()),
     };
     Some(path.clone())

@@ -57,7 +57,8 @@ impl HumanDuration {
         self.0
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         let mut rest = match text.trim() {
             "0" => "0s",
             other => other,

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 use tokio_util::either::Either;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
@@ -48,6 +48,7 @@ pub struct Connection {
     /// Completes when the connection has to close.
     end: Pin<Box<dyn Future<Output = ()> + Send>>,
     ended: bool,
+    on_close: Option<DropGuard>,
 }
 
 enum Io {
@@ -89,6 +90,7 @@ impl Connection {
             close_after: rules.close_after,
             end: Box::pin(end),
             ended: false,
+            on_close: None,
         };
         connection.opened_if_complete();
         connection
@@ -97,6 +99,11 @@ impl Connection {
     #[must_use]
     pub fn client(&self) -> &ClientInfo {
         &self.client
+    }
+
+    /// Cancels `token` when the connection is dropped.
+    pub fn cancel_on_close(&mut self, token: CancellationToken) {
+        self.on_close = Some(token.drop_guard());
     }
 
     pub(super) fn permit(&self) -> &Arc<ConnectionPermit> {

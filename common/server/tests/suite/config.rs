@@ -286,6 +286,9 @@ fn broken_files_are_named() {
         &[],
     );
     assert!(seen.contains("want at most 16 sections"), "{seen}");
+    // The parser would need an hour for this.
+    let seen = message(&"[".repeat(1_000_000), &[], &[]);
+    assert!(seen.contains("want at most 16 sections"), "{seen}");
     let long = "#".repeat(usize::try_from(MAX_FILE_BYTES).unwrap() + 1);
     let seen = message(&long, &[], &[]);
     assert!(seen.contains("want a file of at most 1 MiB"), "{seen}");

@@ -3,4 +3,5 @@
 mod admin;
 mod config;
 mod drain;
+mod revocation;
 mod slow_clients;

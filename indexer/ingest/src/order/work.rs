@@ -51,6 +51,14 @@ impl Sequencer {
         Some(work)
     }
 
+    /// The sequence of the next step, if that is a live message.
+    pub(crate) fn next_live_sequence(&self) -> Option<u64> {
+        match self.ready.front()? {
+            AppendStep::Message(next) if !next.replayed => Some(next.message.sequence),
+            _ => None,
+        }
+    }
+
     fn next_work(&mut self, messages: usize, bytes: usize) -> Option<Work> {
         match self.ready.front() {
             Some(AppendStep::Message(_)) => {

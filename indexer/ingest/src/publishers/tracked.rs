@@ -8,6 +8,7 @@ use proto_model::{Cursor, Publisher};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use super::decode_steps::DecodeSteps;
 use crate::TcpAddress;
 use crate::decode::unclear_port;
 use crate::findings::{Description, FindingKind, Findings};
@@ -72,6 +73,7 @@ pub(crate) struct TrackedPublisher {
     pub(crate) shares: Vec<Reservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
+    pub(crate) decode_steps: DecodeSteps,
     /// Whether the store has a lease of this ingestor that names it.
     pub(crate) is_leased: bool,
     /// Whether the lease has yet to say that its newest connection is up to date.
@@ -137,6 +139,7 @@ impl TrackedPublisher {
             connections: Vec::new(),
             shares: Vec::new(),
             queued: false,
+            decode_steps: DecodeSteps::default(),
             is_leased: false,
             is_joining: false,
             replay,

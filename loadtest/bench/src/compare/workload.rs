@@ -1,4 +1,4 @@
-//! The six workloads, and the inputs that all rounds of a workload share.
+//! The workloads, and the inputs that all rounds of a workload share.
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
@@ -9,6 +9,7 @@ use super::chats::{Chats, Traffic};
 use super::chunks::Chunks;
 use super::events::Events;
 use super::round::{Costs, Round};
+use super::scorer_events::{PromptShape, ScorerEvents};
 use super::scores::{ScoreInputs, Scores};
 use crate::gateway::EchoEngine;
 use crate::gateway::command::world::echoes;
@@ -18,6 +19,8 @@ use crate::publishers::PreparedFleet;
 pub(super) enum Workload {
     /// A block that an engine stores or evicts.
     Event,
+    /// The same in a scorer alone, which follows a store.
+    ScorerEvent,
     /// A Score call with 7,200 token ids.
     Score,
     /// An uncached prompt through the gateway, with its KV events.
@@ -32,6 +35,7 @@ pub(super) enum Workload {
 
 pub(super) enum PreparedWorkload {
     Events(PreparedFleet),
+    ScorerEvents(usize, PromptShape),
     Scores(ScoreInputs),
     Chats(Traffic),
     Chunks,
@@ -50,6 +54,7 @@ impl Workload {
 
         Ok(match self {
             Self::Event => PreparedWorkload::Events(Events::prepare(memberships)?),
+            Self::ScorerEvent => PreparedWorkload::ScorerEvents(memberships, args.shape),
             Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
             Self::NewPrompt => PreparedWorkload::Chats(Traffic::NewPrompts),
             Self::NextTurn => PreparedWorkload::Chats(Traffic::NextTurns),
@@ -66,6 +71,10 @@ impl PreparedWorkload {
     pub(super) async fn measure(&self, round: &Round<'_>) -> Result<Costs> {
         match self {
             Self::Events(fleet) => round.run(|binary| Events::start(binary, fleet)).await,
+            Self::ScorerEvents(memberships, shape) => {
+                let start = |binary| ScorerEvents::start(binary, *memberships, *shape);
+                round.run(start).await
+            }
             Self::Scores(inputs) => round.run(|binary| Scores::start(binary, inputs)).await,
             Self::Chats(traffic) => {
                 let start = |binary| Chats::with_events(binary, *traffic);

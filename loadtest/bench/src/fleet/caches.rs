@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indexer_state::{State, StateLimits};
+use proto_api::v1;
 use proto_model::{
     BlockKey, Change, Command, ContentChain, Delta, Endpoint, EngineHash, EventsCommand, Extras,
     Holder, KeySpace, LocalHash, Medium, Message, Profile, Publisher, Rank, RouteKind,
@@ -12,15 +13,10 @@ use proto_model::{
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 use simulator::engine::{CacheEvent, Link};
 
-const MODEL: &str = "Qwen3-32B";
+use crate::fleet::pickers::{BYTES_PER_TOKEN, Held, Index, Lookup, MODEL, Query};
 
-/// Blocks that one engine holds of a prompt.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CachedBlocks {
-    pub(crate) confirmed: u32,
-    pub(crate) speculative: u32,
-    pub(crate) estimated: u32,
-}
+/// Large enough that the TTL, not the capacity, limits an endpoint's speculative keys.
+const SPECULATIVE_CAPACITY: u32 = 1 << 20;
 
 /// State and index, and the engine of each holder.
 pub(crate) struct Caches {
@@ -33,6 +29,8 @@ pub(crate) struct Caches {
     holders: BTreeMap<Holder, (usize, Source)>,
     sequences: Vec<u64>,
     space: KeySpace,
+    /// The prompt that is being routed.
+    pub(crate) prompt: Vec<u32>,
 }
 
 impl Caches {
@@ -48,6 +46,7 @@ impl Caches {
             publishers,
             engines,
             holders: BTreeMap::new(),
+            prompt: Vec::new(),
             space: KeySpace {
                 profile: Profile::Content,
                 model: MODEL.to_owned(),
@@ -59,7 +58,7 @@ impl Caches {
     }
 
     /// The keys of a prompt's whole blocks.
-    pub(crate) fn token_keys(&self, prompt: &[u32]) -> Vec<BlockKey> {
+    fn token_keys(&self, prompt: &[u32]) -> Vec<BlockKey> {
         let (scope, mut chain) = (self.space.scope(), ContentChain::root());
         let blocks = prompt.chunks_exact(self.space.block_size as usize);
         let key = |block| scope.key(chain.push(LocalHash::of(block, &[])));
@@ -67,7 +66,7 @@ impl Caches {
     }
 
     /// The keys of a prompt's text, in which a token stands for four bytes.
-    pub(crate) fn text_keys(prompt: &[u32], block_bytes: u32, max_blocks: usize) -> Vec<BlockKey> {
+    fn text_keys(prompt: &[u32], block_bytes: u32, max_blocks: usize) -> Vec<BlockKey> {
         let bytes = prompt.iter().flat_map(|token| token.to_le_bytes());
         let text: Vec<u8> = bytes.collect();
         let space = TextSpace {
@@ -100,26 +99,6 @@ impl Caches {
         self.apply(&Command::Events(command));
     }
 
-    /// Records the route of a request with these keys to an engine.
-    pub(crate) fn routed(
-        &mut self,
-        engine: usize,
-        now: Duration,
-        kind: RouteKind,
-        expires: Option<Duration>,
-        capacity: u32,
-        keys: Vec<BlockKey>,
-    ) {
-        self.apply(&Command::RouteRecorded(RouteRecorded {
-            publisher: self.publishers[engine].clone(),
-            kind,
-            recorded_at: timestamp(now),
-            expires_at: expires.map(timestamp),
-            capacity,
-            keys,
-        }));
-    }
-
     /// Removes expired routes.
     pub(crate) fn expire(&mut self, now: Duration) {
         let until = timestamp(now);
@@ -127,15 +106,14 @@ impl Caches {
     }
 
     /// What each engine holds of a prompt, from its first block on.
-    pub(crate) fn held(&mut self, keys: &[BlockKey]) -> Vec<CachedBlocks> {
-        let mut held = vec![CachedBlocks::default(); self.publishers.len()];
+    fn held(&mut self, keys: &[BlockKey]) -> Vec<Held> {
+        let mut held = vec![Held::default(); self.publishers.len()];
         for found in self.index.lookup(keys, &mut self.scratch, None).iter() {
             if let Some((engine, source)) = self.holders.get(&found.holder) {
                 let held = &mut held[*engine];
                 match source {
-                    Source::Confirmed => held.confirmed = found.blocks,
-                    Source::Speculative => held.speculative = found.blocks,
-                    Source::Estimated => held.estimated = found.blocks,
+                    Source::Confirmed => held.on_gpu = found.blocks,
+                    Source::Speculative | Source::Estimated => held.routed = found.blocks,
                 }
             }
         }
@@ -196,6 +174,43 @@ impl Caches {
                 unreachable!("these engines have no CPU tier")
             }
         }
+    }
+}
+
+impl Index for Caches {
+    fn lookup(&mut self, _: Duration, query: &Query) -> Lookup {
+        let (keys, block_tokens) = match query.by_text {
+            Some(text) => (
+                Self::text_keys(&self.prompt, text.block_bytes, text.max_blocks as usize),
+                text.block_bytes / BYTES_PER_TOKEN as u32,
+            ),
+            None => (self.token_keys(&self.prompt), self.space.block_size),
+        };
+
+        Lookup {
+            prompt_tokens: self.prompt.len() as u32,
+            block_tokens,
+            held: self.held(&keys),
+            keys: keys.iter().map(|key| key.0).collect(),
+            at_peers: Vec::new(),
+        }
+    }
+
+    fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest) {
+        let end = timestamp(now + Duration::from_millis(route.lifetime_ms.into()));
+        let (kind, expires_at, capacity) = match route.kind() {
+            v1::RouteKind::Estimated => (RouteKind::Estimated, None, route.capacity),
+            _ => (RouteKind::Speculative, Some(end), SPECULATIVE_CAPACITY),
+        };
+
+        self.apply(&Command::RouteRecorded(RouteRecorded {
+            publisher: self.publishers[engine].clone(),
+            kind,
+            recorded_at: timestamp(now),
+            expires_at,
+            capacity,
+            keys: route.keys.into_iter().map(BlockKey).collect(),
+        }));
     }
 }
 

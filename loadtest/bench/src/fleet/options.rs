@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use simulator::engine::{Calibration, Engine, EngineConfig};
 
 use crate::fleet::Workload;
+use crate::fleet::pickers::PICKERS_MAX;
 
 // Times in seconds, for Qwen3-32B on two H100 per engine.
 /// The fixed part of every step of an engine.
@@ -112,7 +113,7 @@ impl FleetOptions {
         let requests = stages.map(|stage| stage.requests()).max().unwrap_or(0);
         let fields = [
             ("engines", self.engines, 65_000),
-            ("pickers", self.pickers, 1_000),
+            ("pickers", self.pickers, PICKERS_MAX),
             ("customers", load.customers as usize, 1_000_000),
             ("stages", load.stages.len(), 1_000),
             ("requests of a stage", requests, 10_000_000),

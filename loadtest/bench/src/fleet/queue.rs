@@ -12,8 +12,8 @@ use simulator::engine::CacheEvent;
 pub(crate) enum Event {
     /// A request reaches the router.
     Arrives { request: usize },
-    /// A request reaches the engine that was chosen for it.
-    Admitted { request: usize },
+    /// A request reaches an engine that was chosen for it.
+    Admitted { request: usize, engine: usize },
     /// An engine's step is over.
     StepEnds { engine: usize },
     /// An engine's events reach the index.
@@ -54,12 +54,14 @@ pub(crate) struct Request {
     pub(crate) user: u32,
     /// When the client sent it.
     pub(crate) sent: Duration,
-    /// The engine that was chosen.
+    /// The engine that answers.
     pub(crate) engine: usize,
     pub(crate) prompt_tokens: u32,
     /// Prompt tokens that the router expected in the engine's cache, and those that were.
     pub(crate) predicted: u32,
     pub(crate) cached: u32,
+    /// From its first step at its current engine to the first token there.
+    pub(crate) prefill: Duration,
     /// When the first token came, and the last so far.
     pub(crate) first: Option<Duration>,
     pub(crate) last: Duration,

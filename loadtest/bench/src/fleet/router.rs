@@ -1,31 +1,22 @@
-//! Which engine a request goes to: the rules of `router/decision`, around the real picker.
+//! Which engine a request goes to: by the shipped router, or by a simple rule for comparison.
 
-use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use anyhow::{Result, bail};
 use clap::ValueEnum;
-use proto_model::{BlockKey, RouteKind};
+use proto_api::v1;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use router_cost::{
-    AdapterId, Adapters, Candidate, Load, Placement, Policy, PrefillEnd, SentRequest,
-};
+use router_cost::Adapters;
 
 use crate::fleet::FleetOptions;
-use crate::fleet::caches::{CachedBlocks, Caches};
-use crate::fleet::live_view::{LiveView, NewsOptions, RequestId};
-use crate::fleet::shortlist::{pick_among, shortlist};
+use crate::fleet::caches::Caches;
+use crate::fleet::metrics::Metrics;
+use crate::fleet::pickers::{
+    Decision, Destination, Index as _, MODEL, Pickers, Prompt, Query, Topology, text_of,
+};
 use crate::fleet::traces::scaled;
-
-/// Estimated routing's defaults, as `router/discovery` has them.
-const BLOCK_BYTES: u32 = 64;
-const MAX_BLOCKS: usize = 4_096;
-const THRESHOLD: f64 = 0.5;
-/// Blocks remembered per endpoint.
-const ESTIMATED_CAPACITY: u32 = 31_250;
-
-/// Large enough that the TTL, not the capacity, limits an endpoint's speculative keys.
-const SPECULATIVE_CAPACITY: u32 = 1 << 20;
+use crate::fleet::workload::adapter_name;
 
 /// A way of routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -83,104 +74,79 @@ pub(crate) struct Routable {
     pub(crate) number: usize,
     pub(crate) prompt: Vec<u32>,
     pub(crate) conversation: u64,
-    pub(crate) adapter: Option<AdapterId>,
+    pub(crate) adapter: Option<String>,
 }
 
-/// A decision.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Chosen {
-    pub(crate) engine: usize,
-    /// Tokens of the prompt that are thought to be in the engine's cache.
-    pub(crate) predicted: u32,
-}
-
-pub(crate) struct Router {
+pub(crate) struct Router<'a> {
     pub(crate) strategy: Strategy,
-    policy: Policy,
-    all_candidates: bool,
-    block_size: u32,
-    speculation: Duration,
-    view: LiveView,
-    /// By picker: the position of its round robin.
-    round_robin: Vec<usize>,
-    /// By request in flight.
-    ids: HashMap<usize, RequestId>,
-    /// The moment at which virtual time begins.
-    start: Instant,
-    scraped_at: Duration,
-    /// The number of engines, from the first on, whose load is never known.
-    silent: usize,
-    loads: Vec<Option<Load>>,
+    options: &'a FleetOptions,
+    /// `None` with a simple rule.
+    pickers: Option<Pickers>,
+    pub(crate) caches: Caches,
     /// By engine, as of the last scrape.
-    pub(crate) adapters: Vec<Adapters>,
+    metrics: Vec<Metrics>,
     /// Engines of the pool that answer, in order.
     present: Vec<usize>,
     /// Engines that only compute prompts.
     prefill: Vec<usize>,
-    pub(crate) caches: Caches,
+    /// By picker: the position of its round robin.
+    round_robin: Vec<usize>,
     random: SmallRng,
 }
 
-impl Router {
-    pub(crate) fn new(strategy: Strategy, options: &FleetOptions) -> Self {
-        let start = Instant::now();
+impl<'a> Router<'a> {
+    pub(crate) fn new(strategy: Strategy, options: &'a FleetOptions) -> Self {
         let prefill = match strategy {
             Strategy::Bound => 0,
             _ => options.prefill_engines,
         };
         Self {
             strategy,
-            policy: Policy::default(),
-            all_candidates: options.all_candidates,
-            block_size: options.block_size,
-            speculation: options.speculation,
-            view: LiveView::new(options.pickers, NewsOptions::default(), options.seed, start),
-            // Each picker begins at another engine.
-            round_robin: (0..options.pickers).collect(),
-            ids: HashMap::new(),
-            start,
-            scraped_at: Duration::ZERO,
-            adapters: vec![Adapters::default(); options.engines],
-            silent: options.silent_engines,
-            loads: vec![None; options.engines],
+            options,
+            pickers: topology(strategy, options).map(Pickers::start),
+            caches: Caches::new(options.engines, options.block_size),
+            metrics: vec![Metrics::default(); options.engines],
             present: (prefill..options.engines).collect(),
             prefill: (0..prefill).collect(),
-            caches: Caches::new(options.engines, options.block_size),
+            // Each picker begins at another engine.
+            round_robin: (0..options.pickers).collect(),
             random: SmallRng::seed_from_u64(options.seed ^ 1),
         }
     }
 
-    pub(crate) fn set_present(&mut self, engine: usize, is_present: bool) {
-        self.present.retain(|at| *at != engine);
+    /// The shipped router, if it is in use, after it has run until `now`.
+    pub(crate) fn pickers_at(&mut self, now: Duration) -> Option<&mut Pickers> {
+        let pickers = self.pickers.as_mut()?;
+        pickers.advance(now, &mut self.caches);
+        Some(pickers)
+    }
+
+    pub(crate) fn set_present(&mut self, now: Duration, engine: usize, is_present: bool) {
+        self.present.retain(|other| *other != engine);
         if is_present {
             self.present.push(engine);
             self.present.sort_unstable();
         }
+
+        if let Some(pickers) = self.pickers_at(now) {
+            pickers.set_present(engine, is_present);
+        }
     }
 
-    /// Takes the loads of a scrape, and removes expired routes.
-    pub(crate) fn scraped(&mut self, now: Duration, loads: &[Load]) {
-        for (known, load) in self.loads.iter_mut().zip(loads).skip(self.silent) {
-            *known = Some(*load);
+    /// Takes the metrics and the adapters of each engine, and removes expired routes.
+    pub(crate) fn scraped(&mut self, now: Duration, metrics: &[Metrics], adapters: &[Adapters]) {
+        for engine in self.options.silent_engines..metrics.len() {
+            self.metrics[engine] = metrics[engine];
+            if let Some(pickers) = self.pickers_at(now) {
+                let mut sample = metrics[engine].sample();
+                sample.adapters = adapters[engine].clone();
+                pickers.sampled(engine, sample);
+            }
         }
-        self.scraped_at = now;
+
         if self.strategy.is_precise() {
             self.caches.expire(now);
         }
-    }
-
-    pub(crate) fn first_token(&mut self, now: Duration, request: usize) {
-        self.view
-            .end_prefill(self.ids[&request], PrefillEnd::FirstToken, self.start + now);
-    }
-
-    pub(crate) fn finished(&mut self, now: Duration, request: usize) {
-        let id = self.ids.remove(&request).expect("the request was routed");
-        self.view.end(id, self.start + now);
-    }
-
-    fn picker_of(&self, request: &Routable) -> usize {
-        request.number % self.view.pickers()
     }
 
     /// Whether an engine only computes prompts.
@@ -188,177 +154,117 @@ impl Router {
         self.prefill.contains(&engine)
     }
 
-    /// The engine that computes the prompt. Without prefill engines it also answers.
-    pub(crate) fn route_prompt(&mut self, now: Duration, request: &Routable) -> Chosen {
-        if self.prefill.is_empty() {
-            return self.route(now, request);
-        }
-        std::mem::swap(&mut self.present, &mut self.prefill);
-        let chosen = self.route(now, request);
-        std::mem::swap(&mut self.present, &mut self.prefill);
-        chosen
-    }
+    /// The pickers must have run [until `now`](Self::pickers_at).
+    pub(crate) fn route(&mut self, now: Duration, request: Routable) -> Result<Destination> {
+        let number = request.number;
+        self.caches.prompt = request.prompt;
+        let Some(pickers) = &mut self.pickers else {
+            return Ok(self.route_simply(now, number));
+        };
 
-    /// The engine that answers.
-    pub(crate) fn route(&mut self, now: Duration, request: &Routable) -> Chosen {
-        let prompt = &request.prompt[..];
-        let keys = match self.strategy {
-            Strategy::Estimated => Caches::text_keys(prompt, BLOCK_BYTES, MAX_BLOCKS),
-            Strategy::Precise | Strategy::Weighted => self.caches.token_keys(prompt),
-            _ => Vec::new(),
-        };
-        let held = self.caches.held(&keys);
-        let reusable = match self.strategy {
-            Strategy::Estimated => estimated(&held, keys.len(), prompt.len()),
-            _ => self.confirmed(&held, prompt.len()),
-        };
-        let candidates = self.candidates(now, request, &reusable);
-        let at = self.choose(request, &candidates);
-        let engine = self.present[at];
-        let sent = SentRequest {
-            conversation: Some(request.conversation),
-            adapter: request.adapter,
+        let text: Vec<_> = self.caches.prompt.iter().copied().map(text_of).collect();
+        let prompt = Prompt {
+            number,
+            model: request.adapter.unwrap_or_else(|| MODEL.to_owned()),
+            text: text.into_flattened(),
+            conversation: request.conversation ^ self.options.seed.rotate_left(32),
             is_streamed: true,
-            prompt_tokens: prompt.len() as u32,
-            ..SentRequest::default()
         };
-        let sent = sent.to(at, &candidates, u64::from);
-        let picker = self.picker_of(request);
-        let id = self.view.send(picker, engine, sent, self.start + now);
-        self.ids.insert(request.number, id);
-        self.record(now, engine, held[engine], keys);
-        Chosen {
-            engine,
-            predicted: sent.cached_tokens,
+        pickers.submit(number % self.options.pickers, prompt, &mut self.caches);
+
+        // Beside prefill engines, the others are simulated without a time for prompts.
+        let needs_prefill = !self.prefill.is_empty();
+        match pickers.next_decision() {
+            Some((_, Decision::Send(chosen))) if chosen.prefill.is_some() == needs_prefill => {
+                Ok(chosen)
+            }
+            other => bail!("the router has decided {other:?}; expected is an engine of each role"),
         }
     }
 
-    /// One for each engine that is present.
-    fn candidates(
-        &mut self,
-        now: Duration,
-        request: &Routable,
-        reusable: &[(u32, f64)],
-    ) -> Vec<Candidate> {
-        let (now, sampled_at) = (self.start + now, self.start + self.scraped_at);
-        let picker = self.picker_of(request);
-        let ledger = self.view.ledger(picker, now);
-        let candidate = |engine: &usize| {
-            let placement = Placement::whole(*engine);
-            let load = self.loads[*engine];
-            ledger.resume(
-                placement,
-                request.conversation,
-                request.prompt.len() as u32,
-                now,
-            );
+    fn route_simply(&mut self, now: Duration, number: usize) -> Destination {
+        self.round_robin[number % self.options.pickers] += 1;
 
-            let reported = &self.adapters[*engine];
-            let adapter = request
-                .adapter
-                .map(|adapter| ledger.adapter(placement, adapter, reported));
-            Candidate {
-                load,
-                in_flight: ledger.in_flight(placement, load.map(|_| sampled_at), now),
-                reusable_tokens: reusable[*engine].0,
-                prefix: reusable[*engine].1,
-                adapter: adapter.unwrap_or_default(),
-                ..Candidate::default()
-            }
-        };
-        self.present.iter().map(candidate).collect()
-    }
-
-    /// Reusable tokens, and the share of the prompt that they are, by engine. An engine
-    /// computes at least the last token.
-    fn confirmed(&self, held: &[CachedBlocks], prompt_tokens: usize) -> Vec<(u32, f64)> {
-        let prompt = u32::try_from(prompt_tokens).unwrap_or(u32::MAX);
-        let usable = prompt.saturating_sub(1) / self.block_size;
-        let of = |held: &CachedBlocks| {
-            let blocks = held.confirmed.max(held.speculative).min(usable);
-            let tokens = blocks * self.block_size;
-            (tokens, f64::from(tokens) / f64::from(prompt.max(1)))
-        };
-        held.iter().map(of).collect()
-    }
-
-    /// A position in `candidates`.
-    fn choose(&mut self, request: &Routable, candidates: &[Candidate]) -> usize {
-        let seed: u64 = self.random.random();
-        let present = self.present.len();
-        match self.strategy {
-            Strategy::Bound => 0,
-            Strategy::Random => self.random.random_range(0..present),
-            Strategy::RoundRobin => {
-                let picker = self.picker_of(request);
-                self.round_robin[picker] += 1;
-                self.round_robin[picker] % present
-            }
-            Strategy::Weighted => self.weighted(candidates),
-            Strategy::Precise | Strategy::Estimated | Strategy::LoadOnly => {
-                let listed = match self.all_candidates {
-                    true => (0..present).collect(),
-                    false => shortlist(&self.policy, candidates, !seed),
-                };
-                pick_among(
-                    &self.policy,
-                    (request.prompt.len() as u32, seed),
-                    candidates,
-                    listed,
-                )
-            }
+        let mut destination = self.choose(now, number, &self.present.clone());
+        if !self.prefill.is_empty() {
+            destination.prefill = Some(self.choose(now, number, &self.prefill.clone()).engine);
         }
+        destination
     }
 
-    /// The best by `2 x prefix + queue + free KV cache`.
-    fn weighted(&mut self, candidates: &[Candidate]) -> usize {
-        let load = |engine: &Candidate| engine.load.unwrap_or_default();
-        let engines = || candidates.iter();
-        let prefix = scaled(
-            engines()
-                .map(|engine| f64::from(engine.reusable_tokens))
-                .collect(),
-        );
-        let queue = scaled(
-            engines()
-                .map(|engine| -f64::from(load(engine).waiting))
-                .collect(),
-        );
-        let free = engines().map(|engine| 1.0 - load(engine).kv_usage);
-        let parts = prefix.iter().zip(&queue).zip(free);
-        let scores: Vec<_> = parts.map(|((p, q), free)| 2.0 * p + q + free).collect();
-        let best = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-        let best: Vec<_> = (0..scores.len()).filter(|at| scores[*at] == best).collect();
-        best[self.random.random_range(0..best.len())]
-    }
-
-    fn record(&mut self, now: Duration, engine: usize, held: CachedBlocks, keys: Vec<BlockKey>) {
-        let (kind, expires, capacity) = match self.strategy {
-            Strategy::Estimated => (RouteKind::Estimated, None, ESTIMATED_CAPACITY),
-            Strategy::Precise | Strategy::Weighted => {
-                let known = held.confirmed as usize >= keys.len() && held.speculative == 0;
-                if known || self.speculation.is_zero() {
-                    return;
-                }
-                let expires = Some(now + self.speculation);
-                (RouteKind::Speculative, expires, SPECULATIVE_CAPACITY)
-            }
-            _ => return,
+    fn choose(&mut self, now: Duration, number: usize, engines: &[usize]) -> Destination {
+        let picker = number % self.options.pickers;
+        let position = match self.strategy {
+            Strategy::Weighted => return self.choose_weighted(now, number, engines),
+            Strategy::Random => self.random.random_range(0..engines.len()),
+            Strategy::RoundRobin => self.round_robin[picker] % engines.len(),
+            _ => 0,
         };
-        self.caches
-            .routed(engine, now, kind, expires, capacity, keys);
+        Destination::engine(engines[position])
+    }
+
+    /// The best by `2 x prefix + queue + free KV cache`. It records speculative routes too.
+    fn choose_weighted(&mut self, now: Duration, number: usize, engines: &[usize]) -> Destination {
+        let query = Query {
+            request: number,
+            cluster: 0,
+            by_text: None,
+        };
+        let lookup = self.caches.lookup(now, &query);
+        let cached_tokens = |engine: usize| lookup.tokens(lookup.held[engine].blocks());
+
+        let each = |of: &dyn Fn(usize) -> f64| Vec::from_iter(engines.iter().copied().map(of));
+        let prefix = scaled(each(&|engine| f64::from(cached_tokens(engine))));
+        let queue = scaled(each(&|engine| -f64::from(self.metrics[engine].waiting)));
+        let free = each(&|engine| 1.0 - self.metrics[engine].kv_usage);
+        let score = |position: usize| 2.0 * prefix[position] + queue[position] + free[position];
+
+        let positions = 0..engines.len();
+        let highest = positions
+            .clone()
+            .map(score)
+            .fold(f64::NEG_INFINITY, f64::max);
+        let best: Vec<_> = positions
+            .filter(|position| score(*position) == highest)
+            .collect();
+        let engine = engines[best[self.random.random_range(0..best.len())]];
+        let predicted = cached_tokens(engine);
+
+        let route = v1::RecordRouteRequest {
+            kind: v1::RouteKind::Speculative.into(),
+            lifetime_ms: self.options.speculation.as_millis() as u32,
+            keys: lookup.keys,
+            ..Default::default()
+        };
+        self.caches.record(now, engine, route);
+        Destination {
+            predicted,
+            ..Destination::engine(engine)
+        }
     }
 }
 
-/// As [`Router::confirmed`]. Nothing counts unless an engine has more than half of the
-/// prompt's blocks.
-fn estimated(held: &[CachedBlocks], blocks: usize, prompt_tokens: usize) -> Vec<(u32, f64)> {
-    let share = |held: &CachedBlocks| f64::from(held.estimated) / blocks.max(1) as f64;
-    let best = held.iter().map(share).fold(0.0, f64::max);
-    let of = |held: &CachedBlocks| {
-        let share = if best > THRESHOLD { share(held) } else { 0.0 };
-        // Within the prompt's tokens, so within 32 bits.
-        ((share * prompt_tokens as f64) as u32, share)
+/// `None` for a strategy that the shipped router does not have.
+fn topology(strategy: Strategy, options: &FleetOptions) -> Option<Topology> {
+    let strategy = match strategy {
+        Strategy::Precise => router_discovery::Strategy::Tracking(Default::default()),
+        Strategy::Estimated => router_discovery::Strategy::Estimated(Default::default()),
+        Strategy::LoadOnly => router_discovery::Strategy::LoadOnly,
+        Strategy::Random | Strategy::RoundRobin | Strategy::Weighted | Strategy::Bound => {
+            return None;
+        }
     };
-    held.iter().map(of).collect()
+    let mut topology = Topology {
+        strategy,
+        prefill_engines: options.prefill_engines,
+        adapters: (1..=options.workload.adapters).map(adapter_name).collect(),
+        all_candidates: options.all_candidates,
+        ..Topology::new(options.engines, options.pickers, options.seed)
+    };
+
+    let settings = &mut topology.settings;
+    settings.speculation = options.speculation;
+    settings.always_prefill = options.prefill_engines > 0;
+    settings.scrape.stale_after += options.scrape;
+    Some(topology)
 }

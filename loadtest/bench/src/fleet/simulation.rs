@@ -5,14 +5,17 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use router_cost::{AdapterId, DecodeSpeed, Load};
-use simulator::engine::{Engine, EngineConfig, Extras, Generated, Lora, StepOutcome, Submission};
+use router_cost::{AdapterId, Adapters};
+use simulator::engine::{
+    Engine, EngineConfig, Extras, Generated, Load, Lora, StepOutcome, Submission,
+};
 
 use crate::fleet::figures::{StageFigures, StageSamples, Totals};
+use crate::fleet::metrics::Metrics;
 use crate::fleet::options::{ADMISSION, CLIENT_LATENCY, FleetOptions, TRANSFER};
 use crate::fleet::queue::{ClientLatency, Event, Queue, Request};
 use crate::fleet::router::{Routable, Router, Strategy};
-use crate::fleet::workload::{Stage, arrivals};
+use crate::fleet::workload::{Stage, adapter_name, arrivals};
 
 /// The interval at which a returning engine is checked for having drained.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
@@ -33,8 +36,10 @@ pub struct Fleet<'a> {
     /// The step that each engine is in.
     steps: Vec<Option<StepOutcome>>,
     /// Each engine's metrics, as of its last finished step.
-    loads: Vec<Load>,
-    router: Router,
+    metrics: Vec<Metrics>,
+    /// The adapters that each engine has been seen to run.
+    adapters: Vec<Adapters>,
+    router: Router<'a>,
     latency: ClientLatency,
     arrivals: SmallRng,
     latency_random: SmallRng,
@@ -75,7 +80,8 @@ impl<'a> Fleet<'a> {
             queue,
             engines,
             steps: vec![None; count],
-            loads: vec![Load::default(); count],
+            metrics: vec![Metrics::of_new_engine(options.kv_tokens); count],
+            adapters: vec![Adapters::default(); count],
             router,
             latency: ClientLatency::new(CLIENT_LATENCY),
             arrivals: SmallRng::seed_from_u64(options.seed ^ 2),
@@ -154,39 +160,49 @@ impl<'a> Fleet<'a> {
 
     fn handle(&mut self, event: Event) -> Result<()> {
         match event {
-            Event::Arrives { request } => self.arrives(request),
-            Event::Admitted { request } => self.admitted(request)?,
+            Event::Arrives { request } => self.arrives(request)?,
+            Event::Admitted { request, engine } => self.admitted(request, engine)?,
             Event::StepEnds { engine } => self.step_ends(engine),
             Event::Published { engine, events } => {
                 self.router.caches.published(engine, self.now, &events);
             }
             Event::Scrape => self.scraped(),
-            Event::Leaves { engine } => self.router.set_present(engine, false),
+            Event::Leaves { engine } => self.router.set_present(self.now, engine, false),
             Event::Returns { engine } => self.returns(engine),
         }
         Ok(())
     }
 
     /// The gateway applies its limit after the router has decided.
-    fn arrives(&mut self, number: usize) {
+    fn arrives(&mut self, number: usize) -> Result<()> {
         let routable = self.routable(number);
+        let prompt_tokens = saturating_u32(routable.prompt.len());
+        self.router.pickers_at(self.now);
+
         let began = Instant::now();
-        let chosen = self.router.route_prompt(self.now, &routable);
+        let chosen = self.router.route(self.now, routable)?;
         self.samples.decision(began.elapsed());
+
         let limit = self.options.in_flight_limit;
         if limit.is_some_and(|limit| self.in_flight >= limit) {
             self.requests[number].refused = true;
             self.ended(number);
-            return;
+            return Ok(());
         }
+
         self.in_flight += 1;
         let request = &mut self.requests[number];
         request.engine = chosen.engine;
-        request.prompt_tokens = saturating_u32(routable.prompt.len());
+        request.prompt_tokens = prompt_tokens;
         request.predicted = chosen.predicted;
-        let admission = Duration::from_secs_f64(ADMISSION * f64::from(request.prompt_tokens));
-        let admitted = Event::Admitted { request: number };
+
+        let admission = Duration::from_secs_f64(ADMISSION * f64::from(prompt_tokens));
+        let admitted = Event::Admitted {
+            request: number,
+            engine: chosen.prefill.unwrap_or(chosen.engine),
+        };
         self.queue.at(self.now + admission, admitted);
+        Ok(())
     }
 
     fn prompt(&self, number: usize) -> Vec<u32> {
@@ -201,14 +217,11 @@ impl<'a> Fleet<'a> {
             number,
             prompt: self.prompt(number),
             conversation: self.options.workload.conversation(user, request),
-            adapter: self
-                .adapter(number)
-                .map(|it| AdapterId::of(it.name.as_bytes())),
+            adapter: self.adapter(number).map(|adapter| adapter.name),
         }
     }
 
-    fn admitted(&mut self, number: usize) -> Result<()> {
-        let engine = self.requests[number].engine;
+    fn admitted(&mut self, number: usize, engine: usize) -> Result<()> {
         let id = self.base + number as u64;
         let mut reply = self.options.workload.reply(id);
         if self.router.is_prefill(engine) {
@@ -239,7 +252,7 @@ impl<'a> Fleet<'a> {
         let id = 1 + customer.checked_rem(workload.adapters)?;
         Some(Lora {
             id,
-            name: format!("adapter-{id}"),
+            name: adapter_name(id),
             path: String::new(),
         })
     }
@@ -261,8 +274,7 @@ impl<'a> Fleet<'a> {
             return;
         }
         let Some(mut outcome) = self.engines[engine].step(self.now) else {
-            let decoding = self.loads[engine].decoding;
-            self.loads[engine] = self.load(&self.engines[engine].load(), decoding);
+            self.note_load(engine, self.engines[engine].load());
             return;
         };
         // vLLM 0.10 publishes a step's events when the step is scheduled.
@@ -278,13 +290,7 @@ impl<'a> Fleet<'a> {
 
     fn step_ends(&mut self, engine: usize) {
         let outcome = self.steps[engine].take().expect("it was in a step");
-        let later = outcome.tokens.iter().filter(|token| token.first.is_none());
-        let tokens = later.count() as f64;
-        let seconds = tokens * outcome.duration.as_secs_f64();
-        let running = saturating_u32(outcome.load.running);
-        let decoding = self.loads[engine].decoding;
-        let decoding = decoding.after(tokens, seconds, running);
-        self.loads[engine] = self.load(&outcome.load, decoding);
+        self.note_load(engine, outcome.load);
         for token in outcome.tokens {
             self.token(engine, token);
         }
@@ -293,17 +299,44 @@ impl<'a> Fleet<'a> {
 
     fn token(&mut self, engine: usize, token: Generated) {
         let number = usize::try_from(token.id - self.base).expect("a request of this stage");
-        if self.router.is_prefill(engine) {
+        let request = &mut self.requests[number];
+        let metrics = &mut self.metrics[engine];
+        if let Some(first) = token.first {
+            request.cached = saturating_u32(first.cached_tokens);
+            request.prefill = first.prefill;
+            metrics.prompts += 1;
+        }
+
+        // An engine reports transferred tokens as cached.
+        let is_prefill = self.router.is_prefill(engine);
+        let reported = if self.options.prefill_engines > 0 && !is_prefill {
+            request.prompt_tokens
+        } else {
+            request.cached
+        };
+        if token.last {
+            metrics.count_reply(
+                request.prefill.as_secs_f64(),
+                request.prompt_tokens,
+                reported,
+            );
+        }
+        if is_prefill {
             return self.prefilled(number);
         }
-        let request = &mut self.requests[number];
-        if let Some(first) = token.first {
+
+        if token.first.is_some() {
             request.first = Some(self.now);
-            request.cached = saturating_u32(first.cached_tokens);
-            self.router.first_token(self.now, number);
+            if let Some(pickers) = self.router.pickers_at(self.now) {
+                pickers.first_token(number, reported);
+            }
         } else {
-            self.samples.gap(self.now - request.last);
+            let gap = self.now - request.last;
+            self.samples.gap(gap);
+            metrics.tokens += 1;
+            metrics.token_seconds += gap.as_secs_f64();
         }
+
         request.last = self.now;
         request.generated += 1;
         if token.last {
@@ -314,17 +347,23 @@ impl<'a> Fleet<'a> {
 
     /// The engine that answers fetches the prompt's KV cache.
     fn prefilled(&mut self, number: usize) {
-        self.router.first_token(self.now, number);
-        self.router.finished(self.now, number);
-        let routable = self.routable(number);
-        self.requests[number].engine = self.router.route(self.now, &routable).engine;
-        let transfer = TRANSFER * routable.prompt.len() as f64;
-        let admitted = self.now + Duration::from_secs_f64(transfer);
-        self.queue.at(admitted, Event::Admitted { request: number });
+        let request = &self.requests[number];
+        let transfer = Duration::from_secs_f64(TRANSFER * f64::from(request.prompt_tokens));
+        let admitted = Event::Admitted {
+            request: number,
+            engine: request.engine,
+        };
+        self.queue.at(self.now + transfer, admitted);
     }
 
     fn ended(&mut self, number: usize) {
-        self.router.finished(self.now, number);
+        let request = &self.requests[number];
+        match self.router.pickers_at(self.now) {
+            Some(pickers) if request.refused => pickers.abandon(number),
+            Some(pickers) => pickers.last_token(number, request.generated),
+            None => {}
+        }
+
         self.open -= 1;
         let workload = &self.options.workload;
         let next = number + 1;
@@ -338,7 +377,7 @@ impl<'a> Fleet<'a> {
     /// Puts an engine back into the pool, or tries again later if it has not drained.
     fn returns(&mut self, engine: usize) {
         if self.steps[engine].is_none() && self.engines[engine].reset_prefix_cache() {
-            self.router.set_present(engine, true);
+            self.router.set_present(self.now, engine, true);
         } else {
             let again = Event::Returns { engine };
             self.queue.at(self.now + DRAIN_POLL, again);
@@ -346,29 +385,25 @@ impl<'a> Fleet<'a> {
     }
 
     fn scraped(&mut self) {
-        self.router.scraped(self.now, &self.loads);
-        for (engine, known) in self.engines.iter().zip(&mut self.router.adapters) {
+        for (engine, known) in self.engines.iter().zip(&mut self.adapters) {
             let running = engine.adapters().map(|name| AdapterId::of(name.as_bytes()));
             known.note(self.options.adapter_slots, running, self.now.as_secs_f64());
         }
-        for load in &self.loads {
-            self.samples.load(load.waiting);
+        self.router.scraped(self.now, &self.metrics, &self.adapters);
+
+        for metrics in &self.metrics {
+            self.samples.load(metrics.waiting);
         }
         let next = self.now + self.options.scrape;
         self.queue.at(next, Event::Scrape);
     }
 
-    /// An engine's load as its metrics report it.
-    fn load(&self, of: &simulator::engine::Load, decoding: DecodeSpeed) -> Load {
-        Load {
-            waiting: saturating_u32(of.waiting),
-            running: saturating_u32(of.running),
-            kv_usage: of.kv_usage,
-            kv_tokens: saturating_u32(self.options.kv_tokens),
-            tier_tokens: 0,
-            decoding,
-            reply_tokens: f64::from(self.options.workload.reply_tokens),
-        }
+    fn note_load(&mut self, engine: usize, load: Load) {
+        let metrics = &mut self.metrics[engine];
+        metrics.waiting = saturating_u32(load.waiting);
+        metrics.deferred = saturating_u32(load.deferred);
+        metrics.running = saturating_u32(load.running);
+        metrics.kv_usage = load.kv_usage;
     }
 
     fn add_to_totals(&mut self) {

@@ -2,13 +2,12 @@
 //!
 //! ```text
 //!  formats ───┐
-//!             ├─▶ Trace ─▶ clients ─▶ replay ─▶ pickers, or a rival ─▶ engine, cache ─▶ figures
+//!             ├─▶ Trace ─▶ clients ─▶ replay ─▶ shipped, or a rival ─▶ engine, cache ─▶ figures
 //!  generator ─┘
 //! ```
-//! The choice, the rule of saturation and the accounting of requests in flight are the production code.
-//! Every router knows all caches exactly.
+//! KVAtlas is the shipped router, which `fleet/pickers.rs` runs. Every router knows all caches exactly.
 
-mod admission;
+mod autoscaler;
 mod cache;
 mod chart;
 mod clients;
@@ -20,14 +19,16 @@ mod fetching;
 mod figures;
 mod formats;
 mod generator;
+mod index;
 mod mooncake;
-mod pickers;
 mod replay;
 mod rivals;
 mod router;
 mod rows;
 pub(super) mod scaling;
 mod setup;
+mod shipped;
+pub(super) mod steady;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -100,6 +101,9 @@ pub(crate) struct TableArgs {
 
 #[derive(Debug, clap::Args)]
 struct Routers {
+    /// With a trace: the requests that an engine runs at the same time, as vLLM's flag. Default: 256.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    max_num_seqs: Option<u16>,
     #[command(flatten)]
     pickers: PickerOptions,
     #[command(flatten)]
@@ -109,7 +113,10 @@ struct Routers {
 }
 
 impl Routers {
-    fn apply(&self, setup: Setup) -> Setup {
+    fn apply(&self, mut setup: Setup) -> Setup {
+        if let Some(sequences) = self.max_num_seqs {
+            setup.engine.max_num_seqs = sequences.into();
+        }
         Setup {
             pickers: self.pickers,
             clients: self.clients,
@@ -141,7 +148,7 @@ pub(crate) fn run_one(
 
     let seeds = if seeds.is_empty() { &SEEDS } else { seeds };
     let title = format!("{}, means of {} seeds", path.display(), seeds.len());
-    let mut report = compare::report(title);
+    let mut report = compare::report(title, &args.routers.pickers);
     trace.notes.iter().for_each(|note| report.note(note));
 
     let sessions = trace.requests.iter().filter(|it| !it.is_later_turn).count();
@@ -192,7 +199,8 @@ pub(crate) fn run_table(args: &TableArgs) -> Result<Vec<Report>> {
     }
 
     let seeds = &args.seed;
-    let mut report = compare::report(format!("Public traces, means of {} seeds", seeds.len()));
+    let title = format!("Public traces, means of {} seeds", seeds.len());
+    let mut report = compare::report(title, &args.routers.pickers);
     let mut groups = Vec::new();
     for rows in rows.chunk_by(|a, b| a.source == b.source) {
         let (name, path) = rows[0].source;

@@ -196,6 +196,11 @@ impl Workload {
     }
 }
 
+/// Adapters count from 1.
+pub(crate) fn adapter_name(id: u32) -> String {
+    format!("adapter-{id}")
+}
+
 fn text(number: u64, tokens: u32) -> impl Iterator<Item = u32> {
     (0..u64::from(tokens)).map(move |at| token(number << 32 | at))
 }

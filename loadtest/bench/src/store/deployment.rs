@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use crate::credentials::{self, Credentials};
+use crate::publishers::MODEL;
 use crate::usage::Usage;
 
 /// How long a process may take to become ready or to exit.
@@ -53,6 +54,7 @@ pub(crate) struct Deployment {
     source: Option<Value>,
     members: Vec<Member>,
     kvatlas: PathBuf,
+    tokenizer: Option<PathBuf>,
     cores: Option<usize>,
     folder: TempDir,
 }
@@ -84,6 +86,18 @@ impl Deployment {
         cores: Option<usize>,
         credentials: Option<&Credentials>,
     ) -> Result<Self> {
+        Self::with_tokenizer(store, kvatlas, redis_server, cores, credentials, None).await
+    }
+
+    /// As [`Self::start`]. Scorers load the engines' model from the folder `tokenizer`.
+    pub(crate) async fn with_tokenizer(
+        store: Store,
+        kvatlas: &Path,
+        redis_server: &Path,
+        cores: Option<usize>,
+        credentials: Option<&Credentials>,
+        tokenizer: Option<PathBuf>,
+    ) -> Result<Self> {
         let [events, grpc, http] = free_ports().await?;
         let mut started = Self {
             events: format!("tcp://127.0.0.1:{events}"),
@@ -94,6 +108,7 @@ impl Deployment {
             source: None,
             members: Vec::new(),
             kvatlas: kvatlas.to_owned(),
+            tokenizer,
             cores,
             folder: tempfile::tempdir()?,
         };
@@ -243,6 +258,9 @@ impl Deployment {
 
     fn role(&mut self, name: &str, role: &str, mut settings: Value, http: u16) -> Result<()> {
         settings["telemetry"] = json!({ "log_level": "warn" });
+        if let Some(tokenizer) = &self.tokenizer {
+            settings["models"] = json!([{ "name": MODEL, "source": tokenizer }]);
+        }
         if let Some(credentials) = &self.credentials {
             credentials.protect(&mut settings);
         }

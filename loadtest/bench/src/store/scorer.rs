@@ -87,7 +87,7 @@ impl ScorerView {
 
     /// Fails unless the index holds exactly what the engines hold, and no message was lost.
     pub(crate) async fn check(&mut self, fleet: &Fleet) -> Result<()> {
-        let listed = self.heard_endpoints().await?;
+        let listed = self.heard_endpoints(fleet).await?;
         for (address, sequence, _) in fleet.positions() {
             let Some(endpoint) = listed.get(address) else {
                 bail!("{address} is not listed");
@@ -110,11 +110,14 @@ impl ScorerView {
 
     /// An engine whose messages have queued for seconds is not heard. It is heard again with the next
     /// heartbeat and renewal after the queue has emptied, which this waits for.
-    async fn heard_endpoints(&mut self) -> Result<HashMap<String, EndpointInfo>> {
+    async fn heard_endpoints(&mut self, fleet: &Fleet) -> Result<HashMap<String, EndpointInfo>> {
         let deadline = Instant::now() + STUCK_LIMIT;
         loop {
             let listed = self.endpoints().await?;
-            let are_heard = listed.values().all(|endpoint| endpoint.unheard_ms == 0);
+            let are_heard = fleet
+                .positions()
+                .filter_map(|(address, ..)| listed.get(address))
+                .all(|endpoint| endpoint.unheard_ms == 0);
             if are_heard || Instant::now() >= deadline {
                 return Ok(listed);
             }

@@ -36,7 +36,8 @@ fn a_store_has_what_the_engines_hold_and_is_started_over() {
 #[test]
 fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
     // The history is still filling in so short a run.
-    let arguments = "soak --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 --growth 1000";
+    let arguments = "soak --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 --growth 1000 \
+                     --chats 8 --chat-bytes 2000";
     let tables = tables(arguments);
     let peaks = &tables[0]["rows"];
     assert!(peaks[0]["disk peak MiB"].as_f64() > Some(0.0), "{peaks}");
@@ -52,6 +53,9 @@ fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
     let ages = tables[3]["rows"].as_array().expect("rows");
     let of_start = ages.iter().find(|row| row["during"] == "a scorer's start");
     assert!(of_start.is_some(), "{ages:?}");
+
+    let chats = &tables[4]["rows"][0];
+    assert!(chats["held tokens found %"].as_f64() > Some(0.0), "{chats}");
 }
 
 #[test]
@@ -82,7 +86,7 @@ fn two_binaries_do_the_work_of_every_workload() {
     let tables: [Value; 2] = serde_json::from_slice(&output.stdout).expect("two tables");
     for table in tables {
         let rows = table["rows"].as_array().expect("rows");
-        assert_eq!(rows.len(), 6, "{table}");
+        assert_eq!(rows.len(), 7, "{table}");
         for row in rows {
             assert!(row["new/old"].as_f64() > Some(0.0), "{row}");
             assert_eq!(row["verdict"], "unclear", "one round has no interval");

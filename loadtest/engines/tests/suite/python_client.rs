@@ -17,6 +17,11 @@ fn prefixes_move_between_engines() {
     passes("test_transfers.py");
 }
 
+#[test]
+fn conversations_keep_their_scorers() {
+    passes("test_affinity.py");
+}
+
 fn passes(tests: &str) {
     let output = Command::new("python3")
         .arg(format!("{CLIENT}/tests/{tests}"))

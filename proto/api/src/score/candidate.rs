@@ -1,11 +1,15 @@
 //! How a caller names endpoints.
 
 use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 
-/// An endpoint as a caller names it: `[cluster/]address[#rank]`.
+const URL_BYTES_MAX: usize = crate::limits::NAME_BYTES;
+const RANK_BYTES_MAX: usize = 16;
+
+/// An endpoint as a caller names it: `[cluster/]address[#rank]`, or `URL[#rank]`.
 ///
 /// An omitted part matches anything, so a scheduler that knows only pod addresses, or engines
 /// without their ranks, need not guess the rest. A port is compared only if both sides have one:
@@ -13,7 +17,7 @@ use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Candidate {
     endpoint: Endpoint,
-    /// The address as the caller wrote it, if that is not the canonical form.
+    /// The whole text as the caller wrote it, if that is not the canonical form.
     written: Option<String>,
     any_cluster: bool,
     rank: Option<Rank>,
@@ -25,6 +29,8 @@ pub enum CandidateError {
     Endpoint(#[from] EndpointError),
     #[error("rank {0:?} is not a number from 0 to 4294967295; expected [cluster/]ip[:port][#rank]")]
     Rank(String),
+    #[error("the URL has another scheme than http or https, or more than {URL_BYTES_MAX} bytes")]
+    Url,
 }
 
 impl Candidate {
@@ -75,6 +81,34 @@ impl Candidate {
     pub fn address(&self) -> &str {
         self.endpoint.address()
     }
+
+    /// `None` if the candidate matches any cluster.
+    #[must_use]
+    pub fn cluster(&self) -> Option<&str> {
+        (!self.any_cluster).then(|| self.endpoint.cluster())
+    }
+
+    #[must_use]
+    pub fn has_ip_address(&self) -> bool {
+        Self::host_of(self.address()).parse::<IpAddr>().is_ok()
+    }
+
+    /// Whether the caller has written anything but the index's own form, such as a URL.
+    #[must_use]
+    pub fn is_alias(&self) -> bool {
+        self.written.is_some()
+    }
+
+    /// The same text and rank, as an alias of the engine at `address` in any cluster.
+    #[must_use]
+    pub fn resolved_to(&self, address: SocketAddr) -> Option<Self> {
+        Some(Self {
+            endpoint: address.to_string().parse().ok()?,
+            written: Some(self.to_string()),
+            any_cluster: true,
+            rank: self.rank,
+        })
+    }
 }
 
 impl From<Endpoint> for Candidate {
@@ -95,17 +129,30 @@ impl FromStr for Candidate {
         let (name, rank) = match text.split_once('#') {
             None => (text, None),
             Some((name, rank)) => {
-                let parsed = rank
-                    .parse()
-                    .map_err(|_| CandidateError::Rank(rank.chars().take(16).collect()))?;
+                // Answers repeat the text, so leading zeros must not make it endless.
+                let parsed = rank.parse().ok().filter(|_| rank.len() <= RANK_BYTES_MAX);
+                let quoted = || rank.chars().take(RANK_BYTES_MAX).collect();
+                let parsed = parsed.ok_or_else(|| CandidateError::Rank(quoted()))?;
                 (name, Some(Rank(parsed)))
             }
         };
 
-        let written: Endpoint = name.parse()?;
+        let written: Endpoint = match name.parse() {
+            Ok(endpoint) => endpoint,
+            Err(error) => {
+                let address = address_of_url(name)?.ok_or(error)?;
+                return Ok(Self {
+                    endpoint: address.parse::<Endpoint>()?.canonical(),
+                    written: Some(text.to_owned()),
+                    any_cluster: true,
+                    rank,
+                });
+            }
+        };
+
         let endpoint = written.clone().canonical();
         Ok(Self {
-            written: (written != endpoint).then(|| written.address().to_owned()),
+            written: (written != endpoint).then(|| text.to_owned()),
             endpoint,
             any_cluster: !name.contains('/'),
             rank,
@@ -113,15 +160,38 @@ impl FromStr for Candidate {
     }
 }
 
+/// The `host:port` of a URL, which may lack either its scheme or its port. `None` for any other text.
+fn address_of_url(url: &str) -> Result<Option<String>, CandidateError> {
+    let (default_port, rest) = match url.trim().split_once("://") {
+        None => (None, url.trim()),
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(80), rest),
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(443), rest),
+        Some(_) => return Err(CandidateError::Url),
+    };
+
+    let authority = rest.split('/').next().unwrap_or_default();
+    let address = match host_and_port(authority) {
+        ("", _) => None,
+        (_, Some(port)) => port.parse::<u16>().is_ok().then(|| authority.to_owned()),
+        (_, None) => default_port.map(|port: u16| format!("{authority}:{port}")),
+    };
+
+    if address.is_some() && url.len() > URL_BYTES_MAX {
+        return Err(CandidateError::Url);
+    }
+    Ok(address)
+}
+
 impl fmt::Display for Candidate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(written) = &self.written {
+            return f.write_str(written);
+        }
+
         if !self.any_cluster {
             write!(f, "{}/", self.endpoint.cluster())?;
         }
-        match &self.written {
-            Some(written) => f.write_str(written)?,
-            None => f.write_str(self.endpoint.address())?,
-        }
+        f.write_str(self.endpoint.address())?;
         match self.rank {
             Some(rank) => write!(f, "#{}", rank.0),
             None => Ok(()),
@@ -175,6 +245,13 @@ mod tests {
             ("10.0.0.1", true),
             ("10.0.0.1:81", false),
             ("10.0.0.2", false),
+            ("http://10.0.0.1:80/v1", true),
+            ("HTTP://10.0.0.1/", true),
+            ("https://10.0.0.1", false),
+            ("http://10.0.0.1:80#2", true),
+            ("http://10.0.0.1:80#1", false),
+            ("http://[::ffff:10.0.0.1]", true),
+            ("10.0.0.1:80/v1/models", true),
         ];
         for (text, expected) in cases {
             let candidate: Candidate = text.parse().expect(text);
@@ -219,6 +296,10 @@ mod tests {
             "a#-1",
             "a#4294967296",
             "a/b/c",
+            "http://",
+            "http://a:b",
+            "http://user@a:80",
+            "tcp://a:80",
         ] {
             assert!(text.parse::<Candidate>().is_err(), "{text:?}");
         }

@@ -47,9 +47,16 @@ pub fn drain_routes(member: Arc<Member>, operators: Vec<IpNet>, pools: Router) -
         pools,
     };
     Router::new()
+        .route("/v1/pool/administer", post(administer))
         .route("/v1/pool/drains", get(progress))
         .route("/v1/pool/{change}", post(change))
         .with_state(Arc::new(process))
+}
+
+async fn administer() -> HttpError {
+    let advice = "this process has no pool of its own, so it cannot send commands to engines. Ask a \
+        gateway or a picker: --http http://GATEWAY:8090, or --http http://PICKER:9090\n";
+    (StatusCode::CONFLICT, advice.to_owned())
 }
 
 async fn progress(

@@ -1,37 +1,8 @@
-//! Whether engines have capacity, for requests that may be shed or wait in flow control.
+//! How saturated a pool is, for requests that may be shed.
 
-use crate::candidate::{Candidate, InFlight, Load, share};
+use crate::candidate::{Candidate, Load, share};
 use crate::cost::mean;
 use crate::policy::Policy;
-
-impl Policy {
-    /// Whether a load is beyond one of the limits.
-    pub fn is_saturated(&self, load: &Load) -> bool {
-        load.waiting > self.saturated_waiting || share(load.kv_usage) > self.saturated_kv_usage
-    }
-
-    /// How many more requests an engine takes before it is saturated. `load` and `sent` are those of all its
-    /// `ranks` together.
-    pub fn requests_until_saturated(&self, load: &Load, sent: &InFlight, ranks: u32) -> u32 {
-        let has_memory = load.kv_usage <= self.saturated_kv_usage;
-        if !has_memory {
-            return 0;
-        }
-
-        // All requests that were sent after the sample are assumed to wait.
-        let waiting = load
-            .waiting
-            .saturating_add(sent.requests)
-            .saturating_sub(sent.at_scrape);
-
-        // Metrics change once a step, and a step with long prompts outlasts many samples.
-        let not_running = sent.requests.saturating_sub(load.running);
-        let waiting = waiting.max(not_running.min(sent.prefills));
-
-        let waiting_max = self.saturated_waiting.saturating_add(1);
-        waiting_max.saturating_mul(ranks).saturating_sub(waiting)
-    }
-}
 
 /// The mean saturation, 0 to 1, of the endpoints whose load is known; 0 if none
 /// is. It is 1 exactly when each of them is saturated: one endpoint with a long
@@ -52,7 +23,7 @@ fn of_one(limits: &Policy, load: &Load) -> f64 {
         return 1.0;
     }
 
-    let waiting = f64::from(load.waiting) / (f64::from(limits.saturated_waiting) + 1.0);
+    let waiting = f64::from(load.queued()) / (f64::from(limits.saturated_waiting) + 1.0);
     let kv = if limits.saturated_kv_usage > 0.0 {
         share(load.kv_usage) / limits.saturated_kv_usage
     } else {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use super::{PreviousTurn, Resumed, SentRequest, SharedPrefix};
+use super::{FoundContext, PreviousTurn, Resumed, SentRequest, SharedPrefix};
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -29,6 +29,9 @@ const WINDOW: f64 = 100.0;
 
 /// At this many conversations the oldest is forgotten.
 const CONVERSATIONS_MAX: usize = 1024;
+
+/// One search of a full table finds this many of the oldest, because every pick waits for the search.
+const OLDEST_LISTED: usize = 64;
 
 /// How often the weights follow the time.
 const WEIGHING_INTERVAL: Duration = Duration::from_secs(2);
@@ -82,6 +85,8 @@ fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
 #[derive(Debug)]
 pub(crate) struct Conversations {
     contexts: BTreeMap<ContextId, Context>,
+    /// The next contexts to forget, the oldest last. One that has been seen since is passed over.
+    oldest: Vec<(Instant, ContextId)>,
     /// By hash: the live tokens of each shared prefix. One that is no longer used counts until the next
     /// weighing.
     prefixes: HashMap<u64, f64>,
@@ -102,6 +107,7 @@ impl Default for Conversations {
     fn default() -> Self {
         Self {
             contexts: BTreeMap::new(),
+            oldest: Vec::new(),
             prefixes: HashMap::new(),
             live_tokens: 0.0,
             running_tokens: 0,
@@ -115,6 +121,14 @@ impl Default for Conversations {
 }
 
 impl Conversations {
+    pub(crate) fn find(&self, conversation: u64, prompt_tokens: u32, now: Instant) -> FoundContext {
+        let paused = self.replaced_by(conversation, prompt_tokens, now);
+        FoundContext {
+            is_running: self.is_running(conversation),
+            paused_tokens: paused.map(|(_, context)| context.own_tokens()),
+        }
+    }
+
     /// Removes the paused context that a new prompt of the conversation most likely replaces.
     pub(crate) fn resume(
         &mut self,
@@ -122,8 +136,7 @@ impl Conversations {
         prompt_tokens: u32,
         now: Instant,
     ) -> Resumed {
-        let mut contexts = self.contexts.range(ids_of(conversation));
-        let is_running = contexts.any(|(_, context)| !context.is_paused);
+        let is_running = self.is_running(conversation);
 
         let Some((id, context)) = self.replaced_by(conversation, prompt_tokens, now) else {
             return Resumed {
@@ -166,6 +179,11 @@ impl Conversations {
         own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
     }
 
+    fn is_running(&self, conversation: u64) -> bool {
+        let mut contexts = self.contexts.range(ids_of(conversation));
+        contexts.any(|(_, context)| !context.is_paused)
+    }
+
     fn continued_by(&self, conversation: u64, prompt_tokens: u32) -> Option<&Context> {
         self.contexts
             .range(ids_of(conversation))
@@ -205,12 +223,13 @@ impl Conversations {
             self.weigh(now);
         }
 
-        if self.contexts.len() >= CONVERSATIONS_MAX {
-            let oldest = self
-                .contexts
-                .iter()
-                .min_by_key(|(_, context)| context.seen_at);
-            if let Some((&oldest, _)) = oldest {
+        while self.contexts.len() >= CONVERSATIONS_MAX {
+            let Some((seen_at, oldest)) = self.oldest.pop() else {
+                self.list_oldest();
+                continue;
+            };
+            let is_unchanged = |context: &Context| context.seen_at == seen_at;
+            if self.contexts.get(&oldest).is_some_and(is_unchanged) {
                 self.remove(oldest);
             }
         }
@@ -230,6 +249,16 @@ impl Conversations {
         self.running_tokens += context.running_tokens();
         self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, &context);
         id
+    }
+
+    /// The table must be full.
+    fn list_oldest(&mut self) {
+        let contexts = self.contexts.iter();
+        let mut all = Vec::from_iter(contexts.map(|(id, context)| (context.seen_at, *id)));
+
+        let (oldest, ..) = all.select_nth_unstable(OLDEST_LISTED);
+        oldest.sort_unstable();
+        self.oldest.extend(oldest.iter().rev());
     }
 
     pub(crate) fn pause(&mut self, id: ContextId, now: Instant) {

@@ -7,7 +7,7 @@ use super::SentRequest;
 use crate::speed::work;
 
 /// The window of the moving average.
-const WINDOW_SECONDS: f64 = 60.0;
+pub(crate) const WINDOW_SECONDS: f64 = 60.0;
 
 /// After so many windows without a request the rates are 0, so that an idle fleet needs no engine.
 const WINDOWS_MAX: f64 = 5.0;

@@ -158,7 +158,7 @@ fn a_streamed_prompt_is_pending_until_its_first_token() {
 
 #[test]
 fn an_unstreamed_prompt_is_pending_as_long_as_the_engines_speed_suggests() {
-    let pending_seconds = |seconds_per_prompt: Option<f64>| {
+    let pending_tenths = |seconds_per_prompt: Option<f64>| {
         let mut fleet = Fleet::new(1);
         for seconds in std::iter::repeat_n(seconds_per_prompt, 30).flatten() {
             fleet.answer(0, &streamed(3_000), seconds);
@@ -169,13 +169,13 @@ fn an_unstreamed_prompt_is_pending_as_long_as_the_engines_speed_suggests() {
         };
         fleet.send(0, &unstreamed);
         let is_pending = |_: &u32| {
-            fleet.wait(1.0);
+            fleet.wait(0.1);
             fleet.in_flight(0).prefills == 1
         };
         (0..).take_while(is_pending).count()
     };
-    assert_eq!(pending_seconds(None), 1);
-    assert!((100..120).contains(&pending_seconds(Some(30.0))));
+    assert_eq!(pending_tenths(None), 3);
+    assert!((250..300).contains(&pending_tenths(Some(30.0))));
 }
 
 #[test]

@@ -103,6 +103,7 @@ impl Fleet {
         let member = |engine| Member {
             load: Some(self.load),
             ranks: 1,
+            answers: true,
             usage: self.ledger.usage(engine, self.now),
         };
         let members: Vec<_> = (0..ENGINES).map(member).collect();

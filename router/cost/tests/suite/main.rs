@@ -1,6 +1,7 @@
 //! The cost function and the ledger, through the public interface.
 
 mod accounting;
+mod capacity;
 mod demand;
 mod ledger;
 mod properties;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_cost::{
-    Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, Selection, SelectionError,
-    SelectionRequest, select,
+    Candidate, DecodeSpeed, EngineCapacity, InFlight, Load, Policy, Reason, Selection,
+    SelectionError, SelectionRequest, select,
 };
 
 fn any_number() -> impl Strategy<Value = f64> {
@@ -32,7 +32,14 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
             kv_usage,
             kv_tokens: waiting.rotate_left(running),
             tier_tokens: running.rotate_left(waiting),
+            deferred: waiting ^ running,
             decoding,
+            capacity: EngineCapacity {
+                largest_batch: running.swap_bytes(),
+                is_batch_limited: waiting % 2 == 0,
+                request_seconds: reply_tokens,
+                ..EngineCapacity::default()
+            },
             reply_tokens,
         },
     );

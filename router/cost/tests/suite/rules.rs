@@ -19,11 +19,11 @@ fn loaded(waiting: u32, running: u32) -> Candidate {
     }
 }
 
-fn with_prefix(candidate: Candidate, reusable_tokens: u32, prefix: f64) -> Candidate {
+fn with_prefix(candidate: &Candidate, reusable_tokens: u32, prefix: f64) -> Candidate {
     Candidate {
         reusable_tokens,
         prefix,
-        ..candidate
+        ..*candidate
     }
 }
 
@@ -73,7 +73,7 @@ fn what_was_sent_and_is_unfinished_counts_as_running() {
 
 #[test]
 fn unfinished_requests_cost_even_where_the_engine_shows_none() {
-    let mut holder = with_prefix(loaded(0, 0), 6_480, 0.9);
+    let mut holder = with_prefix(&loaded(0, 0), 6_480, 0.9);
     holder.in_flight.requests = 30;
     assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
     holder.in_flight.requests = 100;
@@ -85,7 +85,7 @@ fn unfinished_requests_cost_even_where_the_engine_shows_none() {
 
 #[test]
 fn what_this_picker_sent_is_not_counted_again_where_it_waits() {
-    let mut holder = with_prefix(loaded(7, 0), 6_000, 0.83);
+    let mut holder = with_prefix(&loaded(7, 0), 6_000, 0.83);
     holder.in_flight = InFlight {
         requests: 7,
         prefill_work: 7_000,
@@ -129,7 +129,7 @@ fn a_few_requests_more_in_a_large_batch_outweigh_no_queued_prompt() {
 
 #[test]
 fn what_many_endpoints_hold_is_copied_sooner() {
-    let holder = with_prefix(loaded(0, 18), 6_000, 0.83);
+    let holder = with_prefix(&loaded(0, 18), 6_000, 0.83);
     let idle = loaded(0, 0);
     assert_eq!(usual(&[holder, idle]), (0, Reason::Prefix));
     let (last, reason) = usual(&[holder, holder, holder, idle]);
@@ -138,7 +138,7 @@ fn what_many_endpoints_hold_is_copied_sooner() {
 
 #[test]
 fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() {
-    let mut holder = with_prefix(loaded(0, 18), 6_000, 0.83);
+    let mut holder = with_prefix(&loaded(0, 18), 6_000, 0.83);
     assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
 
     holder.has_shared_prefix = true;
@@ -148,13 +148,13 @@ fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() 
 
 #[test]
 fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
-    let holder = with_prefix(loaded(3, 0), 720, 0.1);
+    let holder = with_prefix(&loaded(3, 0), 720, 0.1);
     assert_eq!(usual(&[holder, Candidate::default()]), (0, Reason::Prefix));
 }
 
 #[test]
 fn no_more_is_reused_than_the_prompt_has() {
-    let mut holder = with_prefix(loaded(0, 0), 6_000, 0.9);
+    let mut holder = with_prefix(&loaded(0, 0), 6_000, 0.9);
     holder.in_flight.prefill_work = 5_000;
     let pool = [holder, loaded(0, 0)];
     let policy = Policy::default();
@@ -188,7 +188,7 @@ fn a_slower_engine_costs_more() {
 #[test]
 fn the_longer_replies_are_the_sooner_a_prefix_is_left() {
     let pool = |reply_tokens| {
-        let candidates = [with_prefix(loaded(0, 25), 6_000, 0.83), loaded(0, 0)];
+        let candidates = [with_prefix(&loaded(0, 25), 6_000, 0.83), loaded(0, 0)];
         candidates.map(|mut candidate| {
             candidate.load.as_mut().unwrap().reply_tokens = reply_tokens;
             candidate
@@ -204,7 +204,7 @@ fn prefixes_can_be_left_out() {
         prefix_weight: Some(0.0),
         ..Policy::default()
     };
-    let pool = [with_prefix(loaded(1, 0), 6_000, 0.9), loaded(0, 0)];
+    let pool = [with_prefix(&loaded(1, 0), 6_000, 0.9), loaded(0, 0)];
     assert_eq!(first(&policy, 7_200, &pool), (1, Reason::Load));
 }
 
@@ -213,8 +213,8 @@ fn what_all_hold_is_no_reason_for_any_of_them() {
     // A long system text everywhere, and a conversation behind it at the first, which runs
     // as many requests as the other.
     let pool = [
-        with_prefix(loaded(0, 3), 7_056, 0.98),
-        with_prefix(loaded(0, 3), 6_480, 0.9),
+        with_prefix(&loaded(0, 3), 7_056, 0.98),
+        with_prefix(&loaded(0, 3), 6_480, 0.9),
     ];
     assert_eq!(usual(&pool), (0, Reason::Prefix));
 }
@@ -228,7 +228,7 @@ fn fallbacks_follow_by_cost() {
         choices: 3,
         others: 0.0,
     };
-    let buried = with_prefix(loaded(100, 0), 6_000, 0.8);
+    let buried = with_prefix(&loaded(100, 0), 6_000, 0.8);
     let pool = [buried, loaded(0, 0), loaded(1, 0)];
     let picked = select(&Policy::default(), &request, &pool).unwrap();
     assert_eq!(picked.ranked, [1, 2, 0]);
@@ -303,7 +303,7 @@ fn a_prompt_that_does_not_fit_waits_for_room() {
 #[test]
 fn a_copy_costs_more_where_caches_are_full() {
     let pool = |kv_usage| {
-        let mut holder = with_prefix(filled(kv_usage), 6_000, 0.83);
+        let mut holder = with_prefix(&filled(kv_usage), 6_000, 0.83);
         holder.in_flight.prefill_work = 27_000;
         [holder, filled(kv_usage)]
     };
@@ -313,7 +313,7 @@ fn a_copy_costs_more_where_caches_are_full() {
 
 #[test]
 fn a_trifle_of_a_match_outweighs_no_load_in_full_caches() {
-    let mut holder = with_prefix(filled(0.97), 128, 128.0 / 7_200.0);
+    let mut holder = with_prefix(&filled(0.97), 128, 128.0 / 7_200.0);
     holder.in_flight.prefill_work = 2_000;
     assert_eq!(usual(&[holder, filled(0.97)]).0, 1);
 }

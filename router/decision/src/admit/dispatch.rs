@@ -1,226 +1,279 @@
-//! Decides which waiting requests are admitted, and tells the other pickers which are next.
+//! Decides which requests are admitted, and tells the other pickers which are next.
 
 use std::cmp::Reverse;
+use std::mem::take;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use proto_api::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::other_queues::{Contender, OtherQueues};
-use super::request_queue::{FlowId, Queued, RequestQueue, Turn};
-use crate::history::tenants::{TenantPermit, Tenants};
-use crate::request::Requirements;
+use super::cache_room::{CacheRoom, FoundRoom, RoomPass};
+use super::entry::{Awaited, Entry};
+use super::fair_shares::FairShares;
+use super::other_queues::{Contender, OtherQueues, OthersPass};
+use super::request_queue::{FlowId, Position, RequestQueue};
+use super::supply::{Capacity, Supply};
+use crate::history::tenants::{Account, Allowance, TenantPermit, Tenants};
+use crate::{FlowControlSettings, stable_hash};
 
 /// The other pickers learn of this many waiting requests, and of half as many more whose tenants are at
 /// their limit in the cluster. If more can be admitted at once, each picker admits some out of turn.
 const LISTED_MAX: usize = 32;
 
-/// The free capacity of the endpoints that meet some requirements.
-#[derive(Clone, Copy)]
-pub(crate) struct Capacity {
-    /// A hash of their addresses. Requests with different requirements may compete for the same ones.
-    pub(crate) endpoints: u64,
-    /// Requests until all of them are saturated.
-    pub(crate) requests: usize,
-}
-
-impl Capacity {
-    pub(crate) const NONE: Self = Self {
-        endpoints: 0,
-        requests: 0,
-    };
-
-    pub(crate) const UNLIMITED: Self = Self {
-        endpoints: 0,
-        requests: usize::MAX,
-    };
-}
-
-/// Counts the capacity for some requirements. It may stop at the given number of requests.
-pub(crate) type CapacityOf<'a> = dyn Fn(&Requirements, usize) -> Capacity + Sync + 'a;
-
-pub(super) struct WaitingRequest {
-    pub(super) requirements: Requirements,
-    pub(super) requirements_hash: u64,
-    pub(super) since: Instant,
-    pub(super) admit: oneshot::Sender<TenantPermit>,
-}
-
 pub(super) struct Dispatcher {
     picker: u64,
+    /// `None` without flow control, where no request waits for capacity.
+    supply: Option<Arc<dyn Supply>>,
     pub(super) queue: RequestQueue<WaitingRequest>,
+    pub(super) room: CacheRoom,
     tenants: Arc<Tenants>,
+    shares: FairShares,
+    contested: Contested,
     /// Admitted requests that are not in flight yet: from the request's number to the
     /// [`Capacity::endpoints`] whose capacity it takes.
     admitted: HashMap<u64, u64>,
     /// The logical clock, which numbers arrivals and turns.
     clock: u64,
     others: OtherQueues,
-
     /// For the other pickers: the head of the queue at the last pass, and the flows served since the last
     /// news.
-    listed: Vec<v1::WaitingRequest>,
-    served: Vec<v1::FlowTurn>,
+    news: v1::QueueNews,
 }
 
-/// The capacities during one pass. Each is counted once, and then only reduced.
-struct Capacities<'a> {
-    count: &'a CapacityOf<'a>,
+pub(super) struct WaitingRequest {
+    pub(super) entry: Entry,
+    requirements_hash: u64,
+    grant: oneshot::Sender<Grant>,
+}
+
+pub(super) struct Grant {
+    pub(super) permit: TenantPermit,
+    /// Room in the caches is reserved.
+    pub(super) has_room: bool,
+}
+
+pub(super) struct PassResult {
+    pub(super) has_news: bool,
+    /// When a request may go on even if nothing happens until then.
+    pub(super) due_at: Option<Instant>,
+}
+
+/// What the waiting requests would take as soon as it came free. With this an arrival need not visit them.
+#[derive(Default)]
+struct Contested {
+    accounts: HashSet<Account>,
+    /// The highest priority that waits for some endpoints.
+    endpoints: HashMap<u64, i32>,
+}
+
+/// What one pass has read. Each capacity and allowance is read once, and then only reduced.
+struct Pass {
+    others: OthersPass,
+    room: RoomPass,
     enough: usize,
-    /// By the hash of the requirements.
-    counted: HashMap<u64, Capacity>,
+    /// By the hash of the requirements, and the priority.
+    capacities: HashMap<(u64, i32), Capacity>,
     /// By the hash of the endpoints: requests that are admitted and not in flight yet.
     taken: HashMap<u64, usize>,
+    allowances: HashMap<Account, Allowance>,
+    /// The requests of each flow before this position have to wait. `None` if all of them do.
+    cursors: HashMap<FlowId, Option<Position>>,
+}
+
+/// A request of this picker that has nothing to wait for.
+struct Ready {
+    contender: Contender,
+    position: Position,
+    room: FoundRoom,
 }
 
 impl Dispatcher {
-    pub(super) fn new(picker: u64, tenants: Arc<Tenants>) -> Self {
+    pub(super) fn new(
+        settings: &FlowControlSettings,
+        picker: u64,
+        supply: Arc<dyn Supply>,
+        tenants: &Arc<Tenants>,
+    ) -> Self {
         Self {
             picker,
-            queue: RequestQueue::default(),
-            tenants,
+            supply: settings.enabled.then(|| Arc::clone(&supply)),
+            queue: RequestQueue::new(settings.requests, settings.bytes),
+            room: CacheRoom::new(supply),
+            tenants: Arc::clone(tenants),
+            shares: FairShares::new(),
+            contested: Contested::default(),
             admitted: HashMap::new(),
             clock: 0,
             others: OtherQueues::default(),
-            listed: Vec::new(),
-            served: Vec::new(),
+            news: v1::QueueNews::default(),
         }
     }
 
-    /// A time that is later than all before it, here and as far as known at other pickers.
-    pub(super) fn tick(&mut self) -> u64 {
-        self.clock = self.clock.wrapping_add(1);
-        self.clock
+    /// For a request whose first try came at `since`.
+    pub(super) fn position(&mut self, since: Instant) -> Position {
+        Position {
+            since,
+            number: self.tick(),
+        }
     }
 
-    /// Admits a request that has not waited, if its tenant and the capacity allow it, and no request at another
-    /// picker waits for the same engines.
-    pub(super) fn try_admit(
-        &mut self,
-        number: u64,
-        tenant: u64,
-        requirements: &Requirements,
-        capacity_of: &CapacityOf<'_>,
-    ) -> Option<TenantPermit> {
-        if self.tenants.allowance(tenant).requests() == 0 {
-            return None;
+    /// What a request that has just come must wait for, apart from the requests that wait at this picker.
+    pub(super) fn check_arrival(&self, entry: &mut Entry) -> Awaited {
+        if self.tenants.allowance(entry.account).requests() == 0 {
+            return Awaited::Limit;
         }
 
-        let capacity = capacity_of(requirements, self.all_admitted().count() + 1);
+        let enough = self.all_admitted().count() + 1;
+        let capacity = capacity_for(entry, self.supply.as_deref(), enough);
+        entry.endpoints = capacity.endpoints;
+
         let taken = self
             .all_admitted()
             .filter(|endpoints| *endpoints == capacity.endpoints);
-        if capacity.requests <= taken.count() {
-            return None;
-        }
-
         let competes = |other: &Contender| {
             other.endpoints == capacity.endpoints
-                && self.tenants.allowance(other.turn.flow.tenant).in_cluster > 0
+                && other.flow.priority >= entry.flow.priority
+                && self.tenants.allowance(other.account).in_cluster > 0
         };
-        if self.others.waiting().any(competes) {
+        if capacity.requests <= taken.count() {
+            Awaited::Capacity
+        } else if self.others.waiting().any(competes) {
+            Awaited::Turn
+        } else {
+            Awaited::Nothing
+        }
+    }
+
+    /// Whether a request at this picker waits for what the arrival would take.
+    pub(super) fn has_competitor(&self, entry: &Entry) -> bool {
+        let Contested {
+            accounts,
+            endpoints,
+        } = &self.contested;
+        accounts.contains(&entry.account)
+            || endpoints.get(&entry.endpoints) >= Some(&entry.flow.priority)
+    }
+
+    /// The requests at this picker that get capacity before one that waits for it. `None` if it waits for
+    /// something else. Other tenants of its priority are taken to get as many requests as its own.
+    pub(super) fn ahead_of(&self, own: FlowId, position: Position) -> Option<usize> {
+        let entry = &self.queue.get(own, position)?.entry;
+        if entry.awaited != Awaited::Capacity {
             return None;
         }
 
-        self.admitted.insert(number, capacity.endpoints);
-        Some(self.tenants.admit(tenant))
+        let competes = |(_, other): &(Position, &WaitingRequest)| {
+            other.entry.awaited == Awaited::Capacity && other.entry.endpoints == entry.endpoints
+        };
+        let (_, own_flow) = self.queue.flows().find(|(id, _)| *id == own)?;
+        let earlier = own_flow
+            .requests()
+            .take_while(|(other, _)| *other < position);
+        let in_own_flow = earlier.filter(competes).count();
+
+        let mut ahead = in_own_flow;
+        for (id, flow) in self.queue.flows() {
+            let competitors = flow.requests().filter(competes);
+            if id.priority > own.priority {
+                ahead += competitors.count();
+            } else if id.priority == own.priority && id != own {
+                ahead += competitors.take(in_own_flow + 1).count();
+            }
+        }
+        Some(ahead)
     }
 
-    /// A tenant that already waits at another picker keeps its turn.
-    pub(super) fn push(&mut self, flow: FlowId, request: Queued<WaitingRequest>) {
-        let first_turn = self.others.turn_of(flow).unwrap_or(request.number);
-        self.queue.push(flow, first_turn, request);
+    pub(super) fn admit_at_once(&mut self, position: Position, entry: &Entry) -> TenantPermit {
+        self.admitted.insert(position.number, entry.endpoints);
+        self.tenants
+            .admit(entry.flow.tenant, entry.account, entry.endpoints)
+    }
+
+    /// The receiver completes when the request is admitted, and fails when it is displaced.
+    pub(super) fn push(&mut self, position: Position, entry: Entry) -> oneshot::Receiver<Grant> {
+        self.contested.add(&entry);
+        self.room.note_waiting(&entry);
+
+        // A tenant that already waits at another picker keeps its turn.
+        let Entry { flow, bytes, .. } = entry;
+        let first_turn = self.others.turn_of(flow).unwrap_or(position.number);
+
+        let (grant, granted) = oneshot::channel();
+        let request = WaitingRequest {
+            requirements_hash: stable_hash(&entry.requirements),
+            entry,
+            grant,
+        };
+        self.queue.push(flow, first_turn, position, bytes, request);
+        granted
     }
 
     /// The request is in flight, or its client has left.
-    pub(super) fn forget(&mut self, number: u64) {
-        if self.admitted.remove(&number).is_none() {
-            self.queue.remove(number);
-        }
+    pub(super) fn forget(&mut self, flow: FlowId, position: Position) {
+        self.admitted.remove(&position.number);
+        self.room.release(position);
+        self.queue.remove(flow, position);
     }
 
-    /// Admits every waiting request for which there is capacity, in the order of the cluster. Returns
-    /// whether there is news for the other pickers.
-    pub(super) fn admit_waiting(&mut self, capacity_of: &CapacityOf<'_>) -> bool {
-        let mut pass = self.others.begin_pass();
-        let mut capacities = self.capacities(capacity_of);
-        let tenants = Arc::clone(&self.tenants);
+    /// Admits every request that has nothing to wait for, in the order of the cluster.
+    pub(super) fn admit_waiting(&mut self, has_scorers: bool) -> PassResult {
+        let mut pass = self.begin_pass(has_scorers);
 
-        loop {
-            let fits_cluster =
-                |tenant| tenants.allowance(tenant).in_cluster > pass.granted_to(tenant);
-            let can_admit = |flow: FlowId, waiting: &WaitingRequest| {
-                capacities.of(waiting).requests > 0
-                    && tenants.allowance(flow.tenant).at_picker > 0
-                    && fits_cluster(flow.tenant)
-            };
-            let turn_of = |flow, turn| pass.turn_of(flow, turn);
-            let Some((turn, first)) = self.queue.first(turn_of, can_admit) else {
-                break;
-            };
-
-            let own = Contender {
-                turn,
-                arrival: first.number,
-                picker: self.picker,
-                endpoints: capacities.of(&first.content).endpoints,
-            };
+        while let Some(ready) = self.first_ready(&mut pass) {
+            let own = ready.contender;
             let competes = |other: &Contender| {
-                other.endpoints == own.endpoints && fits_cluster(other.turn.flow.tenant)
+                other.endpoints == own.endpoints
+                    && allowance_in(&mut pass.allowances, &self.tenants, other.account).in_cluster
+                        > 0
             };
-            let earlier = pass.first_before(own, competes);
+            let earlier = pass.others.first_before(&own, &self.shares, competes);
 
             let new_turn = self.tick();
-            *capacities.taken.entry(own.endpoints).or_default() += 1;
-            match earlier {
-                Some(position) => pass.grant(position, new_turn),
-                None => {
-                    pass.served(turn.flow, new_turn);
-                    self.admit(own, new_turn);
-                }
+            *pass.taken.entry(own.endpoints).or_default() += 1;
+            if let Some(index) = earlier {
+                let account = pass.others.grant(index, new_turn);
+                allowance_in(&mut pass.allowances, &self.tenants, account).in_cluster -= 1;
+            } else {
+                let allowance = allowance_in(&mut pass.allowances, &self.tenants, own.account);
+                allowance.in_cluster -= 1;
+                allowance.at_picker -= 1;
+
+                pass.others.served(own.flow, new_turn);
+                self.admit(&ready, new_turn);
             }
         }
-        self.others.end_pass(&pass, Instant::now());
-
-        if self.others.is_alone() {
-            return false;
-        }
-        let listed = self.head(&mut capacities);
-        let is_news = listed != self.listed || !self.served.is_empty();
-        self.listed = listed;
-        is_news
+        self.end_pass(&pass)
     }
 
     /// The state for the other pickers, with the flows that were served since the last call.
     pub(super) fn take_news(&mut self) -> v1::QueueNews {
-        let served = std::mem::take(&mut self.served);
         v1::QueueNews {
-            served,
+            served: take(&mut self.news.served),
+            shares: take(&mut self.news.shares),
             ..self.state_news()
         }
     }
 
-    pub(super) fn state_news(&mut self) -> v1::QueueNews {
-        // No pass follows the last request that leaves the queue.
-        if self.queue.requests() == 0 {
-            self.listed.clear();
-        }
-
+    pub(super) fn state_news(&self) -> v1::QueueNews {
         v1::QueueNews {
             clock: self.clock,
-            waiting: self.listed.clone(),
-            served: Vec::new(),
+            waiting: self.news.waiting.clone(),
             admitted: self.admitted.values().copied().collect(),
+            ..v1::QueueNews::default()
         }
     }
 
     pub(super) fn read(&mut self, picker: u64, news: &v1::QueueNews) {
         self.clock = self.clock.max(news.clock);
         self.others.replace(picker, news);
+
         for served in &news.served {
-            self.queue.move_back(Turn::from(*served));
+            self.queue.move_back(FlowId::from(*served), served.turn);
+        }
+        for share in &news.shares {
+            self.shares.merge(share);
         }
     }
 
@@ -228,69 +281,174 @@ impl Dispatcher {
         self.others.remove(picker);
     }
 
-    fn admit(&mut self, request: Contender, new_turn: u64) {
-        let flow = request.turn.flow;
-        let Some(queued) = self.queue.serve(flow, request.arrival, new_turn) else {
-            return;
-        };
-        self.admitted.insert(queued.number, request.endpoints);
-
-        let served = Turn {
-            flow,
-            turn: new_turn,
-        };
-        self.served.push(served.into());
-
-        // This fails if the client has just left. Its admission is dropped next.
-        let _ = queued.content.admit.send(self.tenants.admit(flow.tenant));
-    }
-
-    /// The requests that this picker would admit next, if it had the capacity.
-    fn head(&self, capacities: &mut Capacities<'_>) -> Vec<v1::WaitingRequest> {
-        // Each with the round in which its flow gets to it.
-        let mut ready = Vec::new();
-        let mut at_limit = Vec::new();
-        for (turn, requests) in self.queue.flows() {
-            let allowance = self.tenants.allowance(turn.flow.tenant);
-            let listed = LISTED_MAX.min(allowance.at_picker as usize);
-
-            for (round, request) in requests.iter().take(listed).enumerate() {
-                match round.checked_sub(allowance.in_cluster as usize) {
-                    None => ready.push((round, turn, request)),
-                    Some(later_round) => at_limit.push((later_round, turn, request)),
-                }
-            }
-        }
-
-        let mut head = Vec::new();
-        for (mut requests, most) in [(ready, LISTED_MAX), (at_limit, LISTED_MAX / 2)] {
-            requests.sort_unstable_by_key(|(round, turn, _)| {
-                (Reverse(turn.flow.priority), *round, *turn)
-            });
-            for (_, turn, request) in requests.into_iter().take(most) {
-                head.push(v1::WaitingRequest {
-                    flow: Some(turn.into()),
-                    arrival: request.number,
-                    endpoints: capacities.of(&request.content).endpoints,
-                });
-            }
-        }
-        head
-    }
-
-    fn capacities<'a>(&self, count: &'a CapacityOf<'a>) -> Capacities<'a> {
+    fn begin_pass(&self, has_scorers: bool) -> Pass {
         let mut taken = HashMap::new();
         for endpoints in self.all_admitted() {
             *taken.entry(endpoints).or_default() += 1;
         }
 
         let waiting = self.queue.requests() + self.others.waiting().count();
-        Capacities {
-            count,
+        Pass {
+            others: self.others.begin_pass(),
+            room: RoomPass::new(has_scorers),
             enough: self.all_admitted().count() + waiting,
-            counted: HashMap::new(),
+            capacities: HashMap::new(),
             taken,
+            allowances: HashMap::new(),
+            cursors: HashMap::new(),
         }
+    }
+
+    /// This picker's next request. If there is none, every entry says what it waits for.
+    fn first_ready(&mut self, pass: &mut Pass) -> Option<Ready> {
+        let mut first = None;
+
+        for (id, flow) in self.queue.flows_mut() {
+            let turn = flow.turn;
+            let Some(from) = pass
+                .cursors
+                .get(&id)
+                .copied()
+                .unwrap_or_else(|| flow.first())
+            else {
+                continue;
+            };
+
+            let ready = flow.requests_from(from).find_map(|(position, request)| {
+                let hash = request.requirements_hash;
+                let room = self
+                    .room
+                    .find(&mut pass.room, position, &mut request.entry, hash);
+                request.entry.awaited = match room {
+                    Some(_) => pass.check(request, self.supply.as_deref(), &self.tenants),
+                    None => Awaited::Room,
+                };
+
+                let room = room.filter(|_| request.entry.awaited == Awaited::Nothing)?;
+                let contender = Contender::own(self.picker, turn, position, &request.entry);
+                Some(Ready {
+                    contender,
+                    position,
+                    room,
+                })
+            });
+            pass.cursors
+                .insert(id, ready.as_ref().map(|ready| ready.position));
+
+            if let Some(ready) = ready {
+                let order = pass.others.order_of(&ready.contender, &self.shares);
+                if first.as_ref().is_none_or(|(least, _)| order < *least) {
+                    first = Some((order, ready));
+                }
+            }
+        }
+        first.map(|(_, ready)| ready)
+    }
+
+    fn admit(&mut self, ready: &Ready, new_turn: u64) {
+        let flow = ready.contender.flow;
+        let flows = self.queue.flows().len();
+        self.queue.move_back(flow, new_turn);
+        let Some(WaitingRequest { entry, grant, .. }) = self.queue.remove(flow, ready.position)
+        else {
+            return;
+        };
+
+        let tokens = if entry.is_charged {
+            0
+        } else {
+            entry.expected_tokens(&self.tenants)
+        };
+        let share = self
+            .shares
+            .charge(flow, entry.endpoints, tokens.into(), flows);
+        if !self.others.is_alone() {
+            self.news.served.push(flow.with_turn(new_turn));
+            self.news.shares.push(share);
+        }
+
+        self.room.take(ready.room, ready.position, &entry);
+
+        // This fails if the client has just left. Its ticket is dropped next.
+        let _ = grant.send(Grant {
+            permit: self.admit_at_once(ready.position, &entry),
+            has_room: entry.newcomer.is_some() && ready.room == FoundRoom::Here,
+        });
+    }
+
+    fn end_pass(&mut self, pass: &Pass) -> PassResult {
+        let entries = || self.queue.contents().map(|(_, request)| &request.entry);
+        self.room.recount_waiting(entries());
+        self.contested = Contested::default();
+        for entry in entries() {
+            self.contested.add(entry);
+        }
+
+        // A picker whose turn it is may not know yet that capacity has come free.
+        let turn_due_at = self.others.end_pass(&pass.others, Instant::now());
+        let head = if self.others.is_alone() {
+            Vec::new()
+        } else {
+            self.head()
+        };
+        let has_news =
+            turn_due_at.is_some() || head != self.news.waiting || !self.news.served.is_empty();
+        self.news.waiting = head;
+
+        PassResult {
+            has_news,
+            due_at: turn_due_at.into_iter().chain(pass.room.due_at).min(),
+        }
+    }
+
+    /// The requests that this picker would admit next, if it had the capacity.
+    fn head(&self) -> Vec<v1::WaitingRequest> {
+        let mut ready = Vec::new();
+        let mut at_limit = Vec::new();
+
+        for (_, flow) in self.queue.flows() {
+            let entries = flow
+                .requests()
+                .map(|(position, request)| (position, &request.entry));
+            let with_room = entries.filter(|(_, entry)| entry.awaited != Awaited::Room);
+
+            for (round, (position, entry)) in (0_u32..).zip(with_room.take(LISTED_MAX)) {
+                let allowance = self.tenants.allowance(entry.account);
+                if round >= allowance.at_picker {
+                    continue;
+                }
+
+                let contender = Contender {
+                    tokens: entry.expected_tokens(&self.tenants),
+                    ..Contender::own(self.picker, flow.turn, position, entry)
+                };
+                match round.checked_sub(allowance.in_cluster) {
+                    None => ready.push((round, contender)),
+                    Some(later_round) => at_limit.push((later_round, contender)),
+                }
+            }
+        }
+
+        let mut head = Vec::new();
+        for (mut requests, most) in [(ready, LISTED_MAX), (at_limit, LISTED_MAX / 2)] {
+            requests.sort_by_cached_key(|(round, request)| {
+                let lead = self.shares.lead(request.flow, request.endpoints);
+                (Reverse(request.flow.priority), *round, lead, request.turn)
+            });
+            head.extend(
+                requests
+                    .iter()
+                    .take(most)
+                    .map(|(_, request)| request.news()),
+            );
+        }
+        head
+    }
+
+    /// A time that is later than all before it, here and as far as known at other pickers.
+    fn tick(&mut self) -> u64 {
+        self.clock = self.clock.wrapping_add(1);
+        self.clock
     }
 
     /// The endpoints of each request that is admitted at any picker, and not in flight yet.
@@ -300,18 +458,58 @@ impl Dispatcher {
     }
 }
 
-impl Capacities<'_> {
-    /// What is left for a request.
-    fn of(&mut self, waiting: &WaitingRequest) -> Capacity {
-        let counted = self
-            .counted
-            .entry(waiting.requirements_hash)
-            .or_insert_with(|| (self.count)(&waiting.requirements, self.enough));
-
-        let taken = self.taken.get(&counted.endpoints).copied().unwrap_or(0);
-        Capacity {
-            requests: counted.requests.saturating_sub(taken),
-            ..*counted
+impl Contested {
+    fn add(&mut self, entry: &Entry) {
+        match entry.awaited {
+            Awaited::Limit => {
+                self.accounts.insert(entry.account);
+            }
+            Awaited::Capacity | Awaited::Turn => {
+                let highest = self.endpoints.entry(entry.endpoints).or_insert(i32::MIN);
+                *highest = entry.flow.priority.max(*highest);
+            }
+            Awaited::Room | Awaited::Nothing => {}
         }
     }
+}
+
+impl Pass {
+    /// What a request waits for, apart from room in the caches.
+    fn check(
+        &mut self,
+        request: &mut WaitingRequest,
+        supply: Option<&dyn Supply>,
+        tenants: &Tenants,
+    ) -> Awaited {
+        let entry = &mut request.entry;
+        let capacity = *self
+            .capacities
+            .entry((request.requirements_hash, entry.flow.priority))
+            .or_insert_with(|| capacity_for(entry, supply, self.enough));
+        entry.endpoints = capacity.endpoints;
+
+        let taken = self.taken.get(&capacity.endpoints).copied().unwrap_or(0);
+        if allowance_in(&mut self.allowances, tenants, entry.account).requests() == 0 {
+            Awaited::Limit
+        } else if capacity.requests <= taken {
+            Awaited::Capacity
+        } else {
+            Awaited::Nothing
+        }
+    }
+}
+
+fn capacity_for(entry: &Entry, supply: Option<&dyn Supply>, enough: usize) -> Capacity {
+    supply.map_or(Capacity::UNLIMITED, |supply| {
+        supply.capacity(&entry.requirements, entry.flow.priority, enough)
+    })
+}
+
+fn allowance_in<'a>(
+    read: &'a mut HashMap<Account, Allowance>,
+    tenants: &Tenants,
+    account: Account,
+) -> &'a mut Allowance {
+    read.entry(account)
+        .or_insert_with(|| tenants.allowance(account))
 }

@@ -4,14 +4,20 @@
 //! all of them, in the one order of the cluster, and admits only its own. It leaves the capacity for the
 //! others' requests untouched, because their pickers are making the same pass.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_api::v1;
 use tokio::time::Instant;
 
-use super::request_queue::{FlowId, Turn};
+use super::entry::Entry;
+use super::fair_shares::FairShares;
+use super::request_queue::{FlowId, Position};
+use crate::KeyLimit;
+use crate::history::tenants::Account;
 
 /// A picker that leaves a request's turn unused for this long is passed over, until it admits requests
 /// again. It may be frozen, or see less capacity than this one.
@@ -35,34 +41,47 @@ struct OtherQueue {
     granted: Option<u64>,
 }
 
-/// A waiting request of any picker. Contenders compare in the order of admission.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A waiting request of any picker.
+#[derive(Clone, Copy)]
 pub(super) struct Contender {
-    pub(super) turn: Turn,
+    pub(super) flow: FlowId,
+    /// The flow's turn at the request's picker.
+    pub(super) turn: u64,
     pub(super) arrival: u64,
     pub(super) picker: u64,
     /// A hash of the engines that it waits for.
     pub(super) endpoints: u64,
+    pub(super) account: Account,
+    /// What its picker will charge for it. Only news has that.
+    pub(super) tokens: u32,
+}
+
+/// The order of admission. The least is next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Order {
+    priority: Reverse<i32>,
+    lead_tokens: u64,
+    turn: u64,
+    tenant: u64,
+    arrival: u64,
+    picker: u64,
 }
 
 /// The other pickers' requests during one pass over the queue.
 #[derive(Default)]
-pub(super) struct Pass {
+pub(super) struct OthersPass {
     waiting: Vec<Contender>,
     /// The latest turn of each flow that waits elsewhere. It moves with each request that is served.
     turns: HashMap<FlowId, u64>,
     /// The requests that their pickers are expected to admit.
     granted: Vec<Contender>,
+    /// Requests wait at a picker of release 110cea05, which knows no tokens. All pickers must have one order.
+    is_by_turns_only: bool,
 }
 
 impl OtherQueues {
     pub(super) fn replace(&mut self, picker: u64, news: &v1::QueueNews) {
-        let contender = |request: &v1::WaitingRequest| Contender {
-            turn: request.flow.unwrap_or_default().into(),
-            arrival: request.arrival,
-            picker,
-            endpoints: request.endpoints,
-        };
+        let contender = |request| Contender::of_news(picker, request);
 
         let queue = self.by_picker.entry(picker).or_default();
         queue.waiting = news.waiting.iter().map(contender).collect();
@@ -81,7 +100,7 @@ impl OtherQueues {
         self.by_picker.remove(&picker);
     }
 
-    /// Whether no other picker with flow control is heard.
+    /// Whether no other picker with a queue is heard.
     pub(super) fn is_alone(&self) -> bool {
         self.by_picker.is_empty()
     }
@@ -99,12 +118,12 @@ impl OtherQueues {
 
     /// The turn of a flow that waits elsewhere.
     pub(super) fn turn_of(&self, flow: FlowId) -> Option<u64> {
-        let of_flow = self.waiting().filter(|other| other.turn.flow == flow);
-        of_flow.map(|other| other.turn.turn).max()
+        let of_flow = self.waiting().filter(|other| other.flow == flow);
+        of_flow.map(|other| other.turn).max()
     }
 
-    pub(super) fn begin_pass(&self) -> Pass {
-        let mut pass = Pass::default();
+    pub(super) fn begin_pass(&self) -> OthersPass {
+        let mut pass = OthersPass::default();
         for queue in self.by_picker.values() {
             if queue.unused < TURN_TIMEOUT {
                 pass.waiting.extend(&queue.waiting);
@@ -112,13 +131,15 @@ impl OtherQueues {
         }
 
         for other in &pass.waiting {
-            let turn = pass.turns.entry(other.turn.flow).or_default();
-            *turn = other.turn.turn.max(*turn);
+            let turn = pass.turns.entry(other.flow).or_default();
+            *turn = other.turn.max(*turn);
+            pass.is_by_turns_only |= other.tokens == 0;
         }
         pass
     }
 
-    pub(super) fn end_pass(&mut self, pass: &Pass, now: Instant) {
+    /// If the pass has left capacity to another picker, returns when to look whether that was used.
+    pub(super) fn end_pass(&mut self, pass: &OthersPass, now: Instant) -> Option<Instant> {
         let granted_for = self
             .granted_at
             .map(|granted_at| (now - granted_at).min(TURN_TIMEOUT / 2));
@@ -130,55 +151,69 @@ impl OtherQueues {
                 queue.unused += granted_for.unwrap_or_default();
             }
         }
+        self.granted_at.map(|_| now + TURN_TIMEOUT / 2)
     }
 }
 
-impl Pass {
-    /// A flow's turn in the cluster, given its turn at one picker.
-    pub(super) fn turn_of(&self, flow: FlowId, turn: u64) -> Turn {
-        let elsewhere = self.turns.get(&flow).copied().unwrap_or(0);
-        Turn {
-            flow,
-            turn: turn.max(elsewhere),
+impl OthersPass {
+    pub(super) fn order_of(&self, request: &Contender, shares: &FairShares) -> Order {
+        let Contender {
+            flow, endpoints, ..
+        } = *request;
+
+        let mut lead_tokens = shares.lead(flow, endpoints);
+        for other in &self.granted {
+            if other.flow == flow && other.endpoints == endpoints {
+                lead_tokens = lead_tokens.saturating_add(other.tokens.into());
+            }
+        }
+
+        let turn_elsewhere = self.turns.get(&flow).copied().unwrap_or(0);
+        Order {
+            priority: Reverse(flow.priority),
+            lead_tokens: if self.is_by_turns_only {
+                0
+            } else {
+                lead_tokens
+            },
+            turn: request.turn.max(turn_elsewhere),
+            tenant: flow.tenant,
+            arrival: request.arrival,
+            picker: request.picker,
         }
     }
 
-    /// The tenant's requests that other pickers are expected to admit.
-    pub(super) fn granted_to(&self, tenant: u64) -> u32 {
-        let granted = self.granted.iter();
-        granted
-            .filter(|other| other.turn.flow.tenant == tenant)
-            .count() as u32
-    }
-
-    /// The position of the first request of another picker that can be admitted, if it goes before `own`.
+    /// The index of the first request of another picker that can be admitted, if it goes before `own`.
     pub(super) fn first_before(
         &self,
-        own: Contender,
-        can_admit: impl Fn(&Contender) -> bool,
+        own: &Contender,
+        shares: &FairShares,
+        mut can_admit: impl FnMut(&Contender) -> bool,
     ) -> Option<usize> {
-        let mut first = own;
-        let mut position = None;
+        let own_order = self.order_of(own, shares);
+
+        let mut least = own_order;
+        let mut first = None;
         for (index, other) in self.waiting.iter().enumerate() {
-            let mut turn = self.turn_of(other.turn.flow, other.turn.turn);
-            if turn.flow == own.turn.flow {
-                turn = own.turn;
+            let mut order = self.order_of(other, shares);
+            if other.flow == own.flow {
+                order.turn = own_order.turn;
             }
 
-            let other = Contender { turn, ..*other };
-            if other < first && can_admit(&other) {
-                first = other;
-                position = Some(index);
+            if order < least && can_admit(other) {
+                least = order;
+                first = Some(index);
             }
         }
-        position
+        first
     }
 
-    /// Counts on another picker to admit the request at `position`, which gives its flow `new_turn`.
-    pub(super) fn grant(&mut self, position: usize, new_turn: u64) {
-        let other = self.waiting.swap_remove(position);
+    /// Counts on another picker to admit the request at `index`, which gives its flow `new_turn`.
+    pub(super) fn grant(&mut self, index: usize, new_turn: u64) -> Account {
+        let other = self.waiting.swap_remove(index);
         self.granted.push(other);
-        self.served(other.turn.flow, new_turn);
+        self.served(other.flow, new_turn);
+        other.account
     }
 
     pub(super) fn served(&mut self, flow: FlowId, new_turn: u64) {
@@ -188,25 +223,73 @@ impl Pass {
     }
 }
 
-impl From<v1::FlowTurn> for Turn {
-    fn from(news: v1::FlowTurn) -> Self {
-        let flow = FlowId {
-            priority: news.priority,
-            tenant: news.tenant,
-        };
+impl Contender {
+    pub(super) fn own(picker: u64, turn: u64, position: Position, entry: &Entry) -> Self {
         Self {
-            flow,
-            turn: news.turn,
+            flow: entry.flow,
+            turn,
+            arrival: position.number,
+            picker,
+            endpoints: entry.endpoints,
+            account: entry.account,
+            tokens: 0,
+        }
+    }
+
+    pub(super) fn news(&self) -> v1::WaitingRequest {
+        let (account, key_requests) = match self.account {
+            Account::Tenant(tenant) => (tenant, 0),
+            Account::Key(limit) => (limit.key, limit.requests.get()),
+        };
+
+        v1::WaitingRequest {
+            flow: Some(self.flow.with_turn(self.turn)),
+            arrival: self.arrival,
+            endpoints: self.endpoints,
+            tokens: self.tokens,
+            account,
+            key_requests,
+        }
+    }
+
+    fn of_news(picker: u64, news: &v1::WaitingRequest) -> Self {
+        let flow = news.flow.unwrap_or_default();
+        let account = match NonZeroU32::new(news.key_requests) {
+            Some(requests) => Account::Key(KeyLimit {
+                key: news.account,
+                requests,
+            }),
+            None if news.account == 0 => Account::Tenant(flow.tenant),
+            None => Account::Tenant(news.account),
+        };
+
+        Self {
+            flow: flow.into(),
+            turn: flow.turn,
+            arrival: news.arrival,
+            picker,
+            endpoints: news.endpoints,
+            account,
+            tokens: news.tokens,
         }
     }
 }
 
-impl From<Turn> for v1::FlowTurn {
-    fn from(turn: Turn) -> Self {
+impl From<v1::FlowTurn> for FlowId {
+    fn from(news: v1::FlowTurn) -> Self {
         Self {
-            priority: turn.flow.priority,
-            tenant: turn.flow.tenant,
-            turn: turn.turn,
+            priority: news.priority,
+            tenant: news.tenant,
+        }
+    }
+}
+
+impl FlowId {
+    pub(super) fn with_turn(self, turn: u64) -> v1::FlowTurn {
+        v1::FlowTurn {
+            priority: self.priority,
+            tenant: self.tenant,
+            turn,
         }
     }
 }

@@ -1,15 +1,16 @@
-//! The queue of flow control: highest priority first, round-robin among the tenants of a priority,
-//! and first in, first out within a tenant.
-//!
-//! The round is kept as a number for each flow, its turn, so that pickers can merge their rounds.
+//! The waiting requests by flow, and the budget that they share.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use tokio::time::Instant;
 
 pub(super) struct RequestQueue<T> {
     flows: BTreeMap<FlowId, Flow<T>>,
     requests: usize,
     bytes: usize,
+    requests_max: usize,
+    bytes_max: usize,
 }
 
 /// Names the waiting requests of one tenant at one priority.
@@ -19,246 +20,257 @@ pub(super) struct FlowId {
     pub(super) tenant: u64,
 }
 
-/// A flow's position in the order of admission. The least is next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Turn {
-    pub(super) flow: FlowId,
+/// A request's position in its flow. The least is next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    /// When the request came. For a newcomer to the caches, when its first try did.
+    pub(super) since: Instant,
+    /// The logical time of its arrival.
+    pub(super) number: u64,
+}
+
+pub(super) struct Flow<T> {
     /// The logical time at which the flow began to wait, or was last served.
     pub(super) turn: u64,
+    bytes: usize,
+    /// Each with the size of its body. Never empty.
+    requests: BTreeMap<Position, (usize, Box<T>)>,
 }
 
-struct Flow<T> {
-    turn: u64,
-    /// Never empty.
-    requests: VecDeque<Queued<T>>,
+/// A request that is to be displaced.
+struct Victim {
+    flow: FlowId,
+    position: Position,
+    /// What it takes of the exhausted limit.
+    size: usize,
 }
 
-pub(super) struct Queued<T> {
-    /// The logical time of the request's arrival.
-    pub(super) number: u64,
-    pub(super) bytes: usize,
-    pub(super) content: T,
-}
-
-impl Ord for Turn {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let key = |turn: &Self| (Reverse(turn.flow.priority), turn.turn, turn.flow.tenant);
-        key(self).cmp(&key(other))
-    }
-}
-
-impl PartialOrd for Turn {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<T> Default for RequestQueue<T> {
-    fn default() -> Self {
+impl<T> RequestQueue<T> {
+    pub(super) fn new(requests_max: usize, bytes_max: usize) -> Self {
         Self {
             flows: BTreeMap::new(),
             requests: 0,
             bytes: 0,
+            requests_max,
+            bytes_max,
         }
     }
-}
 
-impl<T> RequestQueue<T> {
     pub(super) fn requests(&self) -> usize {
         self.requests
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn flows(&self) -> impl ExactSizeIterator<Item = (FlowId, &Flow<T>)> {
+        self.flows.iter().map(|(id, flow)| (*id, flow))
     }
 
-    /// In no order.
-    pub(super) fn contents(&self) -> impl Iterator<Item = &T> {
-        let requests = self.flows.values().flat_map(|flow| &flow.requests);
-        requests.map(|request| &request.content)
+    pub(super) fn flows_mut(&mut self) -> impl Iterator<Item = (FlowId, &mut Flow<T>)> {
+        self.flows.iter_mut().map(|(id, flow)| (*id, flow))
+    }
+
+    pub(super) fn contents(&self) -> impl Iterator<Item = (Position, &T)> {
+        self.flows.values().flat_map(Flow::requests)
+    }
+
+    pub(super) fn get(&self, id: FlowId, position: Position) -> Option<&T> {
+        let (_, request) = self.flows.get(&id)?.requests.get(&position)?;
+        Some(request)
     }
 
     /// A flow that has no request yet gets `first_turn`.
-    pub(super) fn push(&mut self, flow: FlowId, first_turn: u64, request: Queued<T>) {
+    pub(super) fn push(
+        &mut self,
+        id: FlowId,
+        first_turn: u64,
+        position: Position,
+        bytes: usize,
+        request: T,
+    ) {
         self.requests += 1;
-        self.bytes += request.bytes;
+        self.bytes += bytes;
 
-        let flow = self.flows.entry(flow).or_insert_with(|| Flow {
+        let flow = self.flows.entry(id).or_insert_with(|| Flow {
             turn: first_turn,
-            requests: VecDeque::new(),
+            bytes: 0,
+            requests: BTreeMap::new(),
         });
-        flow.requests.push_back(request);
-    }
-
-    /// Each flow with its requests, the oldest first.
-    pub(super) fn flows(&self) -> impl Iterator<Item = (Turn, &VecDeque<Queued<T>>)> {
-        self.flows.iter().map(|(id, flow)| {
-            let turn = Turn {
-                flow: *id,
-                turn: flow.turn,
-            };
-            (turn, &flow.requests)
-        })
-    }
-
-    /// The first request that can be admitted. `turn_of` may move a flow back from its own turn.
-    pub(super) fn first(
-        &self,
-        turn_of: impl Fn(FlowId, u64) -> Turn,
-        mut can_admit: impl FnMut(FlowId, &T) -> bool,
-    ) -> Option<(Turn, &Queued<T>)> {
-        let mut first: Option<(Turn, &Queued<T>)> = None;
-        for (id, flow) in &self.flows {
-            let turn = turn_of(*id, flow.turn);
-            if first.is_some_and(|(earlier, _)| earlier < turn) {
-                continue;
-            }
-
-            let mut requests = flow.requests.iter();
-            if let Some(request) = requests.find(|request| can_admit(*id, &request.content)) {
-                first = Some((turn, request));
-            }
-        }
-        first
-    }
-
-    /// Takes a request for its admission, and gives its flow a new turn.
-    pub(super) fn serve(&mut self, flow: FlowId, number: u64, turn: u64) -> Option<Queued<T>> {
-        self.move_back(Turn { flow, turn });
-        self.take(flow, number)
+        flow.bytes += bytes;
+        flow.requests.insert(position, (bytes, Box::new(request)));
     }
 
     /// The flow has been served, here or at another picker.
-    pub(super) fn move_back(&mut self, served: Turn) {
-        if let Some(flow) = self.flows.get_mut(&served.flow) {
-            flow.turn = flow.turn.max(served.turn);
+    pub(super) fn move_back(&mut self, id: FlowId, turn: u64) {
+        if let Some(flow) = self.flows.get_mut(&id) {
+            flow.turn = flow.turn.max(turn);
         }
     }
 
-    pub(super) fn remove(&mut self, number: u64) -> Option<Queued<T>> {
-        let (turn, _) = self
-            .flows()
-            .find(|(_, requests)| position_of(requests, number).is_some())?;
-        self.take(turn.flow, number)
-    }
-
-    /// Frees a place for a new request of `new_flow`: evicts the newest request of the longest flow at the
-    /// lowest priority. `None` if that would be the new request itself.
-    pub(super) fn displace(&mut self, new_flow: FlowId) -> Option<Queued<T>> {
-        let lowest = self.flows.first_key_value()?.0.priority;
-
-        // The length that the new request's flow would have at the lowest priority.
-        let own_length = match lowest.cmp(&new_flow.priority) {
-            Ordering::Greater => return None,
-            Ordering::Less => 0,
-            Ordering::Equal => {
-                let own = self.flows.get(&new_flow);
-                1 + own.map_or(0, |flow| flow.requests.len())
-            }
-        };
-
-        let (turn, longest) = self
-            .flows()
-            .take_while(|(turn, _)| turn.flow.priority == lowest)
-            .max_by_key(|(turn, requests)| (requests.len(), turn.turn))?;
-        if longest.len() <= own_length {
-            return None;
-        }
-
-        let newest = longest.back()?.number;
-        self.take(turn.flow, newest)
-    }
-
-    fn take(&mut self, flow: FlowId, number: u64) -> Option<Queued<T>> {
-        let requests = &mut self.flows.get_mut(&flow)?.requests;
-        let taken = requests.remove(position_of(requests, number)?)?;
-        if requests.is_empty() {
-            self.flows.remove(&flow);
+    pub(super) fn remove(&mut self, id: FlowId, position: Position) -> Option<T> {
+        let flow = self.flows.get_mut(&id)?;
+        let (bytes, request) = flow.requests.remove(&position)?;
+        flow.bytes -= bytes;
+        if flow.requests.is_empty() {
+            self.flows.remove(&id);
         }
 
         self.requests -= 1;
-        self.bytes -= taken.bytes;
-        Some(taken)
+        self.bytes -= bytes;
+        Some(*request)
+    }
+
+    pub(super) fn has_place_for(&self, bytes: usize) -> bool {
+        self.requests < self.requests_max && self.bytes + bytes <= self.bytes_max
+    }
+
+    /// Drops requests so that a new one fits, and returns whether it does. Otherwise none is dropped.
+    pub(super) fn make_place(&mut self, id: FlowId, position: Position, bytes: usize) -> bool {
+        if self.has_place_for(bytes) {
+            return true;
+        }
+        let Some((victims, mut surplus)) = self.victims(id, position, bytes) else {
+            return false;
+        };
+
+        // A large victim may make the small ones before it needless.
+        for victim in victims.into_iter().rev() {
+            if victim.size <= surplus {
+                surplus -= victim.size;
+            } else {
+                self.remove(victim.flow, victim.position);
+            }
+        }
+        true
+    }
+
+    /// The newest requests of the flows that take most of the exhausted limit at the lowest priority, and what
+    /// they free beyond the need. `None` if the new request would be one of them.
+    fn victims(
+        &self,
+        own: FlowId,
+        own_position: Position,
+        bytes: usize,
+    ) -> Option<(Vec<Victim>, usize)> {
+        let missing_bytes = (self.bytes + bytes).saturating_sub(self.bytes_max);
+        let size_of =
+            |requests: usize, bytes: usize| if missing_bytes > 0 { bytes } else { requests };
+        let missing = size_of(1, missing_bytes);
+
+        // Each flow with its size, and its last victim. Among equals the new request's flow gives way.
+        let mut own_size = size_of(1, bytes);
+        let mut largest = BinaryHeap::new();
+        for (id, flow) in self.flows() {
+            let size = size_of(flow.requests.len(), flow.bytes);
+            if id == own {
+                own_size += size;
+            } else {
+                largest.push((Reverse(id.priority), size, flow.turn, id, None));
+            }
+        }
+        largest.push((Reverse(own.priority), own_size, u64::MAX, own, None));
+
+        let mut victims = Vec::new();
+        let mut freed = 0;
+        while freed < missing {
+            let (priority, flow_size, turn, flow, last) = largest.pop()?;
+            let newest = self.flows.get(&flow)?.newest_before(last);
+            if flow == own && newest.is_none_or(|(position, _)| position < own_position) {
+                return None;
+            }
+
+            if let Some((position, bytes)) = newest {
+                let size = size_of(1, bytes);
+                freed += size;
+                victims.push(Victim {
+                    flow,
+                    position,
+                    size,
+                });
+                largest.push((priority, flow_size - size, turn, flow, Some(position)));
+            }
+        }
+        Some((victims, freed - missing))
     }
 }
 
-fn position_of<T>(requests: &VecDeque<Queued<T>>, number: u64) -> Option<usize> {
-    let found = requests.binary_search_by_key(&number, |request| request.number);
-    found.ok()
+impl<T> Flow<T> {
+    pub(super) fn first(&self) -> Option<Position> {
+        self.requests.keys().next().copied()
+    }
+
+    pub(super) fn requests(&self) -> impl ExactSizeIterator<Item = (Position, &T)> {
+        let requests = self.requests.iter();
+        requests.map(|(position, (_, request))| (*position, &**request))
+    }
+
+    pub(super) fn requests_from(
+        &mut self,
+        first: Position,
+    ) -> impl Iterator<Item = (Position, &mut T)> {
+        let requests = self.requests.range_mut(first..);
+        requests.map(|(position, (_, request))| (*position, &mut **request))
+    }
+
+    /// With the size of its body.
+    fn newest_before(&self, end: Option<Position>) -> Option<(Position, usize)> {
+        let (position, (bytes, _)) = match end {
+            Some(end) => self.requests.range(..end).next_back()?,
+            None => self.requests.last_key_value()?,
+        };
+        Some((*position, *bytes))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn flow(priority: i32, tenant: u64) -> FlowId {
-        FlowId { priority, tenant }
-    }
-
-    /// Priority, tenant and number of each request, as they came.
-    fn queue(requests: &[(i32, u64, u64)]) -> RequestQueue<u64> {
-        let mut queue = RequestQueue::default();
-        for (priority, tenant, number) in requests {
-            let request = Queued {
-                number: *number,
-                bytes: 10,
-                content: *number,
-            };
-            queue.push(flow(*priority, *tenant), *number, request);
+    /// Priority, tenant and bytes of each request, as they come. Returns the numbers of those that stay, from 1.
+    fn staying(requests_max: usize, bytes_max: usize, requests: &[(i32, u64, usize)]) -> Vec<u64> {
+        let mut queue = RequestQueue::new(requests_max, bytes_max);
+        let since = Instant::now();
+        for (number, &(priority, tenant, bytes)) in (1..).zip(requests) {
+            let flow = FlowId { priority, tenant };
+            let position = Position { since, number };
+            if queue.make_place(flow, position, bytes) {
+                queue.push(flow, number, position, bytes, flow);
+            }
+            assert!(queue.requests <= requests_max && queue.bytes <= bytes_max);
         }
-        queue
-    }
 
-    /// Admits the first request whose number is accepted.
-    fn next(queue: &mut RequestQueue<u64>, can_admit: impl Fn(u64) -> bool) -> Option<u64> {
-        let own_turn = |flow: FlowId, turn| Turn { flow, turn };
-        let (turn, first) = queue.first(own_turn, |_, number| can_admit(*number))?;
-        let number = first.number;
-        queue.serve(turn.flow, number, 100 + number);
-        Some(number)
-    }
-
-    fn order(queue: &mut RequestQueue<u64>) -> Vec<u64> {
-        std::iter::from_fn(|| next(queue, |_| true)).collect()
-    }
-
-    #[test]
-    fn priorities_go_first_and_tenants_take_turns() {
-        let mut queue = queue(&[(0, 1, 1), (0, 1, 2), (0, 1, 3), (0, 2, 4), (5, 1, 5)]);
-        assert_eq!((queue.requests(), queue.bytes()), (5, 50));
-        assert_eq!(order(&mut queue), [5, 1, 4, 2, 3]);
-        assert_eq!((queue.requests(), queue.bytes()), (0, 0));
-        assert!(queue.flows.is_empty());
-    }
-
-    #[test]
-    fn a_blocked_tenant_keeps_its_position_and_blocks_no_other() {
-        let mut queue = queue(&[(0, 1, 1), (0, 1, 2), (0, 2, 3), (0, 3, 4)]);
-        assert_eq!(next(&mut queue, |number| number == 3), Some(3));
-        assert_eq!(next(&mut queue, |number| number > 9), None);
-        assert_eq!(order(&mut queue), [1, 4, 2]);
-    }
-
-    #[test]
-    fn a_removed_request_leaves_the_queue() {
-        let mut queue = queue(&[(0, 1, 1), (0, 2, 2), (0, 1, 3)]);
-        assert_eq!(queue.remove(1).map(|gone| gone.number), Some(1));
-        assert!(queue.remove(1).is_none());
-        assert_eq!(order(&mut queue), [3, 2]);
+        let mut stayed = Vec::from_iter(queue.contents().map(|(position, flow)| (position, *flow)));
+        stayed.sort_unstable();
+        for &(position, flow) in &stayed {
+            assert!(queue.remove(flow, position).is_some());
+            assert!(queue.remove(flow, position).is_none());
+        }
+        assert_eq!((queue.requests, queue.bytes, queue.flows.len()), (0, 0, 0));
+        stayed.iter().map(|(position, _)| position.number).collect()
     }
 
     #[test]
     fn the_longest_flow_of_the_lowest_priority_gives_way() {
-        let mut queue = queue(&[(0, 1, 1), (0, 1, 2), (0, 1, 3), (0, 2, 4), (1, 3, 5)]);
-        let displaced = |queue: &mut RequestQueue<u64>, priority, tenant| {
-            let displaced = queue.displace(flow(priority, tenant));
-            displaced.map(|displaced| displaced.number)
-        };
-        assert_eq!(displaced(&mut queue, -1, 9), None, "less important");
-        assert_eq!(displaced(&mut queue, 0, 1), None, "it has most itself");
-        assert_eq!(displaced(&mut queue, 0, 9), Some(3));
-        assert_eq!(displaced(&mut queue, 0, 2), None, "both would have two");
-        assert_eq!(displaced(&mut queue, 1, 9), Some(2));
-        assert_eq!(order(&mut queue), [5, 1, 4]);
+        let full = [(0, 1, 9), (0, 1, 9), (0, 1, 9), (0, 2, 9), (1, 3, 9)];
+        let after = |more: &[_]| staying(5, 1_000, &[&full[..], more].concat());
+
+        assert_eq!(after(&[(-1, 9, 9)]), [1, 2, 3, 4, 5], "less important");
+        assert_eq!(after(&[(0, 1, 9)]), [1, 2, 3, 4, 5], "it has most itself");
+        assert_eq!(after(&[(0, 9, 9)]), [1, 2, 4, 5, 6]);
+        assert_eq!(
+            after(&[(0, 9, 9), (0, 2, 9)]),
+            [1, 2, 4, 5, 6],
+            "both would have two"
+        );
+        assert_eq!(after(&[(0, 9, 9), (1, 9, 9)]), [1, 4, 5, 6, 7]);
+    }
+
+    #[test]
+    fn where_bytes_are_short_the_flow_with_most_bytes_gives_way() {
+        let full = [(0, 1, 90), (0, 2, 1), (0, 2, 1), (0, 2, 1), (-1, 3, 1)];
+        let after = |more| staying(100, 100, &[&full[..], &[more]].concat());
+
+        assert_eq!(after((0, 1, 90)), [1, 2, 3, 4, 5], "no victim helps");
+        assert_eq!(after((9, 9, 101)), [1, 2, 3, 4, 5], "it can never fit");
+        assert_eq!(after((0, 2, 7)), [1, 2, 3, 4, 6]);
+        assert_eq!(after((0, 2, 20)), [2, 3, 4, 5, 6], "one victim is enough");
     }
 }

@@ -16,6 +16,7 @@ const MODELS_MAX: usize = 64;
 pub(crate) struct Waiting<'a> {
     pub(crate) requirements: &'a Requirements,
     pub(crate) since: Instant,
+    pub(crate) is_at_limit: bool,
     /// The room that it waits for in the caches. `None` if it waits for an engine that is not saturated.
     pub(crate) held_tokens: Option<u64>,
 }
@@ -53,6 +54,7 @@ impl WaitingCounts {
         count.oldest = count.oldest.into_iter().chain([request.since]).min();
         *count.by_pool.entry(request.requirements.pool).or_default() += Backlog {
             queued: request.held_tokens.is_none().into(),
+            at_limit: request.is_at_limit.into(),
             held: request.held_tokens.is_some().into(),
             held_tokens: request.held_tokens.unwrap_or(0),
         };
@@ -95,6 +97,7 @@ mod tests {
             counts.add(&Waiting {
                 requirements: &requirements,
                 since: Instant::now(),
+                is_at_limit: false,
                 held_tokens,
             });
         };

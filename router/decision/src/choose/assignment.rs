@@ -31,6 +31,8 @@ pub(crate) struct Assignment {
     pub(crate) reason: PickReason,
     /// The chosen candidate, the next best one, and some more.
     pub(crate) considered: Vec<Considered>,
+    /// Only peers would meet the request's objective.
+    pub(crate) is_late_here: bool,
 
     /// `None` if the request's outcome will say nothing about the engine's health.
     pub(crate) attempt: Option<Attempt>,

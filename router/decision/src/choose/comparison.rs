@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use router_cost::{
-    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, share_of_others,
+    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, WaitLimit, share_of_others,
 };
 use router_monitor::{Attempt, Engine};
 use router_openai::{Refused, RefusedKind};
@@ -18,7 +18,9 @@ use super::p2p::P2pSources;
 use super::ranks::{self, Rank, Target};
 use super::{Chooser, peers};
 use crate::admit::Admitted;
+use crate::history::Placement;
 use crate::history::in_flight::LockedRecords;
+use crate::objective::TtftObjective;
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::{Mode, stable_hash};
 
@@ -30,6 +32,7 @@ pub(super) struct Comparison<'a> {
     sent: SentRequest,
     cached: CachedPrefixes<'a>,
     sources: P2pSources<'a>,
+    drained: &'a [Arc<Engine>],
 }
 
 /// The candidates of one comparison. A target and its candidate have the same position.
@@ -66,6 +69,7 @@ impl<'a> Comparison<'a> {
             conversation: request.hashes.conversation,
             adapter: matched.eligible.adapter,
             is_streamed: request.parsed.is_streamed(),
+            priority: Some(request.parsed.model.priority),
             ..SentRequest::default()
         };
 
@@ -74,8 +78,9 @@ impl<'a> Comparison<'a> {
             request,
             prompt,
             sent,
+            drained: &matched.eligible.drained,
             cached: CachedPrefixes::new(prompt, &request.hashes, &chooser.history.prefixes),
-            sources: P2pSources::find(&chooser.fetch, &chooser.history, request, matched),
+            sources: P2pSources::find(&chooser.fetch, request, matched),
         }
     }
 
@@ -85,25 +90,20 @@ impl<'a> Comparison<'a> {
         &self,
         engines: &[Arc<Engine>],
         priority: i32,
+        limit: Option<WaitLimit<'_>>,
         begin_attempt: impl FnOnce(&Arc<Engine>, u32) -> Option<Attempt>,
     ) -> Result<Assignment, Refused> {
         let history = &self.chooser.history;
         let route = ranks::route_of(self.request.parsed.path);
-        let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings, route);
-        let targets: Vec<_> = engines.iter().flat_map(targets_of).collect();
+        let targets = self.targets(engines);
 
         // The lock is held until the request is recorded, so that a burst does not follow its first
         // request, and a half-open engine gets only one probe.
         let mut records = history.in_flight.lock();
-        let candidates = self.candidates(&targets, &mut records);
-        let mut table = Table {
-            targets,
-            candidates,
-        };
+        let mut table = self.table(targets, &mut records);
 
         let request = self.selection_request(&table, engines.len(), priority, &records);
-        let selection = router_cost::select(&self.chooser.policy, &request, &table.candidates)
-            .map_err(refusal)?;
+        let selection = self.select(&table, &request, limit, &mut records)?;
 
         let best = selection.ranked[0];
         let target = &table.targets[best];
@@ -152,10 +152,91 @@ impl<'a> Comparison<'a> {
             missing_tokens,
             reason: selection.reason.into(),
             considered: considered(&table, &selection),
+            is_late_here: selection.is_late_here,
             attempt,
             in_flight,
             pending_prefix,
         })
+    }
+
+    /// The seconds that the request would wait at the cheapest of `engines`; 0 if there are none.
+    pub(super) fn wait_at(&self, engines: &[Arc<Engine>]) -> f64 {
+        let targets = self.targets(engines);
+        if targets.is_empty() {
+            return 0.0;
+        }
+
+        let mut records = self.chooser.history.in_flight.lock();
+        let table = self.table(targets, &mut records);
+        let request = self.selection_request(&table, engines.len(), 0, &records);
+        let selection = self.select(&table, &request, None, &mut records);
+        selection.map_or(0.0, |selection| {
+            let (best, cost) = selection.costs[0];
+            let overtaken = self.overtaken_at(&table.targets[best], &mut records);
+            cost.wait * table.candidates[best].share_ahead(overtaken)
+        })
+    }
+
+    fn targets<'e>(&self, engines: &'e [Arc<Engine>]) -> Vec<Target<'e>> {
+        let route = ranks::route_of(self.request.parsed.path);
+        let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings, route);
+        engines.iter().flat_map(targets_of).collect()
+    }
+
+    fn table<'e>(&self, targets: Vec<Target<'e>>, records: &mut LockedRecords<'_>) -> Table<'e> {
+        Table {
+            candidates: self.candidates(&targets, records),
+            targets,
+        }
+    }
+
+    fn select(
+        &self,
+        table: &Table<'_>,
+        request: &SelectionRequest,
+        limit: Option<WaitLimit<'_>>,
+        records: &mut LockedRecords<'_>,
+    ) -> Result<Selection, Refused> {
+        let mut overtaken = Vec::new();
+        if limit.is_some() {
+            overtaken.extend(
+                table
+                    .targets
+                    .iter()
+                    .map(|target| self.overtaken_at(target, records)),
+            );
+        }
+        let limit = limit.map(|limit| WaitLimit {
+            overtaken: &overtaken,
+            ..limit
+        });
+
+        let selected = router_cost::select_within(
+            &self.chooser.policy,
+            request,
+            &table.candidates,
+            limit.as_ref(),
+        );
+
+        if matches!(selected, Err(SelectionError::Late { .. })) {
+            for target in &table.targets {
+                if let Some(record) = records.ledger.record(Placement::whole(target.engine.id)) {
+                    record.expect_priority(self.request.parsed.model.priority, records.now);
+                }
+            }
+        }
+        selected.map_err(|error| refusal(error, self.request.objective))
+    }
+
+    /// The pending prompts that the engine puts behind this one.
+    fn overtaken_at(&self, target: &Target<'_>, records: &mut LockedRecords<'_>) -> u32 {
+        if !self.chooser.passes_priority {
+            return 0;
+        }
+        let priority = self.request.parsed.model.priority;
+        records
+            .precedence(target.placement(), priority, None)
+            .lower_prefills
     }
 
     /// All that the cost knows of each target.
@@ -171,7 +252,14 @@ impl<'a> Comparison<'a> {
         let mut candidates: Vec<_> = targets.iter().map(with_load).collect();
 
         self.cached.apply(targets, &mut candidates);
-        if self.is_first_turn(records) {
+
+        // The conversation leaves the drained engines too, which lets their drains end.
+        for engine in self.drained {
+            records.find_context(Placement::whole(engine.candidate_id()), &self.sent);
+        }
+
+        let is_first_turn = !records.is_conversation_running && records.paused_at.is_empty();
+        if is_first_turn {
             for (target, candidate) in targets.iter().zip(&mut candidates) {
                 let announced_tokens = self.cached.announced_tokens(target.placement());
                 candidate.has_shared_prefix = announced_tokens > candidate.reusable_tokens / 2;
@@ -193,12 +281,6 @@ impl<'a> Comparison<'a> {
                 table.candidates[*position].reusable_tokens = tokens;
             }
         }
-    }
-
-    /// Call it after the candidates have been made, which resumes the conversation.
-    fn is_first_turn(&self, records: &LockedRecords<'_>) -> bool {
-        let has_resumed = |conversation| records.ledger.has_resumed(conversation);
-        !records.is_conversation_running && !self.sent.conversation.is_some_and(has_resumed)
     }
 
     fn selection_request(
@@ -295,10 +377,12 @@ fn considered(table: &Table<'_>, selection: &Selection) -> Vec<Considered> {
     selection.costs.iter().map(describe).collect()
 }
 
-fn refusal(error: SelectionError) -> Refused {
-    let kind = match error {
-        SelectionError::NoCandidates => RefusedKind::NoEndpoint,
-        SelectionError::Saturated => RefusedKind::Saturated,
-    };
-    Refused::new(kind, error.to_string())
+fn refusal(error: SelectionError, objective: Option<TtftObjective>) -> Refused {
+    match (error, objective) {
+        (SelectionError::Late { wait }, Some(objective)) => objective.refusal(wait),
+        (SelectionError::NoCandidates, _) => {
+            Refused::new(RefusedKind::NoEndpoint, error.to_string())
+        }
+        _ => Refused::new(RefusedKind::Saturated, error.to_string()),
+    }
 }

@@ -8,6 +8,7 @@ use router_monitor::Engine;
 
 use super::cached_prefix::CachedPrefixes;
 use super::ranks;
+use crate::FallbackReason;
 use crate::admit::Admitted;
 use crate::history::History;
 use crate::prefix::ScoredPrompt;
@@ -20,6 +21,11 @@ pub(super) fn find(
     engines: &[&Arc<Engine>],
 ) -> Option<Newcomer> {
     let conversation = request.hashes.conversation?;
+
+    // A picker without scorers does not hear of the others' conversations, and would hold their turns back.
+    if prompt.scoring.is_none() && prompt.fallback.is_some_and(is_outage) {
+        return None;
+    }
 
     // A request need not wait for an engine's refusal.
     let model = request.model();
@@ -49,7 +55,7 @@ pub(super) fn find(
         priority: request.parsed.model.priority,
     };
 
-    // Without a scorer's answer, nothing shows that a context has been evicted.
+    // Where scorers could not score this prompt, nothing shows that its context has been evicted.
     let is_unscored = prompt.fallback.is_some() && prompt.scoring.is_none();
     let mut turn = newcomer;
     if is_unscored {
@@ -66,4 +72,14 @@ pub(super) fn find(
         cached_tokens: found.cached_tokens.min(newcomer.cached_tokens),
         ..found
     })
+}
+
+fn is_outage(reason: FallbackReason) -> bool {
+    matches!(
+        reason,
+        FallbackReason::NoScorer
+            | FallbackReason::LeftOut
+            | FallbackReason::Unavailable
+            | FallbackReason::Stale
+    )
 }

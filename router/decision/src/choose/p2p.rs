@@ -14,7 +14,6 @@ use super::ranks::Target;
 use crate::admit::Admitted;
 use crate::decide::host_of;
 use crate::filter::{can_fetch, can_serve};
-use crate::history::History;
 use crate::history::in_flight::LockedRecords;
 use crate::prefix::{Holdings, Matched};
 use crate::{FetchSettings, P2pSource};
@@ -37,11 +36,8 @@ struct Offer<'a> {
 }
 
 impl<'a> P2pSources<'a> {
-    /// Also notes that the request's conversation has left the drained engines, which lets their drains
-    /// end.
     pub(super) fn find(
         settings: &'a FetchSettings,
-        history: &History,
         request: &Admitted<'_>,
         matched: &'a Matched,
     ) -> Self {
@@ -57,12 +53,6 @@ impl<'a> P2pSources<'a> {
 
         let roles = [&eligible.decode, &eligible.prefill, &eligible.drained];
         for engine in roles.into_iter().flatten() {
-            if let Some(conversation) = request.hashes.conversation
-                && !engine.takes_requests()
-            {
-                let mut records = history.in_flight.lock();
-                records.resume(engine, conversation, prompt.prompt_tokens);
-            }
             if request.may_fetch {
                 sources.add_offers(engine, prompt.prompt_tokens);
             }

@@ -21,8 +21,8 @@ const IF_AVAILABLE: &str = "if-available";
 const PRIORITY: i32 = 0;
 
 pub(super) struct PrefillRules {
-    /// The least number of missing tokens that is worth a KV transfer; 0 means never.
-    threshold: u32,
+    /// The least number of missing tokens that is worth a KV transfer.
+    tokens_min: u32,
     always: bool,
     /// The front end sends the request to both engines itself. Otherwise it names the prefill engine in
     /// a header, and a sidecar of the decode engine does the rest.
@@ -32,9 +32,18 @@ pub(super) struct PrefillRules {
 impl PrefillRules {
     pub(super) fn new(settings: &PickerSettings) -> Self {
         Self {
-            threshold: settings.prefill_threshold,
+            tokens_min: settings.prefill_tokens_min(),
             always: settings.always_prefill,
             transfers_kv: settings.transfers_kv,
+        }
+    }
+
+    /// The fewest missing tokens that these decode engines leave to a prefill engine.
+    pub(super) fn tokens_min_at(&self, decode: &[Arc<Engine>]) -> u32 {
+        if decode.first().is_some_and(|engine| needs_prefill(engine)) {
+            0
+        } else {
+            self.tokens_min
         }
     }
 
@@ -99,7 +108,7 @@ impl PrefillRules {
             self.transfers_kv
                 .then(|| prefill_attempt(engine, missing_tokens, request.parsed.has_media()))
         };
-        let mut prefill = match comparison.assign(&engines, PRIORITY, begin_attempt) {
+        let mut prefill = match comparison.assign(&engines, PRIORITY, None, begin_attempt) {
             Ok(prefill) => prefill,
             Err(_) if is_needed => return Err(no_prefill()),
             Err(_) => return Ok(None),
@@ -120,8 +129,7 @@ impl PrefillRules {
             return false;
         }
 
-        let is_long = self.threshold > 0 && decode.missing_tokens >= self.threshold;
-        let is_worthwhile = is_long || self.always;
+        let is_worthwhile = decode.missing_tokens >= self.tokens_min;
         if !self.transfers_kv {
             return is_worthwhile;
         }

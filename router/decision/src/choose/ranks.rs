@@ -117,14 +117,7 @@ fn loads_by_rank(
     }
 
     let ranks = holdings.ranks(engine.id);
-    let count = ranks.len().max(1) as u32;
-    let share = sample.map(|sample| Load {
-        waiting: sample.load.waiting.div_ceil(count),
-        running: sample.load.running.div_ceil(count),
-        kv_tokens: sample.load.kv_tokens / count,
-        tier_tokens: sample.load.tier_tokens / count,
-        ..sample.load
-    });
+    let share = sample.map(|sample| sample.load.per_rank(ranks.len() as u32));
     ranks.into_iter().map(|id| (id, share)).collect()
 }
 

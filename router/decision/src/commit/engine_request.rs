@@ -102,7 +102,11 @@ impl EngineRequestRules {
         }
 
         let sense = engine.kind()?.traits().priority.as_ref()?;
-        let is_needed = !sense.generation_reads_header || parsed.path == ApiPath::Named;
+        let is_common_api = matches!(
+            parsed.path,
+            ApiPath::Chat | ApiPath::Completion | ApiPath::Messages | ApiPath::Responses
+        );
+        let is_needed = !(sense.generation_reads_header && is_common_api);
         is_needed.then(|| sense.earlier * i64::from(parsed.model.priority))
     }
 }

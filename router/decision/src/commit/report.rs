@@ -19,6 +19,7 @@ pub(crate) struct RequestSummary {
     model: String,
     requester: Requester,
     arrived: Instant,
+    pub(crate) has_objective: bool,
 }
 
 impl RequestSummary {
@@ -28,12 +29,18 @@ impl RequestSummary {
             model: String::new(),
             requester,
             arrived,
+            has_objective: false,
         }
     }
 
     pub(crate) fn note_admitted(&mut self, request: &Admitted<'_>) {
         truncated(request.model()).clone_into(&mut self.model);
         self.requester.read_body(request);
+    }
+
+    /// A request that is at fault itself says nothing about the objective.
+    pub(super) fn misses_objective_by(&self, kind: RefusedKind) -> bool {
+        self.has_objective && matches!(kind.status(), 429 | 500..)
     }
 
     /// For the report of a request that no step has refused.
@@ -48,6 +55,7 @@ pub(super) fn refusal(request: RequestSummary, kind: RefusedKind) -> v1::Decisio
         complete: true,
         duration_us: Some(micros(request.arrived.elapsed())),
         refusal: Some(kind.label().to_owned()),
+        objective_met: request.misses_objective_by(kind).then_some(false),
         ..Default::default()
     };
 

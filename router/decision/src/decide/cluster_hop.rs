@@ -6,20 +6,28 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use crate::KnownClient;
+use crate::objective::TtftObjective;
+use crate::{ClientOrigin, KnownClient};
 
 /// The regions in which a request may be served, with commas between them. If the header stands
 /// several times, a region must be in each.
 pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
 
+/// `true` if a request counts against a limit in the cluster where it entered. Only a peer's key is believed.
+pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
+
 #[derive(Debug, Clone)]
 pub struct ClusterHop {
     pub(crate) tenant: u64,
+    pub(crate) is_limited: bool,
     pub(crate) priority: i32,
     /// The value of [`REGIONS_HEADER`]; `None` if any region will do.
     pub(crate) regions: Option<String>,
     /// An engine of this cluster, for a request whose best choices are all peers.
     pub(crate) local_fallback: Option<Arc<Engine>>,
+    pub(crate) objective: Option<TtftObjective>,
+    /// No engine of this cluster would meet the objective.
+    pub is_late_here: bool,
 }
 
 impl ClusterHop {
@@ -28,6 +36,8 @@ impl ClusterHop {
     pub fn headers(&self, peer: &Peer, reached: usize) -> Vec<(&'static str, String)> {
         let client = format!("{:x} {}", self.tenant, self.priority);
         let mut headers = vec![(HOP_HEADER, reached.to_string()), (CLIENT_HEADER, client)];
+        headers.push((LIMITED_HEADER, self.is_limited.to_string()));
+        headers.extend(self.objective.map(TtftObjective::header));
 
         // A peer that does not know its own region would refuse every confined request.
         if let Some(regions) = &self.regions
@@ -48,13 +58,18 @@ impl KnownClient {
     /// The client that a peer with this key names in [`CLIENT_HEADER`]. The tenant's name stays in the
     /// cluster where the request entered.
     #[must_use]
-    pub fn behind_peer(&self, value: &str) -> Option<Self> {
+    pub fn behind_peer(&self, value: &str, is_limited: bool) -> Option<Self> {
         let (tenant, priority) = value.split_once(' ')?;
         Some(Self {
             tenant: u64::from_str_radix(tenant, 16).ok()?,
             priority: Some(priority.parse().ok()?),
-            key_name: self.key_name.clone(),
             tenant_name: None,
+            origin: if is_limited {
+                ClientOrigin::PeerWithLimit
+            } else {
+                ClientOrigin::Peer
+            },
+            ..self.clone()
         })
     }
 }

@@ -1,5 +1,6 @@
 //! A request as a front end hands it over.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,10 @@ impl RouteRequest {
         }
     }
 
+    pub(crate) fn key_limit(&self) -> Option<KeyLimit> {
+        self.client.as_ref()?.limit
+    }
+
     /// The tenant that the client claims. It counts only without a [`KnownClient`].
     pub(crate) fn tenant_header(&self) -> Option<&str> {
         let name = self.headers.first_of(&FAIRNESS_ID)?;
@@ -68,11 +73,38 @@ pub struct TokenPrompt {
 /// What the front end knows of a client from its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KnownClient {
-    /// Equal for the clients that share a tenant's turn and limit in flow control.
+    /// Equal for the clients that have one tenant's share and limit in flow control.
     pub tenant: u64,
     /// `None`: that of the model.
     pub priority: Option<i32>,
     /// The names that decisions show. Never the key itself.
     pub key_name: Option<Arc<str>>,
     pub tenant_name: Option<Arc<str>>,
+    pub origin: ClientOrigin,
+    /// Stands in place of the limits for tenants.
+    pub limit: Option<KeyLimit>,
+    /// `None`: that of the settings.
+    pub ttft_objective: Option<Duration>,
+    /// This request of the client has been through [`Decide::await_model`](crate::Decide::await_model).
+    pub has_awaited_model: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ClientOrigin {
+    /// The key is the client's own.
+    #[default]
+    Direct,
+    /// The key is that of a peer, which has named the client.
+    Peer,
+    /// The same, and the peer counts the request against a limit.
+    PeerWithLimit,
+}
+
+/// An API key's own limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct KeyLimit {
+    /// A hash of the key, which differs from that of any tenant.
+    pub key: u64,
+    /// Concurrent requests at all pickers together.
+    pub requests: NonZeroU32,
 }

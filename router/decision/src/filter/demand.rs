@@ -2,48 +2,46 @@
 
 use std::sync::Arc;
 
-use router_cost::{Demand, Member};
-use router_monitor::Engine;
+use router_cost::{ADMISSION_INTERVAL, Demand, Member};
+use router_monitor::{Engine, HealthTier};
+use tokio::time::Instant;
 
 use super::Filter;
-use super::eligible_set::{EligibleSet, Group};
-use crate::request::Requirements;
+use super::eligible_set::Group;
 
 /// Engines that are read under one lock, which every pick needs.
 const READ_AT_ONCE: usize = 32;
 
-/// The engines of this cluster in whose caches a request's conversation would stay.
-pub(crate) struct Caches<'a> {
-    filter: &'a Filter,
-    set: Arc<EligibleSet>,
-}
-
-impl Caches<'_> {
-    /// Equal for the same engines.
-    pub(crate) fn hash(&self) -> u64 {
-        self.group().hash()
-    }
-
-    pub(crate) fn demand(&self) -> Demand {
-        self.filter.demand_at(&self.group().engines)
-    }
-
-    fn group(&self) -> &Group {
-        if self.filter.always_prefill && !self.set.prefill.engines.is_empty() {
-            &self.set.prefill
-        } else {
-            &self.set.decode
-        }
-    }
+/// The demand of a large group, which is too costly to read for each request.
+#[derive(Clone, Copy)]
+pub(super) struct DemandSnapshot {
+    demand: Demand,
+    read_at: Instant,
+    /// The ledger's sum before the demand was read.
+    added_tokens: u64,
 }
 
 impl Filter {
-    pub(crate) fn caches(&self, requirements: &Requirements) -> Caches<'_> {
-        let roster = self.engines.of_pool(requirements.pool);
-        Caches {
-            filter: self,
-            set: self.sets.get(&roster, requirements),
+    pub(super) fn demand_of(&self, group: &Group) -> Demand {
+        if !group.is_large() {
+            return self.demand_at(&group.engines);
         }
+
+        let mut kept = group.demand.lock();
+        kept.take_if(|snapshot| snapshot.read_at.elapsed() >= ADMISSION_INTERVAL);
+
+        let added_tokens = self.history.in_flight.lock().ledger.added_tokens();
+        let snapshot = kept.get_or_insert_with(|| {
+            Box::new(DemandSnapshot {
+                demand: self.demand_at(&group.engines),
+                read_at: Instant::now(),
+                added_tokens,
+            })
+        });
+
+        // Without these a burst would overfill the caches. Those for other groups count too, for a moment.
+        let added_since = added_tokens.wrapping_sub(snapshot.added_tokens);
+        snapshot.demand.with_added_tokens(added_since)
     }
 
     pub(crate) fn demand_at(&self, engines: &[Arc<Engine>]) -> Demand {
@@ -58,7 +56,18 @@ impl Filter {
                     load: sample.as_ref().map(|sample| sample.load),
                     ranks: sample.map_or(1, |sample| sample.ranks.len() as u32),
                     usage: records.ledger.usage(engine.id, now),
+                    answers: engine.health_tier() < HealthTier::LastResort && !engine.is_pending(),
                 });
+            }
+        }
+
+        // Engines with a fresh sample are a better measure of the others than those engines' old samples.
+        if members.iter().all(|member| member.load.is_none()) {
+            for (member, engine) in members.iter_mut().zip(engines) {
+                if let Some(stale) = engine.last_load().filter(|_| member.answers) {
+                    member.load = stale.extrapolated(member.usage.requests);
+                    member.ranks = stale.rank_count();
+                }
             }
         }
         Demand::of(&self.policy, &members)

@@ -16,6 +16,7 @@ use router_openai::Refused;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::demand::DemandSnapshot;
 use super::rules;
 use crate::request::{Purpose, Requirements};
 use crate::{SubsetEntry, stable_hash};
@@ -99,12 +100,13 @@ pub(super) struct Group {
     /// In the pool's order. A large group is sorted by address, so that all pickers draw alike.
     pub(super) engines: Vec<Arc<Engine>>,
     hash: OnceLock<u64>,
+    pub(super) demand: Mutex<Option<Box<DemandSnapshot>>>,
     /// Positions in `engines`. Each is listed with its port and without.
     by_address: OnceLock<HashMap<SubsetEntry, SmallVec<[u32; 2]>>>,
     /// When a draw last found every engine saturated.
     saturated_at: Mutex<Option<Instant>>,
-    /// The last count, if it found no capacity or no known load.
-    empty_count: Mutex<Option<(Instant, Option<usize>)>>,
+    /// The recent counts that found no capacity or no known load, by their asker.
+    empty_counts: Mutex<HashMap<u64, (Instant, Option<usize>)>>,
 }
 
 impl Group {
@@ -159,13 +161,14 @@ impl Group {
     }
 
     /// Adds up the capacity of a few engines at a time, from a random start, until it is `enough`.
-    /// `None` stands for engines of which no load is known.
+    /// `None` stands for engines of which no load is known. Requests with the same `asker` find the same capacity.
     pub(super) fn count_capacity(
         &self,
+        asker: u64,
         enough: usize,
         capacity_of: impl Fn(&[Arc<Engine>]) -> Option<usize>,
     ) -> Option<usize> {
-        if let Some((counted_at, capacity)) = *self.empty_count.lock()
+        if let Some((counted_at, capacity)) = self.empty_counts.lock().get(&asker).copied()
             && counted_at.elapsed() < SATURATED_FOR
         {
             return capacity;
@@ -188,8 +191,11 @@ impl Group {
         }
 
         // Requests use capacity up, so any that was found must be counted again next time.
-        let is_empty = matches!(capacity, None | Some(0));
-        *self.empty_count.lock() = is_empty.then(|| (Instant::now(), capacity));
+        if matches!(capacity, None | Some(0)) {
+            let mut empty_counts = self.empty_counts.lock();
+            empty_counts.retain(|_, (counted_at, _)| counted_at.elapsed() < SATURATED_FOR);
+            empty_counts.insert(asker, (Instant::now(), capacity));
+        }
         capacity
     }
 
@@ -217,18 +223,9 @@ impl Group {
 }
 
 fn has_unsaturated_rank(engine: &Engine, limits: &Policy) -> bool {
-    let Some(sample) = engine.load() else {
-        return false;
-    };
-
-    if sample.ranks.is_empty() {
-        !limits.is_saturated(&sample.load)
-    } else {
-        sample
-            .ranks
-            .iter()
-            .any(|(_, load)| !limits.is_saturated(load))
-    }
+    engine
+        .load()
+        .is_some_and(|sample| !sample.is_saturated(limits))
 }
 
 /// Makes eligible sets, and caches those of large pools.
@@ -417,9 +414,9 @@ mod tests {
             visited.set(visited.get() + some.len());
             Some(some.len())
         };
-        assert!(group.count_capacity(3, each_has_one) >= Some(3));
+        assert!(group.count_capacity(0, 3, each_has_one) >= Some(3));
         assert!(visited.get() < 3 + COUNTED_AT_ONCE);
-        assert_eq!(group.count_capacity(2000, each_has_one), Some(1000));
-        assert_eq!(group.count_capacity(1, |_| None), None);
+        assert_eq!(group.count_capacity(0, 2000, each_has_one), Some(1000));
+        assert_eq!(group.count_capacity(0, 1, |_| None), None);
     }
 }

@@ -16,7 +16,7 @@
 //! - Its prompt may not fit the shortest context length in the pool.
 //! - The engines with the longest prefixes belong to other pools.
 //! - Flow control is on, and the pool barely has room for the waiting requests.
-//! - Admission by cache is on, and the conversation is new or evicted.
+//! - Admission by cache makes it wait, and its conversation may have an evicted context.
 
 use std::sync::Arc;
 

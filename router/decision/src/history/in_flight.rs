@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::{Mutex, MutexGuard};
-use router_cost::{Candidate, InFlight, Ledger, Load, Policy, PrefillEnd, SentRequest};
-use router_monitor::{Engine, EngineId};
+use router_cost::{
+    AdapterId, Candidate, InFlight, Ledger, Load, Policy, Precedence, PrefillEnd, SentRequest,
+};
+use router_monitor::{Engine, EngineId, KnownRequests};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Placement;
@@ -18,6 +21,8 @@ use crate::live::NewsBell;
 pub(crate) struct InFlightTracker {
     ledger: Mutex<Ledger<EngineId>>,
     bell: Arc<NewsBell>,
+    /// Wakes the queue when a request or its prefill has ended.
+    pub(crate) changes: Arc<Notify>,
     /// Whether front ends have shown the first token of any stream, and whether they have hidden any.
     /// If they have only hidden them, no request waits for one.
     has_seen_token: AtomicBool,
@@ -31,6 +36,8 @@ pub(crate) struct LockedRecords<'a> {
     pub(crate) now: std::time::Instant,
     /// A candidate has another request of the conversation in flight.
     pub(crate) is_conversation_running: bool,
+    /// Where the conversation has a paused context, which stops counting once its request is sent.
+    pub(crate) paused_at: Vec<Placement>,
 }
 
 /// Counts one request as in flight until it is dropped.
@@ -51,6 +58,7 @@ impl InFlightTracker {
         Arc::new(Self {
             ledger: Mutex::new(Ledger::new(policy)),
             bell,
+            changes: Arc::default(),
             has_seen_token: AtomicBool::new(false),
             has_missed_token: AtomicBool::new(false),
         })
@@ -62,7 +70,17 @@ impl InFlightTracker {
             ledger: self.ledger.lock(),
             now: Instant::now().into_std(),
             is_conversation_running: false,
+            paused_at: Vec::new(),
         }
+    }
+}
+
+impl KnownRequests for InFlightTracker {
+    fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlight {
+        let placement = Placement::whole(engine);
+        let now = Instant::now().into_std();
+        let mut ledger = self.ledger.lock();
+        ledger.in_flight(placement, Some(sampled_at.into_std()), now)
     }
 }
 
@@ -75,6 +93,29 @@ impl LockedRecords<'_> {
     ) -> InFlight {
         let sampled_at = sampled_at.map(Instant::into_std);
         self.ledger.in_flight(endpoint, sampled_at, self.now)
+    }
+
+    /// As [`Self::in_flight`], and the sample shows which prompts the engine has begun.
+    pub(crate) fn in_flight_under(
+        &mut self,
+        endpoint: Placement,
+        load: &Load,
+        sampled_at: Instant,
+    ) -> InFlight {
+        self.ledger
+            .in_flight_under(endpoint, load, sampled_at.into_std(), self.now)
+    }
+
+    pub(crate) fn precedence(
+        &mut self,
+        endpoint: Placement,
+        priority: i32,
+        adapter: Option<AdapterId>,
+    ) -> Precedence {
+        match self.ledger.record(endpoint) {
+            Some(record) => record.precedence(priority, adapter, self.now),
+            None => Precedence::default(),
+        }
     }
 
     /// [`InFlight::prefill_work`] at a rank, or at its engine if no request has named the rank.
@@ -99,11 +140,19 @@ impl LockedRecords<'_> {
         record.map_or((0, 0.0), |record| record.conversations(self.now))
     }
 
-    /// A conversation's context stops counting at an engine, unless its request is sent there.
-    pub(crate) fn resume(&mut self, engine: &Engine, conversation: u64, prompt_tokens: u32) {
-        let whole = Placement::whole(engine.candidate_id());
-        self.ledger
-            .resume(whole, conversation, prompt_tokens, self.now);
+    /// Looks for the request's conversation at an endpoint. Returns the live tokens there that the request
+    /// replaces, wherever it is sent.
+    pub(crate) fn find_context(&mut self, endpoint: Placement, request: &SentRequest) -> f64 {
+        let (Some(conversation), Some(record)) =
+            (request.conversation, self.ledger.record(endpoint))
+        else {
+            return 0.0;
+        };
+
+        let found = record.find_context(conversation, request.prompt_tokens, self.now);
+        self.is_conversation_running |= found.is_running;
+        self.paused_at.extend(found.paused_tokens.map(|_| endpoint));
+        found.paused_tokens.unwrap_or(0.0)
     }
 
     /// An endpoint as a candidate for `request`, without its prefix. `load` is its last metrics sample.
@@ -114,21 +163,28 @@ impl LockedRecords<'_> {
         load: Option<(Load, Instant)>,
         request: &SentRequest,
     ) -> Candidate {
-        if let Some(conversation) = request.conversation {
-            self.is_conversation_running |=
-                self.ledger
-                    .resume(endpoint, conversation, request.prompt_tokens, self.now);
-        }
-
-        let (load, sampled_at) = load.unzip();
         let adapter = request.adapter.map(|adapter| match engine.load() {
             Some(sample) => self.ledger.adapter(endpoint, adapter, &sample.adapters),
             None => self.ledger.adapter(endpoint, adapter, &Default::default()),
         });
 
+        let mut in_flight = match &load {
+            Some((load, sampled_at)) => self.in_flight_under(endpoint, load, *sampled_at),
+            None => self.in_flight(endpoint, None),
+        };
+        let replaced_tokens = self.find_context(endpoint, request);
+        in_flight.live_tokens = (in_flight.live_tokens - replaced_tokens).max(0.0);
+
+        // The engine does not pass over the requests without a LoRA slot for one that needs a slot too.
+        let mut load = load.map(|(load, _)| load);
+        if let Some(load) = load.as_mut().filter(|load| load.deferred > 0) {
+            let precedence = self.precedence(endpoint, i32::MIN, request.adapter);
+            load.deferred = load.deferred.saturating_sub(precedence.without_slot);
+        }
+
         Candidate {
             load,
-            in_flight: self.in_flight(endpoint, sampled_at),
+            in_flight,
             adapter: adapter.unwrap_or_default(),
             ..Candidate::default()
         }
@@ -150,6 +206,13 @@ impl LockedRecords<'_> {
             engine: engine.candidate_id(),
             rank,
         };
+        if let Some(conversation) = request.conversation {
+            for paused_at in take(&mut self.paused_at) {
+                self.ledger
+                    .resume(paused_at, conversation, request.prompt_tokens, self.now);
+            }
+        }
+
         let number = self.ledger.send(placement, request, self.now);
         drop(self);
         tracker.bell.ring();
@@ -226,6 +289,7 @@ impl InFlightGuard {
     fn note(&self, end: PrefillEnd) {
         let mut records = self.tracker.lock();
         records.ledger.end_prefill(self.number, end, records.now);
+        self.tracker.changes.notify_one();
     }
 }
 
@@ -235,6 +299,7 @@ impl Drop for InFlightGuard {
 
         let mut records = self.tracker.lock();
         records.ledger.end(self.number, records.now);
+        self.tracker.changes.notify_one();
     }
 }
 

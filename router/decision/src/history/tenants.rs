@@ -1,5 +1,5 @@
 //! Counts each tenant's requests from their admission to the end of their answers, at this picker and at
-//! the others.
+//! the others, and learns how long its replies are.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -7,18 +7,40 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use proto_api::v1::TenantNews;
+use quick_cache::unsync::Cache;
+use tokio::sync::Notify;
 
-use crate::FlowControlSettings;
 use crate::live::{NewsBell, Origin};
+use crate::{FlowControlSettings, KeyLimit, stable_hash};
+
+/// Clients choose the tenants' names, so the number of means needs a limit.
+const MEANS_MAX: usize = 16_384;
+
+/// The window of a tenant's mean, in requests.
+const MEAN_REQUESTS: u32 = 8;
+
+/// For a tenant without a mean.
+const GUESSED_REPLY_TOKENS: u32 = 256;
 
 pub(crate) struct Tenants {
     picker_limit: Option<NonZeroU32>,
     cluster_limit: Option<NonZeroU32>,
     counts: Mutex<Counts>,
+    /// By tenant and engines: the mean tokens of recent replies, and the number of those.
+    means: Mutex<Cache<(u64, u64), (f64, u32)>>,
     bell: Arc<NewsBell>,
+    /// Notified when a request stops counting.
+    ends: Arc<Notify>,
 }
 
-/// A tenant without requests has no entry.
+/// The limit against which a request counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Account {
+    Tenant(u64),
+    Key(KeyLimit),
+}
+
+/// By the hash of a tenant or a key. One without requests has no entry.
 #[derive(Default)]
 struct Counts {
     own: HashMap<u64, u32>,
@@ -38,19 +60,33 @@ pub(crate) struct Allowance {
 pub(crate) struct TenantPermit {
     tenants: Arc<Tenants>,
     tenant: u64,
+    account: Account,
+    /// A hash of the engines for which the request was admitted.
+    endpoints: u64,
 }
 
 impl Tenants {
-    pub(crate) fn new(settings: &FlowControlSettings, bell: Arc<NewsBell>) -> Arc<Self> {
+    pub(crate) fn new(
+        settings: &FlowControlSettings,
+        bell: Arc<NewsBell>,
+        ends: Arc<Notify>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             picker_limit: settings.tenant_requests,
             cluster_limit: settings.cluster_tenant_requests,
             counts: Mutex::default(),
+            means: Mutex::new(Cache::new(MEANS_MAX)),
             bell,
+            ends,
         })
     }
 
-    pub(crate) fn allowance(&self, tenant: u64) -> Allowance {
+    pub(crate) fn allowance(&self, account: Account) -> Allowance {
+        let (tenant, picker_limit, cluster_limit) = match account {
+            Account::Tenant(tenant) => (tenant, self.picker_limit, self.cluster_limit),
+            Account::Key(limit) => (limit.key, None, Some(limit.requests)),
+        };
+
         let counts = self.counts.lock();
         let own = counts.own.get(&tenant).copied().unwrap_or(0);
 
@@ -58,10 +94,10 @@ impl Tenants {
             at_picker: u32::MAX,
             in_cluster: u32::MAX,
         };
-        if let Some(limit) = self.picker_limit {
+        if let Some(limit) = picker_limit {
             allowance.at_picker = limit.get().saturating_sub(own);
         }
-        if let Some(limit) = self.cluster_limit {
+        if let Some(limit) = cluster_limit {
             let others = counts
                 .by_picker
                 .values()
@@ -72,12 +108,27 @@ impl Tenants {
         allowance
     }
 
-    /// The caller has checked the [`allowance`](Self::allowance), under the lock of flow control.
-    pub(crate) fn admit(self: &Arc<Self>, tenant: u64) -> TenantPermit {
-        self.change(tenant, |count| count + 1);
+    /// The caller has checked the [`allowance`](Self::allowance), under the lock of the queue.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        tenant: u64,
+        account: Account,
+        endpoints: u64,
+    ) -> TenantPermit {
+        self.change(account, |count| count + 1);
         TenantPermit {
             tenants: Arc::clone(self),
             tenant,
+            account,
+            endpoints,
+        }
+    }
+
+    /// At least 1.
+    pub(crate) fn mean_reply_tokens(&self, tenant: u64, endpoints: u64) -> u32 {
+        match self.means.lock().get(&(tenant, endpoints)) {
+            Some((mean, _)) => (*mean as u32).max(1),
+            None => GUESSED_REPLY_TOKENS,
         }
     }
 
@@ -112,7 +163,12 @@ impl Tenants {
         self.counts.lock().by_picker.remove(&picker);
     }
 
-    fn change(&self, tenant: u64, new_count: impl FnOnce(u32) -> u32) {
+    fn change(&self, account: Account, new_count: impl FnOnce(u32) -> u32) {
+        let (tenant, is_limited_in_cluster) = match account {
+            Account::Tenant(tenant) => (tenant, self.cluster_limit.is_some()),
+            Account::Key(limit) => (limit.key, true),
+        };
+
         let mut counts = self.counts.lock();
         let count = counts.own.get(&tenant).copied().unwrap_or(0);
         set_count(&mut counts.own, tenant, new_count(count));
@@ -120,7 +176,7 @@ impl Tenants {
         drop(counts);
 
         // Another picker may be about to admit the tenant's next request, or be waiting to.
-        if self.cluster_limit.is_some() {
+        if is_limited_in_cluster {
             self.bell.ring();
         }
     }
@@ -132,9 +188,49 @@ impl Allowance {
     }
 }
 
+impl Account {
+    pub(crate) const UNLIMITED: Self = Self::Key(KeyLimit {
+        key: 0,
+        requests: NonZeroU32::MAX,
+    });
+
+    /// A second account with the same limit.
+    pub(crate) fn for_forwarded_requests(self) -> Self {
+        match self {
+            Self::Tenant(tenant) => Self::Tenant(stable_hash(&tenant)),
+            Self::Key(limit) => Self::Key(KeyLimit {
+                key: stable_hash(&limit.key),
+                ..limit
+            }),
+        }
+    }
+}
+
+impl TenantPermit {
+    pub(crate) fn is_limited(&self) -> bool {
+        let Tenants {
+            picker_limit,
+            cluster_limit,
+            ..
+        } = *self.tenants;
+        matches!(self.account, Account::Key(_)) || picker_limit.or(cluster_limit).is_some()
+    }
+
+    pub(crate) fn note_reply(&self, tokens: u64) {
+        let key = (self.tenant, self.endpoints);
+        let mut means = self.tenants.means.lock();
+        let (mean, replies) = means.peek(&key).copied().unwrap_or_default();
+
+        let replies = MEAN_REQUESTS.min(replies + 1);
+        let mean = mean + (tokens as f64 - mean) / f64::from(replies);
+        means.insert(key, (mean, replies));
+    }
+}
+
 impl Drop for TenantPermit {
     fn drop(&mut self) {
-        self.tenants.change(self.tenant, |count| count - 1);
+        self.tenants.change(self.account, |count| count - 1);
+        self.tenants.ends.notify_one();
     }
 }
 

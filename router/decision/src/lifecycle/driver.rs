@@ -44,7 +44,9 @@ struct Request {
     attempt: Option<Attempt>,
     has_progressed: bool,
     expected_transfer: Option<ExpectedTransfer>,
-    _tenant_permit: Option<TenantPermit>,
+    tenant_permit: Option<TenantPermit>,
+    /// The parts of the response so far. They stand for its tokens if the engine reports none.
+    response_parts: u64,
 }
 
 impl Driver {
@@ -61,6 +63,9 @@ impl Driver {
             model: committed.model,
             mode: committed.mode,
             arrived: committed.arrived,
+            objective: committed.objective,
+            is_streamed: committed.is_streamed,
+            shows_first_token: committed.is_streamed,
             first_token: None,
             failure: None,
             stats: committed.stats,
@@ -90,7 +95,8 @@ impl Driver {
             attempt: committed.attempt,
             has_progressed: false,
             expected_transfer: committed.expected_transfer,
-            _tenant_permit: committed.tenant_permit,
+            tenant_permit: committed.tenant_permit,
+            response_parts: 0,
         };
 
         Self {
@@ -111,6 +117,10 @@ impl ResponseObserver for Driver {
             let Summary { model, arrived, .. } = &self.request.summary;
             let engine = &self.request.engine;
             engine.answered_for_model(model, status, *arrived);
+        }
+
+        if matches!(event, RequestEvent::Progressed) {
+            self.request.response_parts += 1;
         }
 
         self.machine
@@ -189,7 +199,10 @@ impl Request {
 
             Effect::NoteResponse => self.with_pending_prefix(PendingPrefix::note_response),
             Effect::NoteFirstToken => self.note_first_token(),
-            Effect::NoteStreamWithoutToken => self.in_flight.note_stream(false),
+            Effect::NoteStreamWithoutToken => {
+                self.summary.shows_first_token = false;
+                self.in_flight.note_stream(false);
+            }
             Effect::NoteFailure(kind) => self.summary.failure = Some(kind),
             Effect::EndPrefill => self.in_flight.end_prefill(),
             Effect::ConfirmPrefix => self.confirm_prefix(),
@@ -205,6 +218,7 @@ impl Request {
                 self.judge_transfer(ending);
             }
             Effect::Report(ending) => {
+                self.note_reply(ending);
                 self.summary
                     .report(ending, &self.engine, &self.prediction, &self.scorers);
             }
@@ -226,6 +240,18 @@ impl Request {
 
         self.engine = Arc::clone(engine);
         self.attempt = None;
+    }
+
+    fn note_reply(&self, ending: Ending) {
+        let is_served = ending.status.is_some_and(|status| status < 300);
+        let Some(permit) = self.tenant_permit.as_ref().filter(|_| is_served) else {
+            return;
+        };
+
+        permit.note_reply(match ending.usage {
+            Some(usage) => usage.completion_tokens,
+            None => self.response_parts,
+        });
     }
 
     fn forget_prefill(&mut self) {

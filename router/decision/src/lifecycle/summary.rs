@@ -12,9 +12,10 @@ use super::machine::Ending;
 use super::observer::End;
 use super::prediction::Prediction;
 use crate::LOG_TARGET;
+use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::stats::ModelStats;
-use crate::{DecisionStats, Mode, Scorers};
+use crate::{DecisionStats, Mode, ObjectiveOutcome, Scorers};
 
 pub(super) struct Summary {
     pub(super) request_id: String,
@@ -23,6 +24,10 @@ pub(super) struct Summary {
     pub(super) is_base_model: bool,
     pub(super) mode: Mode,
     pub(super) arrived: Instant,
+    pub(super) objective: Option<TtftObjective>,
+    pub(super) is_streamed: bool,
+    /// The response is a stream whose body the front end sees.
+    pub(super) shows_first_token: bool,
     pub(super) first_token: Option<Duration>,
     /// Why the front end has ended the request.
     pub(super) failure: Option<RefusedKind>,
@@ -88,6 +93,13 @@ impl Summary {
             self.stats.responded(status);
         }
 
+        let outcome = self
+            .objective
+            .map(|objective| self.outcome(objective, status));
+        if let Some(outcome) = outcome {
+            self.stats.objectives[outcome as usize].inc();
+        }
+
         let result = v1::DecisionResult {
             served_by: engine.to_string(),
             status: status.map(u32::from),
@@ -100,11 +112,28 @@ impl Summary {
             duration_us: Some(self.arrived.elapsed().as_micros() as u64),
             first_token_us: self.first_token.map(|took| took.as_micros() as u64),
             refusal: self.failure.map(|kind| kind.label().to_owned()),
+            objective_met: outcome.and_then(ObjectiveOutcome::is_met),
         };
         scorers.report_end(&self.report, result);
 
         if let Some(tokens) = self.report.tokens() {
             self.model_stats().count(tokens);
+        }
+    }
+
+    fn outcome(&self, objective: TtftObjective, status: Option<u16>) -> ObjectiveOutcome {
+        let is_in_time =
+            objective.is_met_by(self.first_token.unwrap_or_else(|| self.arrived.elapsed()));
+
+        match status {
+            Some(429) => ObjectiveOutcome::Refused,
+            Some(500..) => ObjectiveOutcome::Missed,
+            Some(300..) => ObjectiveOutcome::Unknown,
+            _ if !is_in_time && self.shows_first_token => ObjectiveOutcome::Missed,
+            Some(_) if is_in_time && (self.first_token.is_some() || !self.is_streamed) => {
+                ObjectiveOutcome::Met
+            }
+            _ => ObjectiveOutcome::Unknown,
         }
     }
 

@@ -57,6 +57,7 @@ impl Backlogs {
             if counts(part) {
                 *sums.entry(part.model.clone()).or_default() += Backlog {
                     queued: part.queued,
+                    at_limit: part.at_limit,
                     held: part.held,
                     held_tokens: part.held_tokens,
                 };

@@ -23,6 +23,8 @@ pub(super) struct Query<'a, 's> {
     request: &'a Admitted<'a>,
     /// Gets the best holders that a scorer finds in a large pool.
     shortlist: &'a mut Shortlist<'s>,
+    /// Estimated routes would only repeat this picker's memory of its prompts.
+    is_memory_enough: bool,
 }
 
 /// What a scorer compares.
@@ -44,6 +46,7 @@ impl<'a, 's> Query<'a, 's> {
             matcher,
             request,
             shortlist,
+            is_memory_enough: matcher.is_memory_enough(request.model()),
         }
     }
 
@@ -89,13 +92,18 @@ impl<'a, 's> Query<'a, 's> {
     /// Falls back to text if scorers work but cannot tokenise all of the prompt.
     async fn by_tokens(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
         let rules = fallback_rules();
+        let basis = if self.is_memory_enough && !self.request.parsed.has_media() {
+            Basis::Tokens
+        } else {
+            Basis::TokensOrText(&rules)
+        };
 
-        let mut response = match self.score(input.clone(), Basis::TokensOrText(&rules)).await {
+        let mut response = match self.score(input.clone(), basis).await {
             Ok(response) => response,
             Err(error) if error.retryable() => return Err(error),
             Err(error) => {
                 tracing::debug!(%error, "asking by text");
-                let text_match = compat::ask_again_by_text(self, input, &rules).await?;
+                let text_match = self.by_text(input, &rules).await?;
                 return Ok(self.untokenised(text_match, error.reason()));
             }
         };
@@ -129,7 +137,8 @@ impl<'a, 's> Query<'a, 's> {
         input: Input,
     ) -> ScoredPrompt {
         let has_missed_events = self.matcher.incomplete.exist(&response, self.shortlist);
-        let may_lack_events = incomplete::has_candidate_without_events(&response);
+        let may_lack_events =
+            !self.is_memory_enough && incomplete::has_candidate_without_events(&response);
         let by_text = response.by_text.take();
         let prompt = self.tracked(response);
 
@@ -296,6 +305,7 @@ impl<'a, 's> Query<'a, 's> {
         ScorerRequest {
             request,
             candidates: Vec::new(),
+            affinity: self.request.hashes.scorer_affinity(),
             document: body
                 .map(|(_, fields)| fields.document.clone())
                 .unwrap_or_default(),

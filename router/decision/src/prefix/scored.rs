@@ -9,10 +9,8 @@ use router_monitor::{Engine, EngineId};
 
 use super::Holdings;
 use crate::history::Placement;
+use crate::request::BYTES_PER_TOKEN;
 use crate::{FallbackReason, Mode};
-
-/// Estimate for prompts that no scorer has tokenised.
-const BYTES_PER_TOKEN: usize = 4;
 
 /// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
 /// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].

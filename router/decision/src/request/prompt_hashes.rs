@@ -22,6 +22,9 @@ const PREFIX_BYTES_MIN: usize = 256;
 /// Each hashed prefix is longer than the one before by 1 / `STEP_PARTS`.
 pub(crate) const STEP_PARTS: usize = 8;
 
+/// A long prefix doubles in this many steps.
+const STEPS_PER_DOUBLING: usize = 6;
+
 /// Headers that name a conversation. The first that is present counts. Codex gives each sub-agent a
 /// thread within its session.
 const ID_HEADERS: [&str; 7] = [
@@ -52,6 +55,8 @@ pub(crate) struct PromptHashes {
     /// The same for all turns of a conversation, on every picker: `id`, else the hash of the
     /// prompt up to its first answer. `None` for a short prompt that is no chat.
     pub(crate) conversation: Option<u64>,
+    /// The hash of a chat up to its first answer, whatever its `id`.
+    pub(crate) chat_opening: Option<u64>,
     /// Packed for the decision's report.
     pub(crate) checkpoints: Bytes,
 }
@@ -84,11 +89,16 @@ impl PromptHashes {
         }
         let opening = hasher.add_body(request).map(|hash| hash ^ tenant);
 
+        let is_chat = request
+            .text()
+            .is_some_and(|(_, fields)| fields.turns.iter().any(|turn| turn.is_question));
+
         let (prefixes, checkpoints) = hasher.finish();
         Self {
             prefixes,
             id,
             conversation: id.or(opening),
+            chat_opening: opening.filter(|_| is_chat),
             checkpoints,
         }
     }
@@ -97,6 +107,18 @@ impl PromptHashes {
     pub(crate) fn to_remember(&self) -> Vec<u64> {
         let prefixes = self.prefixes.iter().map(|prefix| prefix.hash);
         prefixes.chain(self.conversation).collect()
+    }
+
+    /// Keeps a conversation at one scorer, and tells apart those that share a system prompt or an id.
+    pub(crate) fn scorer_affinity(&self) -> Option<u64> {
+        if self.id.is_some() || self.chat_opening.is_some() {
+            return Some(stable_hash(&(self.id, self.chat_opening)));
+        }
+
+        // A plain text does not show where its shared part ends. This prefix covers at least about half
+        // of it, so a growing text moves only when it has doubled. The last prefix changes with each turn.
+        let step = self.prefixes.len().checked_sub(2)?;
+        Some(self.prefixes[step - step % STEPS_PER_DOUBLING].hash)
     }
 
     /// The same for all tries of one request, on every picker.

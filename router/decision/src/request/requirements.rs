@@ -40,6 +40,8 @@ pub struct Requirements {
     subset: AddressSet,
     pub(crate) clusters: AllowedClusters,
     pub(crate) purpose: Purpose,
+    /// Only in the queue: the pool has prefill engines, but the request is too short for them.
+    pub(crate) skips_prefill: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -65,6 +67,7 @@ impl Requirements {
             subset: AddressSet::of(&route.subset),
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
+            skips_prefill: false,
         }
     }
 
@@ -84,6 +87,7 @@ impl Requirements {
             subset,
             clusters,
             purpose: _,
+            skips_prefill: _,
         } = self;
 
         let regions = clusters.regions().unwrap_or_default();

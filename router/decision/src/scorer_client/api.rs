@@ -35,6 +35,8 @@ pub struct ScorerRequest {
     pub request: v1::ScoreRequest,
     pub candidates: Vec<Candidate>,
     pub document: Document,
+    /// Queries with the same value go to the same scorer, whose caches then have their common text.
+    pub affinity: Option<u64>,
 }
 
 /// One scorer. `timeout` is only a hint to the scorer: callers enforce it by dropping the call.

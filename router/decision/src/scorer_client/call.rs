@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  ask ──▶ first ──────────────────────────▶ answer
-//!            │ slower than the p95: hedge (a bounded share)
+//!            │ far slower than usual: hedge (a bounded share)
 //!            │ half of the time is over, or it failed: fail over
 //!            └──▶ another ─────────────────▶ answer
 //! ```
@@ -24,6 +24,9 @@ const ATTEMPTS_MAX: usize = 4;
 
 /// No request is hedged sooner.
 const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
+
+/// The second scorer lacks a conversation's tokens, and takes about this many times as long as the first.
+const UNCACHED_COST: u32 = 3;
 
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
@@ -82,25 +85,32 @@ impl<'a> Call<'a> {
         }
         self.shared.hedging.sent();
 
+        // The answer of a scorer that is loading the tokenizer counts only if no other comes.
+        let mut by_text = None;
         let mut next = self.first_timer();
         loop {
             let due_at = self.due_at(next);
             tokio::select! {
                 biased;
-                Some(ended) = self.running.next() => {
-                    let error = match self.check_result(ended) {
-                        Ok(response) => return Ok(response),
-                        Err(error) => error,
-                    };
-                    if !should_fail_over(&error) {
-                        return Err(error);
+                Some(ended) = self.running.next() => match self.check_result(ended) {
+                    Ok(response) if is_loading(&response) => {
+                        self.fail_over();
+                        if self.running.is_empty() {
+                            return Ok(response);
+                        }
+                        by_text = Some(Box::new(response));
                     }
-
-                    self.fail_over();
-                    if self.running.is_empty() {
-                        return Err(error);
+                    Ok(response) => return Ok(response),
+                    Err(error) => {
+                        let is_final = !should_fail_over(&error);
+                        if !is_final {
+                            self.fail_over();
+                        }
+                        if is_final || self.running.is_empty() {
+                            return by_text.map(|response| *response).ok_or(error);
+                        }
                     }
-                }
+                },
                 () = tokio::time::sleep_until(due_at) => match next {
                     Next::Hedge(_) => {
                         self.send_hedge();
@@ -110,7 +120,10 @@ impl<'a> Call<'a> {
                         self.fail_over();
                         next = Next::GiveUp;
                     }
-                    Next::GiveUp => return Err(self.late()),
+                    Next::GiveUp => {
+                        let error = self.late();
+                        return by_text.map(|response| *response).ok_or(error);
+                    }
                 }
             }
         }
@@ -119,7 +132,8 @@ impl<'a> Call<'a> {
     /// A query is hedged only if its usual latency is known, and is shorter than half of its time.
     fn first_timer(&self) -> Next {
         let p95 = self.shared.latency.p95(self.bytes);
-        match p95.map(|p95| p95.max(HEDGE_AFTER_MIN)) {
+        let patience = self.query.affinity.map_or(1, |_| UNCACHED_COST);
+        match p95.map(|p95| (p95 * patience).max(HEDGE_AFTER_MIN)) {
             Some(after) if after < self.half() => Next::Hedge(after),
             _ => Next::FailOver,
         }
@@ -145,13 +159,16 @@ impl<'a> Call<'a> {
     }
 
     fn send_hedge(&mut self) {
-        if self.shared.pool.choose(&self.asked).is_some()
-            && self.shared.hedging.take()
-            && self.ask_another()
-        {
+        if self.next_scorer().is_some() && self.shared.hedging.take() && self.ask_another() {
             self.hedge = Some(self.asked.len() - 1);
             self.shared.stats.hedges.inc();
         }
+    }
+
+    fn next_scorer(&self) -> Option<Arc<ScorerNode>> {
+        self.shared
+            .pool
+            .choose_for(self.query.affinity, &self.asked)
     }
 
     /// Asks a scorer that has not been asked yet; `false` if there is none.
@@ -160,7 +177,7 @@ impl<'a> Call<'a> {
         if position >= ATTEMPTS_MAX {
             return false;
         }
-        let Some(node) = self.shared.pool.choose(&self.asked) else {
+        let Some(node) = self.next_scorer() else {
             return false;
         };
 
@@ -277,11 +294,19 @@ fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Dur
     remove_stale(response.by_text.as_mut()?, bound)
 }
 
+fn is_loading(response: &v1::ScoreResponse) -> bool {
+    response
+        .no_tokens
+        .as_ref()
+        .is_some_and(|error| error.loading)
+}
+
 /// All scorers follow the same stores, so a request that one rejects is rejected by all.
 fn should_fail_over(error: &ScoreError) -> bool {
     match error {
         ScoreError::Failed { failure, .. } => {
             failure.retryable()
+                || failure.is_loading()
                 || matches!(failure.kind, FailureKind::Internal | FailureKind::Cancelled)
         }
         _ => true,

@@ -18,10 +18,7 @@ impl Scorers {
             nodes.retain(|node| node.is_available());
 
             // A scorer refuses if it has lost all its stores. One that has lost only some comes last.
-            nodes.sort_by_cached_key(|node| {
-                let (is_stale, _requests) = node.burden();
-                is_stale
-            });
+            nodes.sort_by_cached_key(|node| node.load().is_stale);
 
             let mut last = ScoreError::NoScorer;
             for node in nodes {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,14 +16,26 @@ use super::api::{ScorerApi, ScorerRequest};
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a stale scorer is avoided. Only its next answer can show that it has caught up.
+const STALE_FOR: Duration = Duration::from_secs(5);
+
 pub(super) struct ScorerNode {
     /// The address, or that the scorer runs in this process: for logs and errors.
     pub(super) name: String,
     pub(super) api: Arc<dyn ScorerApi>,
     breaker: Mutex<Breaker>,
     in_flight: AtomicUsize,
-    /// The scorer's last answer said that it is cut off from its store.
-    stale: AtomicBool,
+    recent: AtomicUsize,
+    /// Set if the scorer's last answer said that it is cut off from its store.
+    stale_until: parking_lot::Mutex<Option<Instant>>,
+}
+
+/// This picker's queries at one scorer.
+pub(super) struct ScorerLoad {
+    pub(super) is_stale: bool,
+    pub(super) in_flight: usize,
+    /// Those of about the last second.
+    pub(super) recent: usize,
 }
 
 impl fmt::Debug for ScorerNode {
@@ -33,7 +45,7 @@ impl fmt::Debug for ScorerNode {
 }
 
 /// Counts a request until it is dropped.
-struct InFlightCall<'a>(&'a AtomicUsize);
+pub(super) struct InFlightCall<'a>(&'a AtomicUsize);
 
 impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
@@ -48,7 +60,8 @@ impl ScorerNode {
             api,
             breaker: Mutex::default(),
             in_flight: AtomicUsize::new(0),
-            stale: AtomicBool::new(false),
+            recent: AtomicUsize::new(0),
+            stale_until: parking_lot::Mutex::default(),
         })
     }
 
@@ -56,12 +69,26 @@ impl ScorerNode {
         self.breaker().is_closed()
     }
 
-    /// Lower is better: fresh before stale, then the least busy.
-    pub(super) fn burden(&self) -> (bool, usize) {
-        (
-            self.stale.load(Ordering::Relaxed),
-            self.in_flight.load(Ordering::Relaxed),
-        )
+    pub(super) fn load(&self) -> ScorerLoad {
+        let stale_until = *self.stale_until.lock();
+        ScorerLoad {
+            is_stale: stale_until.is_some_and(|until| Instant::now() < until),
+            in_flight: self.in_flight.load(Ordering::Relaxed),
+            recent: self.recent.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(super) fn begin_query(&self) -> InFlightCall<'_> {
+        self.recent.fetch_add(1, Ordering::Relaxed);
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        InFlightCall(&self.in_flight)
+    }
+
+    /// `elapsed` is the time since the last call, and less than a second.
+    pub(super) fn fade_recent(&self, elapsed: Duration) {
+        let faded = self.recent.load(Ordering::Relaxed) as f64 * elapsed.as_secs_f64();
+        self.recent
+            .fetch_sub(faded.ceil() as usize, Ordering::Relaxed);
     }
 
     /// The caller enforces `timeout`. It is only a hint to the scorer.
@@ -70,8 +97,7 @@ impl ScorerNode {
         query: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let _in_flight = InFlightCall(&self.in_flight);
+        let _in_flight = self.begin_query();
 
         // A panic of an in-process scorer counts as a failure.
         let call = AssertUnwindSafe(self.api.score(query, timeout));
@@ -81,7 +107,7 @@ impl ScorerNode {
         let answer = result?;
 
         let is_stale = answer.state == i32::from(v1::ReplicaState::Stale);
-        self.stale.store(is_stale, Ordering::Relaxed);
+        *self.stale_until.lock() = is_stale.then(|| Instant::now() + STALE_FOR);
         Ok(answer)
     }
 
@@ -140,6 +166,11 @@ impl ScorerNode {
             tracing::warn!(scorer = %self.name, trouble = ?failure, "scorer is left out for a moment");
         }
         left_out
+    }
+
+    /// Leaves the scorer out until it passes a probe, which is due at once.
+    pub(super) fn await_probe(&self) {
+        self.breaker().open_until = Some(Instant::now());
     }
 
     pub(super) fn wants_probe(&self) -> bool {

@@ -11,7 +11,7 @@ pub enum QueueOutcome {
     Admitted,
     /// Refused: the queue is full.
     Full,
-    /// Refused: the wait timed out.
+    /// Refused: the wait timed out, or would outlast the TTFT objective.
     Expired,
     ClientLeft,
 }

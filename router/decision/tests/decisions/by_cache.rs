@@ -7,7 +7,8 @@ use common_live::Hub;
 use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
-    Decide, FlowControlSettings, ModelNeed, PickerSettings, RequestEvent, Role, RouteRequest,
+    Decide, FlowControlSettings, KnownClient, ModelNeed, PickerSettings, RequestEvent, Role,
+    RouteRequest,
 };
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 use router_monitor::{EngineLoad, Outcome};
@@ -202,6 +203,77 @@ async fn room_for_one_admits_one_and_a_full_queue_refuses() {
     assert_eq!(outcomes[0].as_ref().ok(), Some(&5));
     assert!(message(1).contains("no room for another conversation"));
     assert!(message(2).contains("cannot wait here"));
+}
+
+fn of_client(tenant: u64, priority: i32, conversation: &str) -> RouteRequest {
+    RouteRequest {
+        client: Some(KnownClient {
+            tenant,
+            priority: Some(priority),
+            ..KnownClient::default()
+        }),
+        ..chat("m", conversation)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_tenants_conversations_do_not_take_the_whole_queue() {
+    let flow_control = FlowControlSettings {
+        requests: 3,
+        timeout: Duration::from_secs(5),
+        ..by_cache()
+    };
+    let pickers = crowded(1, flow_control).await;
+    let began = Instant::now();
+
+    let waits = [(1, "a"), (1, "b"), (1, "c"), (2, "d")].map(async |(tenant, conversation)| {
+        let request = of_client(tenant, 0, conversation);
+        assert!(pickers[0].decider.decide(request).await.is_err());
+        began.elapsed().as_secs()
+    });
+    assert_eq!(join_all(waits).await, [5, 5, 0, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shed_turn_leaves_its_context_live() {
+    let pickers = crowded(1, FlowControlSettings::default()).await;
+    pickers[0].sampled(&EngineLoad::of(Load {
+        waiting: 100,
+        kv_tokens: SMALL_CACHE,
+        ..Load::default()
+    }));
+    let live_share = || need(&pickers[0], "").unwrap().demand.live_share();
+    let before = live_share();
+
+    let shed = pickers[0].decider.decide(of_client(1, -1, "resident"));
+    assert!(shed.await.is_err());
+    assert!(before > 0.5);
+    assert_eq!(live_share(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_does_not_overfill_the_caches_of_a_large_pool() {
+    let addresses = Vec::from_iter((1..=100).map(|host| format!("10.0.0.{host}:8000")));
+    let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
+    let view = pool(Strategy::Tracking(TrackingRouting::default()), &addresses);
+    let mut settings = PickerSettings {
+        flow_control: by_cache(),
+        ..PickerSettings::default()
+    };
+    settings.policy.prefill_rate = 1;
+
+    let pickers = [joined(&Hub::new(drop), view, settings)];
+    set_cache(&pickers, LARGE_CACHE);
+    for _ in 0..20 {
+        serve(&pickers[0], "resident").await.unwrap();
+    }
+
+    // All caches together hold four conversations.
+    set_cache(&pickers, 100);
+    sleep(Duration::from_secs(1)).await;
+    let decider = &pickers[0].decider;
+    let burst = (0..10).map(|number| decider.decide_unheld(chat("m", &number.to_string())));
+    assert_eq!(join_all(burst).await.iter().flatten().count(), 3);
 }
 
 #[tokio::test(start_paused = true)]

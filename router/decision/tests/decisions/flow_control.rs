@@ -214,7 +214,7 @@ async fn a_tenant_at_its_limit_waits_for_its_own_answers_only() {
     assert_eq!(join_all(ends).await, [1, 1, 2, 2, 3, 1]);
 }
 
-/// One engine that is busy for a long time, with as many requests as it takes.
+/// One engine that is busy for a long time, with as many urgent requests as it takes.
 async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
     let fleet = Fleet::new(&[A], 1);
     let picker = Arc::new(picker(&fleet, flow_control));
@@ -222,7 +222,7 @@ async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
         let (fleet, picker) = (Arc::clone(&fleet), Arc::clone(&picker));
         tokio::spawn(async move {
             let hour = Duration::from_secs(3600);
-            let _ = serve(&picker, &fleet, chat(), hour).await;
+            let _ = serve(&picker, &fleet, with_objective("urgent"), hour).await;
         });
     }
     sleep(Duration::from_millis(50)).await;
@@ -354,7 +354,13 @@ async fn prompts_that_fresh_metrics_do_not_show_take_room() {
     let picker = picker(&Fleet::new(&[A], 100), enabled());
     let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, "word ".repeat(100_000));
     let burst = (0..10).map(|_| picker.decider.decide(post("/v1/completions", &body)));
-    let routed = join_all(burst).await;
+    let sampling = async {
+        sleep(Duration::from_secs(1)).await;
+        picker.sampled(&EngineLoad::of(Load::default()));
+    };
+
+    sleep(Duration::from_millis(1)).await;
+    let (routed, ()) = join(join_all(burst), sampling).await;
     assert_eq!(routed.iter().flatten().count(), 6);
 }
 

@@ -173,3 +173,30 @@ async fn it_takes_records() {
     eventually("a record", || scorers.stats().recorded.get() == 1).await;
     assert_eq!(own.recorded.lock().unwrap().len(), 1);
 }
+
+#[tokio::test]
+async fn a_lone_picker_without_events_asks_only_for_tokens_where_models_differ() {
+    let (own, picker) = picker();
+    *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
+        prompt_tokens: 1000,
+        unknown_candidates: ENGINES.map(str::to_owned).into(),
+        ..Default::default()
+    }));
+    for _ in 0..100 {
+        picker.first(completion("hi")).await;
+    }
+    own.asked.lock().unwrap().clear();
+
+    for number in 0..10 {
+        let prompt = format!("{number} ").repeat(1000);
+        let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
+        routed.observer.on(RequestEvent::Progressed);
+        let engine = routed.endpoints[0].to_string();
+        drop(routed);
+        assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
+    }
+
+    let asked = own.asked.lock().unwrap();
+    assert_eq!(asked.len(), 20);
+    assert!(asked.iter().all(|(query, _)| query.fallback.is_none()));
+}

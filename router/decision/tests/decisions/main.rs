@@ -8,6 +8,7 @@ mod in_process;
 mod incomplete;
 mod large_pools;
 mod live_view;
+mod objective;
 mod outcomes;
 mod paths;
 mod pool;

@@ -77,15 +77,13 @@ async fn generate_gets_its_rank_in_sglangs_header_too() {
 #[tokio::test]
 async fn priority_replaces_the_clients_own_if_the_setting_says_so() {
     use EngineKind::{Ollama, Sglang, Vllm};
+    let for_vllm = Some(r#"{"priority":-5}"#);
     for (pass_priority, kind, path, has_headers, body) in [
         (true, Vllm, "/v1/messages", true, None),
-        (
-            true,
-            Vllm,
-            "/v1/embeddings",
-            true,
-            Some(r#"{"priority":-5}"#),
-        ),
+        (true, Vllm, "/v1/embeddings", true, for_vllm),
+        (true, Vllm, "/inference/v1/generate", true, for_vllm),
+        (true, Vllm, "/v1/chat/completions/batch", true, for_vllm),
+        (true, Vllm, "/generative_scoring", true, for_vllm),
         (true, Sglang, "/generate", true, Some(r#"{"priority":5}"#)),
         (true, Ollama, "/api/chat", true, None),
         (true, Sglang, "/v1/tokenize", true, None),

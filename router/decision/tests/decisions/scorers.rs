@@ -315,3 +315,26 @@ async fn an_endpoint_is_removed_by_whoever_is_there() {
     within("a removal", removal).await.unwrap();
     assert_eq!(two.removed(), [request]);
 }
+
+#[tokio::test]
+async fn a_scorer_that_loads_the_tokenizer_answers_only_if_no_other_does() {
+    let loading = ScorerDouble::start(Does::Answer(Box::new(v1::ScoreResponse {
+        prompt_tokens: 1,
+        no_tokens: Some(v1::ScoreError {
+            loading: true,
+            ..Default::default()
+        }),
+        ..Default::default()
+    })))
+    .await;
+    let other = ScorerDouble::start(answer(2)).await;
+    let scorers = client(&[&loading, &other]);
+
+    for (does, expected) in [(answer(2), 2), (Does::Fail(Code::ResourceExhausted), 1)] {
+        other.does(does);
+        for _ in 0..4 {
+            assert_eq!(ask(&scorers, LIMIT).await, Ok(expected));
+        }
+    }
+    assert_eq!(scorers.known_and_asked(), (2, 2));
+}

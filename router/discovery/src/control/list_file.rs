@@ -121,17 +121,28 @@ fn is_list(path: &Path) -> bool {
     };
 
     let first = typed(&text).next();
-    first.is_some_and(|(_, endpoint)| endpoint.parse::<NamedEndpoint>().is_ok())
+    let has_fields = entries(&text).any(|(_, line)| line.contains(": ") || line.contains('{'));
+    first.is_some_and(|(_, word)| {
+        // Every manifest has fields. Without any, the word is a mistyped endpoint.
+        word.parse::<NamedEndpoint>().is_ok()
+            || (!has_fields && word.contains(char::is_alphanumeric))
+    })
 }
 
-/// Each endpoint with the number of its line. A line may begin with the dash of a YAML list.
+/// Each endpoint with the number of its line. As in a YAML list, a line may begin with a dash, and
+/// an endpoint may be quoted.
 fn typed(text: &str) -> impl Iterator<Item = (usize, &str)> {
     entries(text).flat_map(|(number, line)| {
         let endpoints = host_port::split(line.trim_start_matches("- "));
         endpoints
             .into_iter()
-            .map(move |endpoint| (number, endpoint))
+            .map(move |endpoint| (number, unquoted(endpoint)))
     })
+}
+
+fn unquoted(text: &str) -> &str {
+    let between = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+    between('"').or_else(|| between('\'')).unwrap_or(text)
 }
 
 fn read(paths: &[PathBuf]) -> Result<BTreeSet<String>, ListError> {
@@ -152,4 +163,40 @@ fn read(paths: &[PathBuf]) -> Result<BTreeSet<String>, ListError> {
         }
     }
     Ok(listed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn among(text: &str) -> Result<(EndpointLists, Vec<PathBuf>), ListError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        EndpointLists::among(&[file.path().to_owned()])
+    }
+
+    #[test]
+    fn endpoints_may_be_quoted() {
+        let (lists, _) = among("\"10.0.0.1:80\"\n- 'http://b:80'\n").unwrap();
+        assert_eq!(Vec::from_iter(lists.listed), ["10.0.0.1:80", "http://b:80"]);
+    }
+
+    #[test]
+    fn a_mistyped_first_endpoint_does_not_make_a_manifest() {
+        for text in [
+            "127.0.0.1\n",
+            "engine-1\nengine-2:80\n",
+            "- a:99999\n",
+            "\"a:80\n",
+        ] {
+            let error = among(text).unwrap_err().to_string();
+            assert!(
+                error.contains("line 1") && error.contains("with its port"),
+                "{error}"
+            );
+        }
+        for text in ["kind: Pod\n", "---\n", "# none\n", "{\"kind\":\"Pod\"}"] {
+            assert_eq!(among(text).unwrap().1.len(), 1, "{text}");
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::fmt;
 
-use common_server::config::stray_characters;
+use common_server::config::{OPEN_BRACKETS_MAX, is_nested_too_deeply, stray_characters};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
@@ -12,8 +12,6 @@ const DOCUMENT_NODES_MAX: usize = 200_000;
 /// Bytes of text in one document, after its aliases are resolved.
 const DOCUMENT_BYTES_MAX: usize = 8 << 20;
 const DOCUMENTS_MAX: usize = 10_000;
-/// The deepest nesting of brackets. Parsing time is quadratic in it.
-const OPEN_BRACKETS_MAX: usize = 1_000;
 
 /// One document of a file.
 #[derive(Debug)]
@@ -87,22 +85,6 @@ fn yaml_documents(text: &str) -> Vec<Document> {
 fn read_within_budget<'de, D: Deserializer<'de>>(document: D) -> Result<Value, D::Error> {
     let budget = &Budget::default();
     Bounded { budget }.deserialize(document)
-}
-
-/// Also counts brackets in strings and comments: real manifests stay far below the limit.
-fn is_nested_too_deeply(text: &str) -> bool {
-    let mut open = 0_usize;
-    for byte in text.bytes() {
-        match byte {
-            b'[' | b'{' => open += 1,
-            b']' | b'}' => open = open.saturating_sub(1),
-            _ => {}
-        }
-        if open > OPEN_BRACKETS_MAX {
-            return true;
-        }
-    }
-    false
 }
 
 /// The values and bytes that a document may still add.

@@ -2,14 +2,18 @@
 //! periodically, so a new key takes effect within seconds.
 
 use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use common_engine::EngineKey;
-use common_server::access::{bearer_token, digest, read_keys};
+use common_server::access::{bearer_token, digest};
+use common_server::config::{entries, read_text};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
@@ -20,6 +24,11 @@ use crate::access_log::KeyStats;
 use crate::admit::key_line::{self, KeyAttributes};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest file of keys. It is enough for a million keys.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+const ONLY_COMMENTS: &str = "the file has no key: it is all comments";
 
 /// Where Anthropic's clients send their key.
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
@@ -65,12 +74,59 @@ pub(crate) struct KeyOwner {
     pub(crate) stats: Option<Arc<KeyStats>>,
 }
 
+/// The key that an open request was admitted with.
+pub(crate) struct UsedKey {
+    keys: Arc<Keys>,
+    digest: [u8; 32],
+}
+
+impl UsedKey {
+    pub(crate) fn is_revoked(&self) -> bool {
+        let clients = self.keys.clients.load();
+        let table = clients.as_deref();
+        table.is_some_and(|table| !table.owners.contains_key(&self.digest))
+    }
+
+    /// Runs `work`, which takes no further step once the key is revoked. Work that only waits is
+    /// given up within seconds.
+    pub(crate) async fn while_valid<F: Future>(
+        key: Option<&Self>,
+        mut work: Pin<&mut F>,
+    ) -> Result<F::Output, Refused> {
+        let Some(key) = key else {
+            return Ok(work.await);
+        };
+
+        let mut checked_work = poll_fn(|context| {
+            if key.is_revoked() {
+                let message = "the API key was revoked while the request was open";
+                return Poll::Ready(Err(Refused::new(RefusedKind::Unauthorized, message)));
+            }
+            work.as_mut().poll(context).map(Ok)
+        });
+        loop {
+            if let Ok(result) = tokio::time::timeout(RELOAD_INTERVAL, &mut checked_work).await {
+                return result;
+            }
+        }
+    }
+}
+
+/// What [`Keys::check`] has found out about a client.
+#[derive(Default)]
+pub(crate) struct CheckedKey {
+    /// `None` if clients need no key.
+    pub(crate) key: Option<UsedKey>,
+    /// `None` for a plain key too.
+    pub(crate) owner: Option<Arc<KeyOwner>>,
+}
+
 impl KeyTable {
     /// Names keep their counts from `before`.
-    fn of(lines: &[(usize, String)], before: &Self) -> Self {
+    fn of(text: &str, before: &Self) -> Self {
         let mut table = Self::default();
-        for (number, line) in lines {
-            if let Err(why) = table.add_line(*number, line, before)
+        for (number, line) in entries(text) {
+            if let Err(why) = table.add_line(number, &line.replace('\t', " "), before)
                 && table.wrong.is_none()
             {
                 table.wrong = Some(format!("line {number}: {why}"));
@@ -114,6 +170,11 @@ impl KeyTable {
             return Some(finding(path, Level::Error, wrong, "that key is not valid"));
         }
 
+        if self.owners.is_empty() {
+            let seen = ONLY_COMMENTS.to_owned();
+            return Some(finding(path, Level::Error, seen, "nobody is admitted"));
+        }
+
         let doubtful = self.doubtful.clone()?;
         Some(finding(
             path,
@@ -128,7 +189,8 @@ impl Keys {
     /// `clients` has one key per line, each with or without attributes. `engines` has one key.
     ///
     /// # Errors
-    /// If a file cannot be read, or has no key. A wrong line is a finding.
+    /// If a file cannot be read, or is empty. A wrong line is a finding, and so is a file of
+    /// clients' keys that has only comments.
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
@@ -149,7 +211,7 @@ impl Keys {
     /// For a check before a start. Returns a note on a line that is probably meant otherwise.
     ///
     /// # Errors
-    /// As [`Self::read`], and for a wrong line.
+    /// As [`Self::read`], and for a wrong line or a file of comments.
     pub fn check_files(
         clients: Option<PathBuf>,
         engines: Option<PathBuf>,
@@ -160,11 +222,14 @@ impl Keys {
         let table = keys.load(&path).map_err(|source| unusable(&path, source))?;
         match table.wrong {
             Some(wrong) => Err(unusable(&path, io::Error::other(wrong))),
+            None if table.owners.is_empty() => {
+                Err(unusable(&path, io::Error::other(ONLY_COMMENTS)))
+            }
             None => Ok(table.doubtful),
         }
     }
 
-    /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
+    /// Reloads the files until `stop`. The last keys of an unreadable or empty file stay in use.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let pause = || stop.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL));
         let mut loaded_text = None;
@@ -185,8 +250,14 @@ impl Keys {
     }
 
     fn load(&self, path: &Path) -> io::Result<KeyTable> {
+        // A file is empty for a moment while it is overwritten, but comments are deliberate.
+        let text = read_text(path, FILE_BYTES_MAX)?;
+        if text.trim().is_empty() {
+            return Err(io::Error::other("the file has no key: it is empty"));
+        }
+
         let before = self.clients.load_full().unwrap_or_default();
-        Ok(KeyTable::of(&read_keys(path)?, &before))
+        Ok(KeyTable::of(&text, &before))
     }
 
     /// A wrong line costs only its own key, so that it cannot keep a revoked key valid.
@@ -223,23 +294,29 @@ impl Keys {
         self.clients_file.is_some()
     }
 
-    /// Checks the client's key, and returns its owner unless it is a plain key. Removes the key from
-    /// the headers if the gateway checks keys or has its own key for engines.
-    pub(crate) fn check(&self, headers: &mut HeaderMap) -> Result<Option<Arc<KeyOwner>>, Refused> {
+    /// Checks the client's key. Removes the key from the headers if the gateway checks keys or has
+    /// its own key for engines.
+    pub(crate) fn check(self: &Arc<Self>, headers: &mut HeaderMap) -> Result<CheckedKey, Refused> {
         let clients = self.clients.load();
-        let mut owner = None;
+        let mut checked = CheckedKey::default();
         if let Some(clients) = &*clients {
-            let Some(known) = sent_keys(headers).find_map(|key| clients.owners.get(&digest(key)))
-            else {
+            let known =
+                sent_keys(headers).find_map(|key| clients.owners.get_key_value(&digest(key)));
+            let Some((digest, owner)) = known else {
                 let message =
                     "no valid API key: send one as `Authorization: Bearer KEY` or `x-api-key: KEY`";
                 return Err(Refused::new(RefusedKind::Unauthorized, message));
             };
-            owner.clone_from(known);
+
+            checked.owner.clone_from(owner);
+            checked.key = Some(UsedKey {
+                keys: Arc::clone(self),
+                digest: *digest,
+            });
         }
 
         // A key with attributes sets the tenant and the priority, so its client may not.
-        if owner.is_some() {
+        if checked.owner.is_some() {
             for name in CLAIM_HEADERS.into_iter().chain(ENGINE_CLAIMS) {
                 headers.remove(name);
             }
@@ -253,7 +330,7 @@ impl Keys {
         if let Some(key) = for_engines {
             headers.insert(AUTHORIZATION, key);
         }
-        Ok(owner)
+        Ok(checked)
     }
 }
 
@@ -269,7 +346,7 @@ fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosi
         subject: format!("gateway.keys {}", path.display()),
         seen,
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
-                   [regions=A,B] [peer=NAME]"
+                   [regions=A,B] [peer=NAME] [requests=NUMBER] [ttft=TIME]"
             .to_owned(),
         advice: format!("fix the file; it is reloaded automatically. Until then {meanwhile}"),
     }
@@ -305,7 +382,7 @@ mod tests {
             );
         }
         std::fs::write(&path, "a name=ann\nb\n").unwrap();
-        let keys = Keys::read(Some(path.clone()), None).unwrap();
+        let keys = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
         let check = |key| {
             keys.check(&mut HeaderMap::from_iter([(
                 API_KEY,
@@ -314,6 +391,7 @@ mod tests {
         };
         check("a")
             .unwrap()
+            .owner
             .unwrap()
             .stats
             .as_ref()
@@ -321,7 +399,7 @@ mod tests {
             .requests
             .inc();
         for (text, valid, level) in [
-            ("# none\n", [true, true, false], Some(Level::Error)),
+            (" \n", [true, true, false], Some(Level::Error)),
             (
                 "b models=\nc name=ann\n",
                 [false, false, true],
@@ -351,5 +429,33 @@ mod tests {
             assert_eq!(found.map(|found| found.level), level, "{text}");
             assert_eq!(keys.stats()[0].1.requests.get(), 1);
         }
+    }
+
+    #[test]
+    fn a_file_of_comments_admits_nobody_and_a_missing_one_keeps_the_keys() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("keys");
+        let headers = || HeaderMap::from_iter([(API_KEY, HeaderValue::from_static("sk-1"))]);
+        std::fs::write(&path, "sk-1\n").unwrap();
+        let keys = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
+        let used = keys.check(&mut headers()).unwrap().key.unwrap();
+
+        std::fs::remove_file(&path).unwrap();
+        keys.refresh(&path, keys.load(&path));
+        assert!(!used.is_revoked());
+
+        std::fs::write(&path, "# leaked: sk-1\n\n").unwrap();
+        keys.refresh(&path, keys.load(&path));
+        assert!(used.is_revoked());
+        let mut found = common_server::diagnosis::current().into_iter();
+        let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
+        assert_eq!(found.unwrap().seen, ONLY_COMMENTS);
+
+        let restarted = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
+        for keys in [keys, restarted] {
+            assert!(keys.check(&mut headers()).is_err());
+            assert!(keys.check(&mut HeaderMap::new()).is_err());
+        }
+        assert!(Keys::check_files(Some(path), None).is_err());
     }
 }

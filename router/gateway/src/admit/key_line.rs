@@ -3,17 +3,26 @@
 //! ```text
 //! sk-3b1f…
 //! sk-90aa…  name=ann  tenant=research  priority=5  models=Qwen/Qwen3-32B,whisper-*  regions=eu
+//! sk-51d0…  name=bot  requests=16  ttft=5s
 //! sk-c47e…  peer=us-east
 //! ```
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
-use router_decision::KnownClient;
+use common_server::config::HumanDuration;
+use router_decision::{ClientOrigin, KeyLimit, KnownClient, stable_hash};
 use router_discovery::is_region;
 
-const ATTRIBUTES: [&str; 6] = ["name", "tenant", "priority", "models", "regions", "peer"];
+const ATTRIBUTES: [&str; 8] = [
+    "name", "tenant", "priority", "models", "regions", "peer", "requests", "ttft",
+];
 const NAME_BYTES_MAX: usize = 128;
+
+/// The length of a word that may be a heading. Generated keys are longer.
+const HEADING_LETTERS: RangeInclusive<usize> = 3..=15;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyAttributes {
@@ -71,7 +80,16 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
 
     // A list may have spaces after its commas.
     let rest = rest.replace(", ", ",");
-    let [name, tenant, priority, models, regions, peer] = attribute_values(&rest)?;
+    let [
+        name,
+        tenant,
+        priority,
+        models,
+        regions,
+        peer,
+        requests,
+        ttft,
+    ] = attribute_values(&rest)?;
     let name = name.or(peer);
 
     if regions.is_some_and(|list| !list.split(',').all(is_region)) {
@@ -95,6 +113,10 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
             priority,
             key_name: name.or(tenant).map(Arc::from),
             tenant_name: tenant.or(name).map(Arc::from),
+            origin: ClientOrigin::Direct,
+            limit: requests.map(|text| parse_limit(text, key)).transpose()?,
+            ttft_objective: ttft.map(parse_ttft).transpose()?,
+            has_awaited_model: false,
         },
         models: models.map(AllowedModels::of),
         regions: regions.map(str::to_owned),
@@ -110,6 +132,8 @@ pub(crate) fn doubt(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'s
 
     if key.contains([' ', ',', '"', '\'']) {
         Some("the key has spaces, commas or quotes")
+    } else if attributes.is_none() && is_like_heading(key) {
+        Some("the key looks like a heading and is easy to guess; a comment begins with `#`")
     } else if key.trim_end_matches('=').contains('=') {
         // Only the padding of Base64 is usual.
         Some("the key has an `=`, as if it began with a variable's name")
@@ -118,6 +142,18 @@ pub(crate) fn doubt(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'s
     } else {
         None
     }
+}
+
+/// Such as `[support]`, `keys:`, `---`, or a word above a column.
+fn is_like_heading(line: &str) -> bool {
+    let has_markup = line.starts_with(['[', '<', '*', ';']) || line.ends_with(':');
+    let is_rule = !line.contains(char::is_alphanumeric);
+
+    let name = line.to_lowercase().replace("api-", "api_");
+    let is_word = HEADING_LETTERS.contains(&name.chars().count())
+        && name.chars().all(|char| char.is_alphabetic() || char == '_');
+
+    has_markup || is_rule || is_word
 }
 
 fn is_attribute(word: &str) -> bool {
@@ -146,6 +182,24 @@ fn attribute_values(words: &str) -> Result<[Option<&str>; ATTRIBUTES.len()], Str
     Ok(values)
 }
 
+fn parse_limit(text: &str, key: &str) -> Result<KeyLimit, &'static str> {
+    let Ok(requests) = text.parse() else {
+        return Err("`requests` is not a whole number above 0");
+    };
+
+    Ok(KeyLimit {
+        key: stable_hash(&("key", tenant_hash(None, key))),
+        requests,
+    })
+}
+
+fn parse_ttft(text: &str) -> Result<Duration, &'static str> {
+    match HumanDuration::parse(text) {
+        Some(HumanDuration(time)) if !time.is_zero() => Ok(time),
+        _ => Err("`ttft` is not a time above 0, such as 5s or 800ms"),
+    }
+}
+
 fn is_plain_name(name: &str) -> bool {
     let is_plain = |char: char| char.is_alphanumeric() || "._-@:/+".contains(char);
     name.len() <= NAME_BYTES_MAX && name.chars().all(is_plain)
@@ -172,6 +226,13 @@ mod tests {
         for (line, is_doubted) in [
             ("OPENAI_API_KEY=sk-1", true),
             ("sk-1 models=*-8B", true),
+            ("key", true),
+            ("API-Keys", true),
+            ("[support]", true),
+            ("team-2:", true),
+            ("-----", true),
+            ("sk-support", false),
+            ("qHzXbTreWkLmPaVdYcNs", false),
             ("c2stMQ==", false),
             ("sk-1 models=Qwen*,*", false),
         ] {
@@ -207,6 +268,14 @@ mod tests {
     }
 
     #[test]
+    fn each_key_of_a_tenant_has_its_own_limit_and_objective() {
+        let client = owner("a tenant=lab requests=3 ttft=800ms").client;
+        assert_eq!(client.limit.unwrap().requests.get(), 3);
+        assert_eq!(client.ttft_objective, Some(Duration::from_millis(800)));
+        assert_ne!(client.limit, owner("b tenant=lab requests=3").client.limit);
+    }
+
+    #[test]
     fn a_wrong_line_is_refused_without_its_key() {
         for line in [
             "name=secret",
@@ -216,6 +285,10 @@ mod tests {
             "secret name=a name=b",
             "secret models=",
             "secret priority=high",
+            "secret requests=0",
+            "secret requests=many",
+            "secret ttft=0s",
+            "secret ttft=soon",
             "secret regions=eu;us",
             "secret name=a\"b",
         ] {

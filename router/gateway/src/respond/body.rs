@@ -133,6 +133,11 @@ impl PassingBody {
             return Poll::Ready(None);
         }
 
+        if self.line.is_key_revoked() {
+            self.finish(Ending::Refused(RefusedKind::Unauthorized));
+            return Poll::Ready(Some(Err(EngineError::KeyRevoked)));
+        }
+
         match self.poll_joined(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let Some(data) = frame.data_ref() {

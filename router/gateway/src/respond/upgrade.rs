@@ -1,5 +1,7 @@
 //! Tunnels WebSockets and other upgraded connections between client and engine.
 
+use std::pin::pin;
+
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
@@ -11,6 +13,7 @@ use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
+use crate::admit::api_keys::UsedKey;
 use crate::gateway::Gateway;
 use crate::respond::body::ResponseBody;
 use crate::send::request::remove_hop_by_hop_headers;
@@ -80,11 +83,17 @@ impl Gateway {
         };
 
         self.upgraded.spawn(async move {
+            let passed = UsedKey::while_valid(line.key.as_ref(), pin!(joined)).await;
+
             let mut end = End::Cancelled;
-            if let Some(bytes) = joined.await {
-                end = End::Complete;
-                line.end = Ending::Complete;
-                line.bytes = bytes;
+            match passed {
+                Ok(Some(bytes)) => {
+                    end = End::Complete;
+                    line.end = Ending::Complete;
+                    line.bytes = bytes;
+                }
+                Ok(None) => {}
+                Err(refused) => line.end = Ending::Refused(refused.kind),
             }
 
             observer.finished(end, None);

@@ -63,6 +63,13 @@ impl Sender<'_> {
             && !engine.is_lost()
             && !is_unsupported
             && (engine.peer().is_none() || may_cross)
+            && (engine.peer().is_some() || !self.is_late_everywhere())
+    }
+
+    /// Whether the request has left for the sake of its TTFT objective, and a peer was too busy for it too.
+    fn is_late_everywhere(&self) -> bool {
+        let hop = self.routed.cluster_hop.as_ref();
+        matches!(self.kept, Some((_, 429))) && hop.is_some_and(|hop| hop.is_late_here)
     }
 
     /// Replaces the decision's engines by those that may serve what `refuser` has refused with `status`.

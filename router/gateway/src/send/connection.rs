@@ -36,6 +36,8 @@ pub(crate) enum EngineError {
     TimedOut,
     #[error("no KV transfer: {0}")]
     TransferWithdrawn(&'static str),
+    #[error("the client's API key was revoked")]
+    KeyRevoked,
     #[error(transparent)]
     TooLongToJoin(#[from] TooLongToJoin),
 }

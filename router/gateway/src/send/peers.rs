@@ -2,7 +2,7 @@
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
-use router_decision::{KnownClient, REGIONS_HEADER};
+use router_decision::{KnownClient, LIMITED_HEADER, REGIONS_HEADER};
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
@@ -95,7 +95,9 @@ impl EngineRequest {
         }
 
         let value = self.headers.get(CLIENT_HEADER)?.to_str().ok()?;
-        key.client.behind_peer(value)
+        let limited = self.headers.get(LIMITED_HEADER);
+        key.client
+            .behind_peer(value, limited.is_some_and(|value| value == "true"))
     }
 
     /// The number of engines that the request has reached, or may still reach, in the cluster where it

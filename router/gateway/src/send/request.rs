@@ -34,6 +34,8 @@ pub(crate) struct EngineRequest {
     pub(crate) models: Option<String>,
     /// A refusal of this request may have all engines list their models.
     pub(crate) may_list_models: bool,
+    /// Set if it has waited for its model to start, before its decision.
+    pub(crate) awaited_model_since: Option<Instant>,
 }
 
 /// What a decision changes in a request.
@@ -69,11 +71,12 @@ impl EngineRequest {
             clusters: AllowedClusters::default(),
             models: None,
             may_list_models: true,
+            awaited_model_since: None,
         }
     }
 
-    pub(super) fn for_decision(&self, subset: Subset, timeout: Duration) -> RouteRequest {
-        let arrived = Instant::now();
+    pub(crate) fn for_decision(&self, subset: Subset, timeout: Duration) -> RouteRequest {
+        let now = Instant::now();
         let id = self.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
 
         RouteRequest {
@@ -83,9 +86,12 @@ impl EngineRequest {
             body: (!self.body.is_empty()).then(|| self.body.clone()),
             tokens: None,
             subset,
-            client: self.client.clone(),
-            arrived,
-            deadline: arrived + timeout,
+            client: self.client.clone().map(|client| KnownClient {
+                has_awaited_model: self.awaited_model_since.is_some(),
+                ..client
+            }),
+            arrived: self.awaited_model_since.unwrap_or(now),
+            deadline: now + timeout,
         }
     }
 

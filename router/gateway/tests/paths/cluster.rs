@@ -1,4 +1,4 @@
-//! The router's own code for one cluster: monitor, decider and gateway. No other file starts any of it.
+//! The router's own code for one cluster: monitor, decider and gateway.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -24,6 +24,7 @@ const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 /// As in `kvatlas gateway`.
 const CHOICES: usize = 16;
 const BACKLOG: usize = 256;
+pub(crate) const PEER_KEY: &str = "old-key";
 
 /// Where a gateway accepts connections.
 #[derive(Clone)]
@@ -36,7 +37,7 @@ impl Port {
         near
     }
 
-    fn serving(gateway: Gateway) -> Self {
+    pub(crate) fn serving(gateway: Gateway) -> Self {
         let (sender, mut accepted) = mpsc::channel(BACKLOG);
         let listen = |_| futures::stream::poll_fn(move |cx| accepted.poll_recv(cx));
         tokio::spawn(serve_connections(listen, Arc::new(gateway), pending()));
@@ -150,12 +151,16 @@ fn pool_view(fleet: &Fleet, cluster: usize, folder: &Path) -> PoolView {
 }
 
 /// As discovery lists a host name with several addresses.
-fn peer_endpoints(cluster: usize, links: usize, folder: &Path) -> Vec<Arc<PoolEndpoint>> {
+pub(crate) fn peer_endpoints(
+    cluster: usize,
+    links: usize,
+    folder: &Path,
+) -> Vec<Arc<PoolEndpoint>> {
     let settings = Arc::new(PeerSettings {
         name: name_of(cluster),
         url: format!("{}.invalid:8080", name_of(cluster)),
         region: None,
-        key_file: Some(key_file(folder, "old-key")),
+        key_file: Some(key_file(folder, PEER_KEY)),
     });
 
     let endpoints = (0..links).map(|link| {
@@ -167,7 +172,7 @@ fn peer_endpoints(cluster: usize, links: usize, folder: &Path) -> Vec<Arc<PoolEn
     endpoints.collect()
 }
 
-fn name_of(cluster: usize) -> String {
+pub(crate) fn name_of(cluster: usize) -> String {
     format!("cluster-{cluster}")
 }
 

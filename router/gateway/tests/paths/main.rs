@@ -7,6 +7,7 @@
 //!               ▲──── peer ──┘
 //! ```
 //! A seed fixes the fleet, the traffic and the faults, but not the router's jitter and tie-breaks.
+//! `queues` has the scenarios of overload.
 
 mod client;
 mod cluster;
@@ -17,6 +18,7 @@ mod fleet;
 mod inference;
 mod invariants;
 mod network;
+mod queues;
 mod recordings;
 mod report;
 mod run;
@@ -79,12 +81,28 @@ fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
     }
 }
 
-/// `KVATLAS_SEEDS` is `17`, `0..10000` or `0..`. No seed begins after `KVATLAS_MINUTES`, by default 60.
 #[test]
 #[ignore = "takes an hour; a command of its own"]
+fn many_seeds_of_faults() {
+    check_many_seeds(|seed| {
+        let report = Report::of_run(Scenario::of_seed(seed));
+        let description = report.to_string();
+        let faults = report.violations.into_keys().flat_map(|(_, faults)| faults);
+        (faults.collect(), description)
+    });
+}
+
+#[test]
+#[ignore = "takes an hour; a command of its own"]
+fn many_seeds_of_overload() {
+    check_many_seeds(queues::check);
+}
+
+/// `KVATLAS_SEEDS` is `17`, `0..10000` or `0..`. No seed begins after `KVATLAS_MINUTES`, by default 60.
+/// `check` returns a label for each violation, and a report.
 #[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
 #[expect(clippy::print_stdout, reason = "the result of a command")]
-fn many_seeds() {
+fn check_many_seeds(check: impl Fn(u64) -> (Vec<String>, String)) {
     let seeds = std::env::var("KVATLAS_SEEDS").map_or(0..u64::MAX, |text| parse_seeds(&text));
     let minutes = std::env::var("KVATLAS_MINUTES").map_or(60, |text| text.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(60 * minutes);
@@ -93,14 +111,14 @@ fn many_seeds() {
     let mut failed = 0;
     let mut seeds_by_fault = BTreeMap::<_, BTreeSet<u64>>::new();
     for seed in seeds.take_while(|_| Instant::now() < end) {
-        let report = Report::of_run(Scenario::of_seed(seed));
+        let (faults, report) = check(seed);
         done += 1;
-        if !report.violations.is_empty() {
+        if !faults.is_empty() {
             println!("seed {seed}\n{report}");
             failed += 1;
         }
 
-        for fault in report.violations.into_keys().flat_map(|(_, faults)| faults) {
+        for fault in faults {
             seeds_by_fault.entry(fault).or_default().insert(seed);
         }
     }

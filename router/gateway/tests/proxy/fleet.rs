@@ -21,7 +21,11 @@ pub(crate) struct Site {
 
 impl Site {
     /// Begins with an empty pool, and has no scorer.
-    pub(crate) async fn with(mut picker: PickerSettings) -> Self {
+    pub(crate) async fn with(picker: PickerSettings) -> Self {
+        Self::with_keys(picker, Keys::default()).await
+    }
+
+    pub(crate) async fn with_keys(mut picker: PickerSettings, keys: Keys) -> Self {
         let (views, pool) = watch::channel(Arc::new(view_of(&[], Vec::new())));
         let engines = Arc::new(Engines::new(MonitorSettings::default(), pool).unwrap());
         picker.scorers = vec![nobody().await.to_string()];
@@ -30,8 +34,7 @@ impl Site {
 
         let decide = Arc::clone(&decider);
         let settings = GatewaySettings::default();
-        let gateway =
-            TestGateway::start(engines, decide, Arc::default(), Keys::default(), settings).await;
+        let gateway = TestGateway::start(engines, decide, Arc::default(), keys, settings).await;
         Self {
             gateway,
             decider,

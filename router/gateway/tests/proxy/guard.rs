@@ -1,7 +1,9 @@
 //! What clients may reach and say, and what browsers and jobs need.
 
+use router_decision::PickerSettings;
 use router_gateway::{GatewaySettings, Keys};
 
+use crate::fleet::{Site, eventually};
 use crate::good;
 use crate::world::{Asked, TestEngine, TestGateway};
 
@@ -239,4 +241,25 @@ async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
         .ask("POST /sleep", "origin: https://a.example\r\n", "")
         .await;
     assert_eq!(status(&foreign), "403");
+}
+
+#[tokio::test]
+async fn a_key_with_models_waits_for_a_model_to_start() {
+    let mut picker = PickerSettings::default();
+    picker.flow_control.enabled = true;
+    picker.model_names = [("q".to_owned(), "q".to_owned())].into();
+    let site = Site::with_keys(picker, keys("ann models=q")).await;
+    let engine = TestEngine::start("q", good).await;
+
+    let asking = site.gateway.ask(
+        "POST /v1/completions",
+        "x-api-key: ann\r\n",
+        r#"{"model":"q"}"#,
+    );
+    let scaling = async {
+        eventually(async || site.decider.needs()[0].engines_needed() > 0.0).await;
+        site.list(&[engine.address], &[]).await;
+    };
+    let (answer, ()) = tokio::join!(asking, scaling);
+    assert_eq!(status(&answer), "200", "{answer}");
 }

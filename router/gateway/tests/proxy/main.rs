@@ -12,6 +12,7 @@ mod peer_faults;
 mod peer_limits;
 mod peer_load;
 mod peers;
+mod revoked;
 mod stored;
 mod world;
 

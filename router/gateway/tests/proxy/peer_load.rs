@@ -1,6 +1,7 @@
 //! The load that a cluster reports, and what its peers make of it.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use router_decision::PickerSettings;
 use router_monitor::{MeanLoad, PickerLoad};
@@ -137,5 +138,43 @@ async fn a_busy_cluster_without_metrics_is_not_taken_for_idle() {
             .ask("GET /metrics", "", "")
             .await
             .contains("vllm:")
+    );
+}
+
+#[tokio::test]
+async fn a_request_leaves_for_its_objective_and_is_refused_if_the_peer_is_late_too() {
+    let near = TestEngine::start("", |asked| loaded(asked, 9_000, 1)).await;
+    let far = TestEngine::start("", |asked| loaded(asked, 0, 1)).await;
+
+    // The reported load does not show that this cluster takes minutes for any prompt.
+    let mut slow = PickerSettings::default();
+    slow.policy.prefill_rate = 1;
+    let cluster = Site::with(slow).await;
+    cluster.list(&[far.address], &[]).await;
+
+    let entry = Site::with(PickerSettings {
+        ttft_objective: Some(Duration::from_secs(60)),
+        ..PickerSettings::default()
+    })
+    .await;
+    entry
+        .list(&[near.address], &[("far", cluster.address())])
+        .await;
+    heard(&entry, MeanLoad::has_metrics).await;
+    eventually(async || entry.gateway.engines.current().engines[0].load().is_some()).await;
+    assert!(entry.gateway.chat().await.contains("waiting 0"));
+
+    let long = format!(
+        r#"{{"model":"q","stream":true,"user":"{}"}}"#,
+        "endless ".repeat(200)
+    );
+    eventually(async || cluster.decider.stats().in_flight.get() == 0).await;
+    let _open = cluster.gateway.send(CHAT, "", &long).await;
+    eventually(async || cluster.decider.stats().in_flight.get() == 1).await;
+
+    let answer = entry.gateway.chat().await;
+    assert!(
+        answer.contains("ttft_objective") && answer.contains("retry-after: 1"),
+        "{answer}"
     );
 }

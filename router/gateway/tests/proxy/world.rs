@@ -273,6 +273,7 @@ impl TestGateway {
     ) -> Self {
         let keys = Arc::new(keys);
         let shutdown = CancellationToken::new();
+        tokio::spawn(Arc::clone(&keys).follow(shutdown.clone()));
         tokio::spawn(Arc::clone(&known).run());
         known.asked().await;
         let gateway = Gateway::new(decide, Arc::clone(&known), keys, || true, settings);

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::take;
 
 use common_engine::EngineKind;
-use router_cost::{Load, Policy};
+use router_cost::{EngineCapacity, Load, Policy};
 use serde::{Deserialize, Serialize};
 
 use crate::Engine;
@@ -43,7 +43,7 @@ type ShortLoad = (u32, f32, f32, f32, u32, u32);
 pub struct MeanLoad {
     /// Also those whose load is unknown.
     pub ranks: u32,
-    /// The requests that any new one waits behind, at the engines and in the gateways.
+    /// The requests that any new one waits behind, at the engines, at prefill engines and in the gateways.
     pub waiting: f32,
     pub running: f32,
     pub kv_usage: f32,
@@ -63,7 +63,7 @@ pub struct MeanLoad {
 #[serde(default)]
 pub struct LoadNotes {
     /// For each rank, the requests that only some new ones wait behind: those of tenants at their limit,
-    /// and those that admission by cache holds.
+    /// those that admission by cache holds, and those that engines pass over.
     #[serde(skip_serializing_if = "is_default")]
     pub deferred: f32,
     /// By the cluster's own limits.
@@ -75,6 +75,11 @@ pub struct LoadNotes {
     /// Engines without metrics. Their in-flight requests count as running.
     #[serde(skip_serializing_if = "is_default")]
     pub unknown_ranks: u32,
+    /// The places in a rank's batch, and for how long a request keeps one. Only while half of them are taken.
+    #[serde(skip_serializing_if = "is_default")]
+    pub batch_limit: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub request_seconds: f32,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -149,6 +154,12 @@ impl MeanLoad {
             kv_usage: f64::from(self.kv_usage).clamp(0.0, 1.0),
             reply_tokens: self.reply_tokens.into(),
             kv_tokens: self.kv_tokens,
+            capacity: EngineCapacity {
+                largest_batch: self.notes.batch_limit,
+                is_batch_limited: self.notes.batch_limit > 0,
+                request_seconds: self.notes.request_seconds.into(),
+                ..EngineCapacity::default()
+            },
             ..Load::default()
         }
     }
@@ -258,6 +269,8 @@ mod tests {
             saturated: true,
             holds_newcomers: true,
             unknown_ranks: 1,
+            batch_limit: 8,
+            request_seconds: 2.5,
         };
         let mut short = long.clone();
         short.shorten();

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{Backlog, Policy};
+use router_cost::{Backlog, EngineCapacity, Policy};
 
 use crate::{ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, Roster};
 
@@ -13,8 +13,6 @@ use crate::{ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, Mean
 #[derive(Debug, Default)]
 pub struct PickerLoad {
     pub limits: Policy,
-    /// A queued request may wait for its tenant's limit, while other tenants' requests pass.
-    pub has_tenant_limits: bool,
     /// By the name that the requests ask for.
     pub backlogs: BTreeMap<String, Backlog>,
     /// The in-flight requests at engines without metrics.
@@ -27,6 +25,7 @@ struct WorkingEngine<'a> {
     sample: Option<Arc<EngineLoad>>,
     in_flight: u32,
     queued: f64,
+    at_limit: f64,
     held: f64,
 }
 
@@ -48,14 +47,25 @@ impl Engines {
         }
 
         let mut all = LoadSum::default();
-        for working in working_engines(&roster, pickers) {
-            all.add(&working);
+        let mut count = |engine: &Engine, add: &dyn Fn(&mut LoadSum)| {
+            add(&mut all);
 
-            let list = working.engine.models().filter(|_| working.engine.answers());
+            let list = engine.models().filter(|_| engine.answers());
             for model in list.iter().flat_map(|list| list.iter()) {
                 if let Some(sum) = by_model.get_mut(model.id.as_str()) {
-                    sum.add(&working);
+                    add(sum);
                 }
+            }
+        };
+        for working in working_engines(&roster, pickers) {
+            count(working.engine, &|sum| sum.add(&working));
+        }
+        for engine in &roster.prefill {
+            if engine.endpoint.only_prefills()
+                && engine.health_tier() < HealthTier::LastResort
+                && let Some(sample) = engine.load()
+            {
+                count(engine, &|sum| sum.add_prefill(&sample));
             }
         }
 
@@ -90,6 +100,7 @@ fn working_engines<'a>(roster: &'a Roster, pickers: &PickerLoad) -> Vec<WorkingE
                 sample: engine.load(),
                 in_flight: pickers.in_flight.get(&engine.id).copied().unwrap_or(0),
                 queued: 0.0,
+                at_limit: 0.0,
                 held: 0.0,
             });
         }
@@ -104,7 +115,8 @@ fn working_engines<'a>(roster: &'a Roster, pickers: &PickerLoad) -> Vec<WorkingE
 
         let engines = awaited.len() as f64;
         for working in awaited {
-            working.queued += f64::from(backlog.queued) / engines;
+            working.queued += f64::from(backlog.for_engines()) / engines;
+            working.at_limit += f64::from(backlog.at_limit) / engines;
             working.held += f64::from(backlog.held) / engines;
         }
     }
@@ -114,9 +126,10 @@ fn working_engines<'a>(roster: &'a Roster, pickers: &PickerLoad) -> Vec<WorkingE
 /// The sums from which a [`MeanLoad`] is made.
 #[derive(Default)]
 struct LoadSum {
-    /// The ranks whose load is known, and is in the next three sums.
+    /// The ranks whose load is known, and is in the next four sums.
     sampled_ranks: u32,
     waiting: f64,
+    deferred: f64,
     running: f64,
     kv_usage: f64,
     /// The engines without metrics, and the requests that pickers have sent them.
@@ -129,12 +142,18 @@ struct LoadSum {
     replying_engines: u32,
     reply_tokens: f64,
     largest_kv_tokens: u32,
+    /// Of the rank with the largest batch.
+    capacity: EngineCapacity,
+    /// The engines that only compute prompts.
+    prefill_ranks: u32,
+    prefill_waiting: f64,
 }
 
 impl LoadSum {
     fn add(&mut self, working: &WorkingEngine<'_>) {
         self.queued += working.queued;
         self.held += working.held;
+        self.deferred += working.at_limit;
 
         let Some(sample) = &working.sample else {
             self.unknown_ranks += 1;
@@ -142,10 +161,11 @@ impl LoadSum {
             return;
         };
         let load = sample.load;
-        let ranks = sample.ranks.len().max(1) as u32;
+        let ranks = sample.rank_count();
 
         self.sampled_ranks += ranks;
-        self.waiting += f64::from(load.waiting);
+        self.waiting += f64::from(load.queued());
+        self.deferred += f64::from(load.deferred);
         self.running += f64::from(load.running);
         self.kv_usage += load.kv_usage * f64::from(ranks);
         self.largest_kv_tokens = self.largest_kv_tokens.max(load.kv_tokens);
@@ -154,6 +174,17 @@ impl LoadSum {
         if load.reply_tokens > 0.0 {
             self.replying_engines += 1;
         }
+
+        let capacity = load.per_rank(ranks).capacity;
+        let size = |capacity: &EngineCapacity| (capacity.largest_batch, capacity.is_batch_limited);
+        if size(&capacity) > size(&self.capacity) {
+            self.capacity = capacity;
+        }
+    }
+
+    fn add_prefill(&mut self, sample: &EngineLoad) {
+        self.prefill_ranks += sample.rank_count();
+        self.prefill_waiting += f64::from(sample.load.queued());
     }
 
     fn mean(&self, pickers: &PickerLoad) -> MeanLoad {
@@ -165,10 +196,11 @@ impl LoadSum {
         let waiting = per_sampled_rank(self.waiting);
         let requests = per_rank(self.waiting + self.running + self.in_flight);
         let running = per_sampled_rank(self.running).max(requests - waiting);
+        let waiting = waiting + self.prefill_waiting / f64::from(self.prefill_ranks.max(1));
 
         let mut mean = MeanLoad {
             ranks,
-            waiting: rounded_up(waiting),
+            waiting: rounded_up(waiting + per_rank(self.queued)),
             running: rounded_up(running),
             kv_usage: rounded_up(per_sampled_rank(self.kv_usage)),
             reply_tokens: (self.reply_tokens / f64::from(self.replying_engines.max(1))) as u32,
@@ -177,17 +209,18 @@ impl LoadSum {
         };
 
         // One tenant at its limit must not close the cluster to the others.
-        let mut deferred = self.held;
-        if pickers.has_tenant_limits && !pickers.limits.is_saturated(&mean.load()) {
-            deferred += self.queued;
-        } else {
-            mean.waiting = rounded_up(waiting + per_rank(self.queued));
-        }
-
+        let deferred = self.held + self.deferred;
         mean.notes.deferred = rounded_up(per_rank(deferred));
         mean.notes.saturated = pickers.limits.is_saturated(&mean.load());
         mean.notes.holds_newcomers = self.held > 0.0;
         mean.notes.unknown_ranks = self.unknown_ranks;
+
+        if let Some(limit) = self.capacity.batch_limit()
+            && 2.0 * running >= f64::from(limit)
+        {
+            mean.notes.batch_limit = limit;
+            mean.notes.request_seconds = rounded_up(self.capacity.request_seconds);
+        }
         mean
     }
 }

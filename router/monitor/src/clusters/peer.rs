@@ -173,6 +173,30 @@ impl Engine {
         is_fresh.then(|| sample.load.of_model(self, model))
     }
 
+    /// Takes a load that a peer has just answered, for a caller that polls the peer itself.
+    pub fn peer_sampled(&self, load: ClusterLoad, round_trip: Duration) {
+        let received_at = Instant::now();
+        let sample = Arc::new(PeerSample {
+            load,
+            round_trip,
+            received_at,
+        });
+        if let Some(peer) = self.peer() {
+            self.take_peer_sample(peer, &sample, received_at - round_trip);
+        }
+    }
+
+    fn take_peer_sample(&self, peer: &Peer, sample: &Arc<PeerSample>, sent_at: Instant) {
+        let mut mean = EngineLoad::of(sample.load.all.load());
+        mean.sampled_at = sent_at;
+        self.sampled(mean);
+        peer.sample.store(Some(Arc::clone(sample)));
+        self.shared.changes.notify_waiters();
+        if explains_waits(&sample.load) {
+            self.observe(Health::progressed);
+        }
+    }
+
     pub(crate) async fn poll_peer(&self, peer: &Peer) {
         let mut poller = PeerPoller {
             engine: self,
@@ -203,14 +227,7 @@ impl PeerPoller<'_> {
     async fn poll(&mut self) -> Result<(), LoadFailure> {
         let sent_at = Instant::now();
         let sample = Arc::new(self.fetch_sample().await?);
-
-        let mut mean = EngineLoad::of(sample.load.all.load());
-        mean.sampled_at = sent_at;
-        self.engine.sampled(mean);
-        self.peer.sample.store(Some(Arc::clone(&sample)));
-        if explains_waits(&sample.load) {
-            self.engine.observe(Health::progressed);
-        }
+        self.engine.take_peer_sample(self.peer, &sample, sent_at);
 
         self.follow_models(sample.load.models_hash).await;
 

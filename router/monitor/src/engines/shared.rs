@@ -1,8 +1,8 @@
 //! The state that all records of a pool share.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -15,7 +15,7 @@ use crate::health::PoolEvidence;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
 use crate::paths::{ConnectorTrials, Paths};
-use crate::poll::WakeRounds;
+use crate::poll::{ScrapePace, WakeRounds};
 
 /// How long a request that failed at a working engine excuses other failures.
 const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
@@ -33,8 +33,11 @@ pub(crate) struct Shared {
     pub(crate) key_was_wanted: AtomicBool,
     /// The pool is so large that each request is compared at only some of the engines.
     pub(crate) is_large: AtomicBool,
+    pub(crate) pace: OnceLock<ScrapePace>,
     /// Wakes the task that publishes the engines' descriptions.
     pub(crate) description_changes: Notify,
+    /// Wakes all waiters when a scrape has ended, or the generation has moved.
+    pub(crate) changes: Notify,
     pub(crate) wake_rounds: watch::Sender<WakeRounds>,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) paths: Paths,
@@ -87,6 +90,7 @@ impl Shared {
     /// Call this after the change, so that a reader of the new generation sees the change.
     pub(crate) fn next_generation(&self) {
         self.generation.fetch_add(1, Release);
+        self.changes.notify_waiters();
     }
 
     pub(crate) fn description_changed(&self) {

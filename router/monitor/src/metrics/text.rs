@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use common_engine::{ConnectorMetrics, EngineKind, MetricNames, is_hybrid_cache_metric};
-use router_cost::Load;
+use router_cost::{Counters, Load};
 use tokio::time::Instant;
 
 use super::capacity::Capacity;
 use super::series::{labels, number};
 use super::served::ServedSums;
-use super::{EngineLoad, RANKS_MAX, ScrapeError};
+use super::{EngineLoad, RANKS_MAX, ScrapeError, without_old_adapter_series};
 
 /// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
 const USAGE_MAX: f64 = 1.5;
@@ -21,12 +21,18 @@ const USAGE_MAX: f64 = 1.5;
 /// The most series of one metric that are told apart by other labels than their GPU's.
 const GPU_SERIES_MAX: usize = 16 * RANKS_MAX;
 
+/// A longer text is shortened first, which is faster than parsing the labels of all its adapters.
+const PARSED_WHOLE_BYTES_MAX: usize = 1 << 20;
+
 /// Prometheus clients export this metric, except in multi-process mode.
 const PROCESS_START: &[u8] = b"process_start_time_seconds ";
 
 /// Parses the metrics of an engine that was scraped at `sampled_at`. The first known name tells the
 /// kind of engine.
 pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, ScrapeError> {
+    let shortened = (text.len() > PARSED_WHOLE_BYTES_MAX).then(|| without_old_adapter_series(text));
+    let text = shortened.as_deref().unwrap_or(text);
+
     let mut kinds: Vec<_> = EngineKind::KNOWN
         .into_iter()
         .filter_map(KindMetrics::new)
@@ -116,8 +122,42 @@ struct KindMetrics {
     work: Vec<Metric>,
     /// Further queues, whose requests count as waiting.
     queues: Vec<Metric>,
+    /// The waiting requests that wait for something else than this engine's capacity.
+    deferred: [Metric; 3],
+    prefill: PrefillMetrics,
     capacity: Capacity,
     served: ServedSums,
+}
+
+/// The prompts that an engine has timed, as in [`Counters`].
+struct PrefillMetrics {
+    count: Metric,
+    seconds: Metric,
+    computed_tokens: Metric,
+    /// Their sum counts.
+    prompt_tokens: Vec<Metric>,
+}
+
+impl PrefillMetrics {
+    fn of(kind: EngineKind) -> Self {
+        if kind != EngineKind::Sglang {
+            return Self {
+                count: Metric::named("request_prefill_time_seconds_count"),
+                seconds: Metric::named("request_prefill_time_seconds_sum"),
+                computed_tokens: Metric::named("request_prefill_kv_computed_tokens_sum"),
+                prompt_tokens: vec![Metric::named("request_prompt_tokens_sum")],
+            };
+        }
+
+        let stage = |name| Metric::named(name).only("stage", "prefill_forward");
+        let tokens = |mode| Metric::named("realtime_tokens_total").only("mode", mode);
+        Self {
+            count: stage("per_stage_req_latency_seconds_count"),
+            seconds: stage("per_stage_req_latency_seconds_sum"),
+            computed_tokens: tokens("prefill_compute"),
+            prompt_tokens: vec![tokens("prefill_compute"), tokens("prefill_cache")],
+        }
+    }
 }
 
 impl KindMetrics {
@@ -147,6 +187,13 @@ impl KindMetrics {
                 .copied()
                 .map(Metric::named)
                 .collect(),
+            deferred: [
+                Metric::named("num_requests_waiting_by_reason").only("reason", "deferred"),
+                // SGLang's requests that wait for the other engine of their pair.
+                Metric::named("num_decode_transfer_queue_reqs"),
+                Metric::named("num_prefill_bootstrap_queue_reqs"),
+            ],
+            prefill: PrefillMetrics::of(kind),
             capacity: Capacity::default(),
             served: ServedSums::default(),
         })
@@ -159,7 +206,7 @@ impl KindMetrics {
 
         // A metric may matter to several readers.
         let mut matters = false;
-        if let Some(metric) = self.metric_named(name) {
+        for metric in self.metrics().filter(|metric| metric.has_name(name)) {
             metric.add(rest);
             matters = true;
         }
@@ -168,12 +215,7 @@ impl KindMetrics {
         Some(matters)
     }
 
-    fn metric_named(&mut self, name: &[u8]) -> Option<&mut Metric> {
-        // An empty name stands for a metric that this kind lacks.
-        if name.is_empty() {
-            return None;
-        }
-
+    fn metrics(&mut self) -> impl Iterator<Item = &mut Metric> {
         let single = [
             &mut self.waiting,
             &mut self.running,
@@ -186,11 +228,17 @@ impl KindMetrics {
             &mut self.kv_tokens,
             &mut self.external_hits,
         ];
-        let mut all = single
+        single
             .into_iter()
             .chain(&mut self.work)
-            .chain(&mut self.queues);
-        all.find(|metric| metric.name.as_bytes() == name)
+            .chain(&mut self.queues)
+            .chain(&mut self.deferred)
+            .chain([
+                &mut self.prefill.count,
+                &mut self.prefill.seconds,
+                &mut self.prefill.computed_tokens,
+            ])
+            .chain(&mut self.prefill.prompt_tokens)
     }
 
     fn has_load(&self) -> bool {
@@ -237,10 +285,32 @@ impl KindMetrics {
             sleeps: self.awake.is_present() && self.awake.sum() == 0.0,
             counts_tokens: self.names.counts_tokens && has_counter,
             work: self.work.iter().map(Metric::sum).sum(),
-            tokens: self.tokens.sum(),
-            token_seconds: self.token_seconds.sum(),
+            counters: self.counters(),
             ..EngineLoad::of(load)
         })
+    }
+
+    fn counters(&self) -> Counters {
+        // First tokens also count the requests that are aborted later.
+        let first_tokens = self
+            .served
+            .served(self.names)
+            .map_or(0.0, |served| served.requests);
+        let begun_requests = if first_tokens == 0.0 && self.finished_requests.is_present() {
+            self.finished_requests.sum() + self.running.sum()
+        } else {
+            first_tokens
+        };
+
+        Counters {
+            output_tokens: self.tokens.sum(),
+            output_seconds: self.token_seconds.sum(),
+            begun_requests,
+            prefills: self.prefill.count.sum(),
+            prefill_seconds: self.prefill.seconds.sum(),
+            prompt_tokens: self.prefill.prompt_tokens.iter().map(Metric::sum).sum(),
+            computed_tokens: self.prefill.computed_tokens.sum(),
+        }
     }
 
     /// The load of all ranks together. The casts saturate.
@@ -248,9 +318,11 @@ impl KindMetrics {
         let in_queues: f64 = self.queues.iter().map(Metric::sum).sum();
         let waiting = (self.checked_sum(&self.waiting)? + in_queues) as u32;
         let running = self.checked_sum(&self.running)? as u32;
+        let deferred: f64 = self.deferred.iter().map(Metric::sum).sum();
 
         Ok(Load {
             waiting,
+            deferred: waiting.min(deferred as u32),
             running,
             kv_usage: self.mean_usage()?.min(1.0),
             kv_tokens: self.all_kv_tokens() as u32,
@@ -268,9 +340,11 @@ impl KindMetrics {
     fn rank_load(&self, rank: u32) -> Load {
         let queues = self.queues.iter().chain([&self.waiting]);
         let waiting: f64 = queues.map(|queue| queue.of_rank(rank)).sum();
+        let deferred: f64 = self.deferred.iter().map(|queue| queue.of_rank(rank)).sum();
 
         Load {
             waiting: waiting as u32,
+            deferred: waiting.min(deferred) as u32,
             running: self.running.of_rank(rank) as u32,
             kv_usage: self.usage().of_rank(rank).min(1.0),
             ..Load::default()
@@ -334,6 +408,8 @@ impl KindMetrics {
 struct Metric {
     /// Without the kind's prefix.
     name: &'static str,
+    /// Only the series with this label and value count.
+    only: Option<(&'static [u8], &'static [u8])>,
     by_rank: BTreeMap<Option<u32>, f64>,
     /// The maximum so far of the series that differ only in their GPU, by a hash of their other labels.
     over_gpus: BTreeMap<u64, f64>,
@@ -344,18 +420,33 @@ impl Metric {
     fn named(name: &'static str) -> Self {
         Self {
             name,
+            only: None,
             by_rank: BTreeMap::new(),
             over_gpus: BTreeMap::new(),
             is_invalid: false,
         }
     }
 
+    fn only(self, label: &'static str, value: &'static str) -> Self {
+        Self {
+            only: Some((label.as_bytes(), value.as_bytes())),
+            ..self
+        }
+    }
+
+    /// An empty name stands for a metric that this kind lacks.
+    fn has_name(&self, name: &[u8]) -> bool {
+        self.name.as_bytes() == name && !name.is_empty()
+    }
+
     /// Adds the series whose labels and value `rest` holds.
     fn add(&mut self, rest: &[u8]) {
+        let mut is_selected = self.only.is_none();
         let mut is_skipped = false;
         let mut is_of_one_gpu = false;
         let mut rank = None;
         let value = labels(rest, |name, value| match name {
+            _ if self.only == Some((name, value)) => is_selected = true,
             // SGLang lists its queue once as a whole and again by priority.
             b"priority" => is_skipped |= !value.is_empty(),
             b"sleep_state" => is_skipped |= value != b"awake",
@@ -363,7 +454,8 @@ impl Metric {
             b"engine" | b"dp_rank" => rank = number(value),
             name => is_of_one_gpu |= names_gpu(name),
         });
-        if is_skipped || self.by_rank.len() > RANKS_MAX || self.over_gpus.len() > GPU_SERIES_MAX {
+        let is_full = self.by_rank.len() > RANKS_MAX || self.over_gpus.len() > GPU_SERIES_MAX;
+        if !is_selected || is_skipped || is_full {
             return;
         }
 

@@ -1,4 +1,4 @@
-//! Scrapes one engine's metrics, unless the engine is idle or another picker scrapes it.
+//! Scrapes one engine's metrics, unless another picker scrapes it.
 
 use std::error::Error;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,9 +12,6 @@ use tokio::time::{Instant, sleep};
 use crate::metrics::{self, ScrapeError};
 use crate::{Engine, EngineLoad, MonitorSettings, ScrapeTrouble};
 
-/// How often an idle engine of a large pool is scraped. Its load stays younger than 1 s even when
-/// the picker that scrapes it is lost.
-const IDLE_INTERVAL: Duration = Duration::from_millis(600);
 /// Unreadable metrics are logged after this many failures in a row.
 const LOGGED_AFTER: u32 = 3;
 /// The longest backoff for metrics that cannot be read.
@@ -40,6 +37,8 @@ pub(super) struct Scraper<'e> {
     /// How long the last two scrapes took.
     scrape_times: [Duration; 2],
     timeouts_in_row: u32,
+    /// Scrapes in a row after which the engine was [steady](super::pace).
+    steady_samples: u32,
 }
 
 impl<'e> Scraper<'e> {
@@ -47,10 +46,14 @@ impl<'e> Scraper<'e> {
         let key = engine.shared.settings.metrics_key.clone();
         Self {
             engine,
-            client: engine.client.with_key(key),
+            client: engine
+                .client
+                .with_key(key)
+                .with_shortening(metrics::without_old_adapter_series),
             has_warned: false,
             scrape_times: [Duration::ZERO; 2],
             timeouts_in_row: 0,
+            steady_samples: 0,
         }
     }
 
@@ -58,9 +61,10 @@ impl<'e> Scraper<'e> {
         let engine = self.engine;
         loop {
             let next_pause = self.next_pause();
+            let steady_samples = self.steady_samples;
             let due = async {
                 sleep(next_pause).await;
-                engine.rest().await;
+                engine.rest(steady_samples).await;
                 engine.uncovered().await;
             };
             let _early_scrape = engine.early_scrape.requested_or(due).await;
@@ -101,6 +105,15 @@ impl<'e> Scraper<'e> {
             Ok(sample) => self.succeeded(sample),
             Err(error) => self.failed(&error),
         }
+        self.count_steady_sample();
+    }
+
+    fn count_steady_sample(&mut self) {
+        self.steady_samples = if self.engine.is_steady() {
+            self.steady_samples.saturating_add(1)
+        } else {
+            0
+        };
     }
 
     async fn fetch_sample(&self) -> Result<EngineLoad, ScrapeError> {
@@ -146,6 +159,7 @@ impl<'e> Scraper<'e> {
             .scrape_failures
             .fetch_add(1, Relaxed)
             .saturating_add(1);
+        engine.shared.changes.notify_waiters();
 
         // An engine that is not up has its own line in the log.
         let is_load_unknown = failures >= LOGGED_AFTER && engine.load().is_none();
@@ -163,33 +177,6 @@ impl Engine {
     /// Why this picker's last scrape has failed, unless the metrics may simply be switched off.
     pub fn scrape_trouble(&self) -> Option<ScrapeTrouble> {
         self.process.lock().scrape_trouble
-    }
-
-    /// How much longer than the interval the next scrape may wait. A small pool has no such delay:
-    /// its scrapes cost little, and an engine that was put to sleep would get many requests
-    /// meanwhile.
-    pub(crate) fn idle_delay(&self) -> Duration {
-        if !self.shared.is_large.load(Relaxed) || !self.observe(|health, _| health.is_idle()) {
-            return Duration::ZERO;
-        }
-
-        let settings = &self.shared.settings;
-        let fresh_for = settings.stale_after.saturating_sub(settings.timeout);
-        let idle_interval = IDLE_INTERVAL.min(fresh_for / 2);
-        idle_interval.saturating_sub(settings.interval)
-    }
-
-    /// Waits for the idle delay. A request ends the wait, and so does a process that closes its
-    /// connections.
-    pub(crate) async fn rest(&self) {
-        let began = Instant::now();
-        loop {
-            let left = self.idle_delay().saturating_sub(began.elapsed());
-            if left.is_zero() || !self.client.is_connected() {
-                return;
-            }
-            sleep(left.min(self.shared.settings.interval)).await;
-        }
     }
 }
 
@@ -214,7 +201,43 @@ fn pause_for_slow_metrics(scrape_time: Duration, settings: &MonitorSettings) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+    use router_cost::{InFlight, Load, Policy};
+
     use super::*;
+    use crate::poll::ScrapePace;
+    use crate::{EngineId, KnownRequests};
+
+    impl KnownRequests for Mutex<InFlight> {
+        fn at_engine(&self, _: EngineId, _: Instant) -> InFlight {
+            *self.lock()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn three_steady_samples_begin_a_rest_and_a_request_to_an_idle_engine_ends_it() {
+        let engine = Engine::at(([10, 0, 0, 1], 80).into());
+        let known = Arc::new(Mutex::new(InFlight::default()));
+        let pace = ScrapePace::new(Arc::clone(&known) as _, &Policy::default());
+        engine.shared.pace.get_or_init(|| pace);
+        engine.shared.is_large.store(true, Relaxed);
+
+        let mut scraper = Scraper::new(&engine);
+        let delays_ms = [0, 0, 0, 1, 0, 0, 0].map(|running| {
+            scraper.succeeded(EngineLoad::of(Load {
+                running,
+                ..Load::default()
+            }));
+            scraper.count_steady_sample();
+            engine.scrape_delay(scraper.steady_samples).as_millis()
+        });
+        assert_eq!(delays_ms, [0, 0, 800, 0, 0, 0, 800]);
+
+        known.lock().requests = 1;
+        assert!(engine.scrape_delay(scraper.steady_samples).is_zero());
+    }
 
     #[test]
     fn the_pause_grows_with_the_scrape_while_the_load_stays_fresh() {

@@ -75,7 +75,7 @@ impl Sharing {
 
 impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
-    pub const FORMAT: u32 = 2;
+    pub const FORMAT: u32 = 3;
 
     /// `picker` differs between all pickers.
     #[must_use]
@@ -198,11 +198,11 @@ impl Engine {
         late_after.min(settings.stale_after.saturating_sub(settings.timeout))
     }
 
-    /// How much later the samples of an idle engine may come. [`LATE_AFTER_INTERVALS`] already allows
+    /// How much later the samples of a steady engine may come. [`LATE_AFTER_INTERVALS`] already allows
     /// for one interval of its reader's delay.
     fn grace(&self) -> Duration {
         let interval = self.shared.settings.interval;
-        self.idle_delay().saturating_sub(interval)
+        self.longest_delay().saturating_sub(interval)
     }
 
     /// Completes when no other picker reads the engine.

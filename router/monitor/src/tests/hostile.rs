@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use router_cost::{AdapterId, AdapterState, SentRequests};
+
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick};
 use crate::MonitorSettings;
@@ -131,4 +133,25 @@ async fn an_address_with_a_zone_is_refused_in_words() {
     until("refused", || pool.failures(&zoned) > 0).await;
     assert_eq!(pool.engines.counters().failed[0].0, "address");
     assert!(pool.engines.counters().failed[0].1 > 0);
+}
+
+#[tokio::test]
+async fn old_lists_of_adapters_hide_nothing_before_or_after_them() {
+    let series = |name: &str, time: u32| {
+        format!(
+            "vllm:lora_requests_info{{max_lora=\"1\",running_lora_adapters=\"{name}\"}} {time}\n"
+        )
+    };
+    let old = series(&"x".repeat(1_000), 1).repeat(2_500);
+    let size = "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"4\"} 1\n";
+    let text = vllm(3, 1, 0.5) + &old + &series("newest", 2) + &old + size;
+
+    let engine = Engine::new(Answer::Text(text)).await;
+    let pool = Pool::of(&[engine.address], quick());
+    until("the load", || pool.load(&engine.address).is_some()).await;
+
+    let sample = pool.engines.current().engines[0].last_load().unwrap();
+    let state = SentRequests::default().adapter(AdapterId::of(b"newest"), &sample.adapters);
+    assert_eq!((sample.load.waiting, sample.load.kv_tokens), (3, 64));
+    assert_eq!(state, AdapterState::Ready);
 }

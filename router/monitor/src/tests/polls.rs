@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common_engine::{EngineKey, EngineKind, ModelList};
 use futures::FutureExt;
-use router_cost::Load;
+use router_cost::{InFlight, Load, Policy};
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -329,27 +329,25 @@ async fn an_idle_engine_of_a_large_pool_rests_until_it_works_or_ends() {
     let addresses = Vec::from_iter([server.address].into_iter().chain(others));
     let (pool, engines) = unasked(&addresses[..64]);
     let engine = Arc::clone(&engines.current().engines[0]);
+    engines.pace_scrapes(Arc::new(InFlight::default()), &Policy::default());
     let delay_after = |samples, running| {
-        let load = Load {
+        engine.sampled(EngineLoad::of(Load {
             running,
             ..Load::default()
-        };
-        (0..samples).for_each(|_| engine.sampled(EngineLoad::of(load)));
-        engine.idle_delay().as_millis()
+        }));
+        engine.scrape_delay(samples).as_millis()
     };
     assert_eq!(delay_after(3, 0), 0);
     pool.send_replace(Arc::new(view(&addresses)));
     engines.current();
-    assert_eq!([delay_after(0, 0), delay_after(3, 1)], [590, 0]);
-    assert_eq!([delay_after(2, 0), delay_after(1, 0)], [0, 590]);
-    drop(engine.attempt(None));
-    assert_eq!([delay_after(0, 0), delay_after(3, 0)], [0, 590]);
+    assert_eq!([delay_after(3, 0), delay_after(3, 1)], [990, 0]);
+    assert_eq!([delay_after(2, 0), delay_after(3, 0)], [0, 990]);
 
     let answer = engine.client().get("/metrics", quick().timeout).await;
     answer.unwrap();
-    until("it rests", || engine.rest().now_or_never().is_none()).await;
+    until("it rests", || engine.rest(3).now_or_never().is_none()).await;
     drop(server);
-    until("the end", || engine.rest().now_or_never().is_some()).await;
+    until("the end", || engine.rest(3).now_or_never().is_some()).await;
 }
 
 #[test]

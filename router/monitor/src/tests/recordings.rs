@@ -1,8 +1,11 @@
 //! The metrics of real engines.
 
+use std::time::Duration;
+
 use common_engine::KvConnector;
 use tokio::time::Instant;
 
+use super::engine::vllm;
 use crate::{EngineLoad, metrics};
 
 /// `path` is below `testdata`.
@@ -50,4 +53,44 @@ fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
     let sample = read(&recorded("vllm/metrics/v0.32.0-nixl-unused.txt"));
     let shared: EngineLoad = postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
     assert_eq!(shared.connector, KvConnector::Nixl);
+}
+
+#[test]
+fn both_kinds_report_their_prefill_times() {
+    let [sglang, _] = generating_sglang();
+    let vllm = recorded("vllm/metrics/v0.32.0-offloading.txt");
+
+    for (page, expected) in [
+        (sglang, [9.0, 4.0, 1020.0, 224.0]),
+        (vllm, [2.0, 2.0, 225.0, 225.0]),
+    ] {
+        let sums = read(&page).counters;
+        let seconds = sums.prefill_seconds.round();
+        assert_eq!(
+            [
+                sums.prefills,
+                seconds,
+                sums.prompt_tokens,
+                sums.computed_tokens
+            ],
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_picker_that_joins_learns_the_batch_limit_from_a_shared_sample() {
+    let after_seconds = |seconds, waiting| EngineLoad {
+        sampled_at: Instant::now() + Duration::from_secs(seconds),
+        ..read(&vllm(waiting, 4, 0.1))
+    };
+    let mut of_reader = after_seconds(0, 1);
+    for seconds in 1..5 {
+        of_reader = after_seconds(seconds, 1).after(Some(&of_reader));
+    }
+
+    let shared: EngineLoad =
+        postcard::from_bytes(&postcard::to_stdvec(&of_reader).unwrap()).unwrap();
+    let taken = shared.after(Some(&after_seconds(0, 0)));
+    assert_eq!(taken.load.capacity.batch_limit(), Some(4));
 }

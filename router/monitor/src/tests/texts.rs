@@ -88,7 +88,10 @@ fn the_time_between_tokens_is_read_where_it_is_said() {
         read(format!("{}{histogram}{replies}", vllm(0, 4, 0.0))).unwrap()
     };
     let few = reading(15);
-    assert_eq!((few.tokens, few.token_seconds), (40.0, 0.5));
+    assert_eq!(
+        (few.counters.output_tokens, few.counters.output_seconds),
+        (40.0, 0.5)
+    );
     let reply_tokens = [few, reading(16)].map(|engine| engine.load.reply_tokens);
     assert_eq!(reply_tokens, [0.0, 3.0]);
 }
@@ -341,4 +344,22 @@ fn an_ignored_metric_hides_none_whose_name_is_longer_or_shorter() {
                 vllm:num_requests_waiting_by_reason{engine=\"0\"} 9\n\
                 vllm:num_requests_waiting{engine=\"0\"} 1";
     assert_eq!(figures(&read(text).unwrap()), (1, 5, 0.0, Some(0)));
+}
+
+#[test]
+fn deferred_requests_are_a_part_of_the_waiting_ones() {
+    let reasons = "vllm:num_requests_waiting_by_reason{engine=\"0\",reason=\"capacity\"} 1\n\
+                   vllm:num_requests_waiting_by_reason{engine=\"0\",reason=\"deferred\"} 6\n";
+    let engine = read(vllm(7, 1, 0.1) + reasons).unwrap();
+    assert_eq!((engine.load.waiting, engine.load.queued()), (7, 1));
+    assert_eq!(engine.ranks[0].1.deferred, 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_kv_usage_of_a_stale_sample_counts_for_a_minute() {
+    let sample = read(vllm(0, 1, 0.45)).unwrap();
+    assert_eq!(sample.extrapolated(5).unwrap().running, 2);
+
+    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
+    assert_eq!(sample.extrapolated(5), None);
 }

@@ -29,7 +29,7 @@ pub enum ApiPath {
 
 /// Matched as suffixes: a gateway may serve the API under a prefix, and rewrite the path only after
 /// the picker.
-const API_PATHS: [(&str, ApiPath); 21] = [
+const API_PATHS: [(&str, ApiPath); 25] = [
     ("/chat/completions", ApiPath::Chat),
     ("/completions", ApiPath::Completion),
     ("/responses", ApiPath::Responses),
@@ -38,6 +38,10 @@ const API_PATHS: [(&str, ApiPath); 21] = [
     ("/tokenize", ApiPath::Named),
     ("/detokenize", ApiPath::Named),
     ("/completions/render", ApiPath::Named),
+    ("/chat/completions/batch", ApiPath::Named),
+    ("/cohere/v2/chat", ApiPath::Named),
+    ("/generative_scoring", ApiPath::Named),
+    ("/v1/systemone", ApiPath::Named),
     ("/embeddings", ApiPath::Named),
     ("/v2/embed", ApiPath::Named),
     ("/rerank", ApiPath::Named),
@@ -140,6 +144,7 @@ mod tests {
             ("/v2/models/m/generate", ApiPath::Unknown),
             ("/v1/embeddings", ApiPath::Named),
             ("/v2/rerank", ApiPath::Named),
+            ("/v1/chat/completions/batch", ApiPath::Named),
             ("/llm/qwen/chat/completions", ApiPath::Chat),
             ("/openai/v1/responses", ApiPath::Responses),
             ("/v1/responses/resp_1", ApiPath::Unknown),

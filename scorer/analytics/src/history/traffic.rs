@@ -24,6 +24,9 @@ pub(super) struct Traffic {
     pub(super) first_token: Latency,
     /// Whole answers that were not streamed.
     pub(super) answer: Latency,
+    /// Requests with a TTFT objective whose outcome is known, and those of them that met it.
+    pub(super) objective_requests: u64,
+    pub(super) objective_met: u64,
 }
 
 impl Traffic {
@@ -55,6 +58,10 @@ impl Traffic {
             return;
         };
         self.count_tokens(decision);
+        if let Some(is_met) = result.objective_met {
+            self.objective_requests += 1;
+            self.objective_met += u64::from(is_met);
+        }
 
         match result.status {
             Some(429 | 500..) => self.failed += 1,
@@ -109,6 +116,8 @@ impl Traffic {
         self.saved_seconds += other.saved_seconds;
         self.first_token.add(&other.first_token);
         self.answer.add(&other.answer);
+        self.objective_requests += other.objective_requests;
+        self.objective_met += other.objective_met;
     }
 }
 

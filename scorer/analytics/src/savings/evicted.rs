@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hashbrown::HashMap;
@@ -36,7 +37,7 @@ pub(super) struct ModelSlot(usize);
 #[derive(Debug)]
 struct ModelEntry {
     /// `None` for the shared slot.
-    name: Option<String>,
+    name: Option<Arc<str>>,
     holders: usize,
     blocks: EvictedBlocks,
 }
@@ -50,7 +51,7 @@ impl EvictedByModel {
 
         let slot = self.find(name).unwrap_or_else(|| {
             self.slots.insert(ModelEntry {
-                name: name.map(str::to_owned),
+                name: name.map(Arc::from),
                 holders: 0,
                 blocks: EvictedBlocks::default(),
             })
@@ -65,6 +66,11 @@ impl EvictedByModel {
         if self.slots[slot].holders == 0 {
             self.slots.remove(slot);
         }
+    }
+
+    /// One copy for all holders of the model. `None` for the shared slot.
+    pub(super) fn name(&self, ModelSlot(slot): ModelSlot) -> Option<Arc<str>> {
+        self.slots[slot].name.clone()
     }
 
     fn find(&self, name: Option<&str>) -> Option<usize> {
@@ -104,10 +110,12 @@ pub(super) struct EvictedBlocks {
 
 impl EvictedBlocks {
     /// The blocks that each sampled one stands for.
+    #[inline]
     pub(super) fn weight(&self) -> u64 {
         1 << self.halved
     }
 
+    #[inline]
     pub(super) fn samples(&self, key: BlockKey) -> bool {
         key.0 & (self.weight() - 1) == 0
     }

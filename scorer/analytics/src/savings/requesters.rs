@@ -4,6 +4,7 @@
 //! therefore a lower bound, and exact while there are few names.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 use proto_api::v1::{Causes, Decision};
@@ -75,7 +76,7 @@ impl Requesters {
     }
 
     /// Keeps the `count` largest names of each cause and attribute.
-    pub(super) fn into_stored(self, count: usize) -> Box<[StoredRequester]> {
+    pub(super) fn into_stored(self, count: usize) -> Arc<[StoredRequester]> {
         let mut stored = Vec::new();
         for (table, tokens_by_name) in self.0.iter().enumerate() {
             for (name, tokens) in largest(tokens_by_name, count) {

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
 use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use parking_lot::Mutex;
+use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, Source};
 
 use super::decode_engines::DecodeEngines;
@@ -18,12 +20,17 @@ use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
 use super::more_cache::TIMES;
 use super::repairs::{Repair, RepairDetector};
 use super::replay::ReplayDetector;
-use super::tally::{Sum, Tally};
+use super::tally::{PendingSums, Sum, Tally};
 use crate::{BlockHistory, IndexView, ObservedIndex};
 
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.
 const STRETCH: usize = 16;
+
+/// Most deltas have a block or two, and would wait for memory one after the other. So the first
+/// blocks of this many deltas are prefetched together.
+const PREFETCH_DELTAS: usize = 48;
+const PREFETCH_BLOCKS: usize = 4;
 
 /// The count for one store.
 #[derive(Debug, Default)]
@@ -39,6 +46,7 @@ struct State {
     evicted: EvictedByModel,
     decode_engines: DecodeEngines,
     repairs: RepairDetector,
+    pending: PendingSums,
 }
 
 /// The events of one holder.
@@ -50,12 +58,14 @@ struct Stream {
     capacity: u64,
     /// The capacity was measured while the index listed only blocks that exist.
     is_capacity_sure: bool,
+    /// The holder has had blocks outside its GPU.
+    has_slower_tiers: bool,
     replay: ReplayDetector,
 }
 
 #[derive(Debug)]
 struct StreamModel {
-    name: String,
+    name: Arc<str>,
     block_size: u32,
     slot: ModelSlot,
 }
@@ -111,6 +121,8 @@ impl StoredBlocks {
             known => known,
         };
 
+        let mut upcoming = deltas.chunks(PREFETCH_DELTAS);
+        let mut applied = 0_usize;
         for deltas in deltas.split_inclusive(|delta| matches!(delta, Delta::Status(_))) {
             let status = match deltas.last() {
                 Some(Delta::Status(status)) => Some(status),
@@ -125,40 +137,97 @@ impl StoredBlocks {
             };
 
             for (position, delta) in deltas.iter().enumerate() {
+                if applied.is_multiple_of(PREFETCH_DELTAS) {
+                    self.prefetch(&state, index, upcoming.next().unwrap_or_default());
+                }
                 let next = deltas.get(position + 1);
-                state.observe(index, delta, next, &mut batch, &self.tally);
-                self.apply(index, delta, now);
+                self.apply(&mut state, index, delta, next, &mut batch);
+                applied += 1;
             }
         }
+        state.pending.flush(&self.tally, now);
+    }
+
+    fn prefetch(&self, state: &State, index: &impl ObservedIndex, deltas: &[Delta]) {
+        let mut first_keys = Vec::with_capacity(deltas.len() * PREFETCH_BLOCKS);
+        for delta in deltas {
+            if let Delta::Stored { holder, keys, .. } | Delta::Removed { holder, keys, .. } = delta
+            {
+                if let Some(stream) = state.streams.get(holder) {
+                    prefetch(&stream.model);
+                    prefetch(&stream.capacity);
+                }
+                first_keys.extend(keys.iter().take(PREFETCH_BLOCKS));
+            }
+        }
+
+        index.view().prefetch(&first_keys);
+        self.history.prefetch(&first_keys);
     }
 
     /// Queries run meanwhile, so the history learns of a loss before the index does, and of a new
     /// block after it. A block that is just being stored then never looks lost.
-    fn apply(&self, index: &impl ObservedIndex, delta: &Delta, now: Instant) {
-        let is_confirmed = |holder: &Holder| index.view().is_confirmed(*holder);
-        let has_blocks = |holder: &Holder| index.view().held_by(*holder) != [0; _];
+    fn apply(
+        &self,
+        state: &mut State,
+        index: &impl ObservedIndex,
+        delta: &Delta,
+        next: Option<&Delta>,
+        batch: &mut Batch<'_>,
+    ) {
+        let view = index.view();
+        let mut stored = None;
 
-        match delta {
+        match *delta {
+            Delta::HolderBegan {
+                holder,
+                source: Source::Confirmed,
+                ..
+            } => state.streams.entry(holder).or_default().replay.expect(),
+            Delta::HolderEnded { holder } => {
+                state.end(holder);
+                if view.is_confirmed(holder) && view.held_by(holder) != [0; _] {
+                    self.history.note_loss(batch.now);
+                }
+            }
             Delta::Removed {
                 holder,
                 medium,
-                keys,
-            } if is_confirmed(holder) => {
-                let evicted = last_copies(&index.view(), *holder, *medium, keys);
-                self.history.note_removed(&evicted, now);
+                ref keys,
+            } => {
+                if let Some(stream) = state.stream_of(holder, &view) {
+                    let evicted = if stream.has_slower_tiers {
+                        last_copies(&view, holder, medium, keys)
+                    } else {
+                        keys.into()
+                    };
+                    if !batch.repair.is_sweep {
+                        state.removed(&view, holder, medium, keys, batch);
+                    }
+                    self.history.note_removed(&evicted, batch.now);
+                }
             }
-            Delta::HolderEnded { holder } if is_confirmed(holder) && has_blocks(holder) => {
-                self.history.note_loss(now);
+            Delta::Stored {
+                holder,
+                medium,
+                ref keys,
+            } => {
+                if let Some(stream) = state.stream_of(holder, &view) {
+                    stream.has_slower_tiers |= medium != Medium::Gpu;
+                    if medium == Medium::Gpu {
+                        let blocks = NewBlocks { holder, keys, next };
+                        state.stored(&view, &blocks, batch, &self.tally);
+                    }
+                    stored = Some(keys);
+                }
             }
             _ => {}
         }
 
+        drop(view);
         index.apply(delta);
-
-        if let Delta::Stored { holder, keys, .. } = delta
-            && is_confirmed(holder)
-        {
-            self.history.note_stored(keys, now);
+        if let Some(keys) = stored {
+            self.history.note_stored(keys, batch.now);
         }
     }
 
@@ -186,39 +255,32 @@ impl StoredBlocks {
 }
 
 impl State {
-    fn observe(
-        &mut self,
-        index: &impl ObservedIndex,
-        delta: &Delta,
-        next: Option<&Delta>,
-        batch: &mut Batch<'_>,
-        tally: &Tally,
-    ) {
-        match delta {
-            Delta::HolderBegan {
-                holder,
-                source: Source::Confirmed,
-                ..
-            } => self.streams.entry(*holder).or_default().replay.expect(),
-            Delta::HolderEnded { holder } => self.end(*holder),
-            Delta::Removed {
-                holder,
-                medium,
-                keys,
-            } if !batch.repair.is_sweep => {
-                self.removed(&index.view(), *holder, *medium, keys, batch);
+    /// The stream of a holder, with its model if that is known. `None` for routes.
+    fn stream_of(&mut self, holder: Holder, view: &impl IndexView) -> Option<&mut Stream> {
+        let stream = match self.streams.entry(holder) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(_) if !view.is_confirmed(holder) => return None,
+            Entry::Vacant(of_snapshot) => {
+                let held = view.held_by(holder);
+                of_snapshot.insert(Stream {
+                    has_slower_tiers: held.iter().sum::<u64>() > held[Medium::Gpu as usize],
+                    ..Stream::default()
+                })
             }
-            Delta::Stored {
-                holder,
-                medium: Medium::Gpu,
-                keys,
-            } => {
-                let holder = *holder;
-                let blocks = NewBlocks { holder, keys, next };
-                self.stored(&index.view(), &blocks, batch, tally);
-            }
-            _ => {}
+        };
+
+        if stream.model.is_none()
+            && let Some(space) = view.key_space(holder)
+        {
+            let slot = self.evicted.acquire(&space.model);
+            let name = self.evicted.name(slot);
+            stream.model = Some(StreamModel {
+                name: name.unwrap_or_else(|| space.model.as_str().into()),
+                block_size: space.block_size,
+                slot,
+            });
         }
+        Some(stream)
     }
 
     fn end(&mut self, holder: Holder) {
@@ -243,7 +305,7 @@ impl State {
             capacity,
             is_capacity_sure,
             ..
-        }) = stream_of(holder, view, &mut self.streams, &mut self.evicted)
+        }) = self.streams.get_mut(&holder)
         else {
             return;
         };
@@ -289,7 +351,7 @@ impl State {
             model: Some(model),
             replay,
             ..
-        }) = stream_of(blocks.holder, view, &mut self.streams, &mut self.evicted)
+        }) = self.streams.get_mut(&blocks.holder)
         else {
             return;
         };
@@ -309,19 +371,18 @@ impl State {
         }
 
         let share = share_with_tokens(view, blocks.holder, status);
-        let tokens = |blocks: f64| (blocks * share * f64::from(model.block_size)).round() as u64;
+        let tokens = |blocks: f64| (blocks * share * f64::from(model.block_size) + 0.5) as u64;
         let [computed, elsewhere, _loaded] = blocks.count_by_origin(view);
-        tally.add(&model.name, batch.now, |sums| {
-            sums[Sum::Stored] += tokens((computed + elsewhere) as f64);
-            sums[Sum::StoredElsewhere] += tokens(elsewhere as f64);
-            sums[Sum::SampledBlocks] += recomputed.sampled;
-            sums[Sum::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
-            sums[Sum::Recomputations] += u64::from(recomputed.within != [0; _]);
-            sums[Sum::EvictedTokenSeconds] += tokens(recomputed.seconds);
-            for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
-                sums[*sum] += tokens(blocks as f64);
-            }
-        });
+        let sums = self.pending.of(&model.name, tally, batch.now);
+        sums[Sum::Stored] += tokens((computed + elsewhere) as f64);
+        sums[Sum::StoredElsewhere] += tokens(elsewhere as f64);
+        sums[Sum::SampledBlocks] += recomputed.sampled;
+        sums[Sum::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
+        sums[Sum::Recomputations] += u64::from(recomputed.within != [0; _]);
+        sums[Sum::EvictedTokenSeconds] += tokens(recomputed.seconds);
+        for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
+            sums[*sum] += tokens(blocks as f64);
+        }
     }
 }
 
@@ -352,29 +413,6 @@ fn last_copies<'a>(
         }
     }
     last.into()
-}
-
-/// The stream of a holder, with its model. `None` for routes, and before the first key space.
-fn stream_of<'a>(
-    holder: Holder,
-    view: &impl IndexView,
-    streams: &'a mut HashMap<Holder, Stream>,
-    evicted: &mut EvictedByModel,
-) -> Option<&'a mut Stream> {
-    if !view.is_confirmed(holder) {
-        return None;
-    }
-
-    let stream = streams.entry(holder).or_default();
-    if stream.model.is_none() {
-        let space = view.key_space(holder)?;
-        stream.model = Some(StreamModel {
-            name: space.model.clone(),
-            block_size: space.block_size,
-            slot: evicted.acquire(&space.model),
-        });
-    }
-    Some(stream)
 }
 
 /// The share of a holder's GPU keys that stand for tokens. The markers of a hybrid model's groups

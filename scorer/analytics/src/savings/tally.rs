@@ -173,7 +173,13 @@ struct Step {
     began: Instant,
     totals_before: Values,
     /// Empty until the next step begins.
-    requesters: Box<[StoredRequester]>,
+    requesters: Arc<[StoredRequester]>,
+}
+
+/// A model's sums of a period, before the requesters of its finished steps are merged into them.
+struct UnmergedSums {
+    sums: Sums,
+    finished_steps: Vec<Arc<[StoredRequester]>>,
 }
 
 impl Default for Tally {
@@ -200,11 +206,11 @@ impl Tally {
 
     /// The sums of each model that has any in `period`, or up to a step before it.
     pub(super) fn last(&self, period: Duration, now: Instant) -> Vec<(String, Sums)> {
-        let models = self.models.lock();
-        models
-            .by_name
-            .iter()
-            .filter_map(|(name, tally)| Some((name.clone(), tally.last(period, now)?)))
+        // Merging up to a million names must not hold the lock, which events and decisions need.
+        let unmerged = self.models.lock().last(period, now);
+        unmerged
+            .into_iter()
+            .map(|(name, sums)| (name, sums.merged()))
             .collect()
     }
 
@@ -225,6 +231,13 @@ impl Tally {
 }
 
 impl Models {
+    fn last(&self, period: Duration, now: Instant) -> Vec<(String, UnmergedSums)> {
+        self.by_name
+            .iter()
+            .filter_map(|(name, tally)| Some((name.clone(), tally.last(period, now)?)))
+            .collect()
+    }
+
     /// The tally of a model that has none yet: its own, or that of [`OTHERS`].
     fn insert(&mut self, model: &str, now: Instant) -> &mut ModelTally {
         if self.is_full() {
@@ -267,26 +280,66 @@ impl ModelTally {
         self.steps.push_back(Step {
             began: now,
             totals_before: self.total.values,
-            requesters: Box::default(),
+            requesters: Arc::default(),
         });
     }
 
-    fn last(&self, period: Duration, now: Instant) -> Option<Sums> {
+    fn last(&self, period: Duration, now: Instant) -> Option<UnmergedSums> {
         let is_within = |step: &Step| now - step.began < period + STEP;
         let first = self.steps.iter().position(is_within)?;
         let before = &self.steps[first].totals_before;
 
         let mut requesters = Requesters::default();
         requesters.merge(&self.total.requesters);
-        for step in self.steps.range(first..) {
-            requesters.merge_stored(&step.requesters);
-        }
+        let steps = self.steps.range(first..);
 
-        Some(Sums {
-            requesters,
-            values: array::from_fn(|sum| self.total.values[sum] - before[sum]),
-            examples: self.total.examples.clone(),
+        Some(UnmergedSums {
+            sums: Sums {
+                requesters,
+                values: array::from_fn(|sum| self.total.values[sum] - before[sum]),
+                examples: self.total.examples.clone(),
+            },
+            finished_steps: steps.map(|step| Arc::clone(&step.requesters)).collect(),
         })
+    }
+}
+
+impl UnmergedSums {
+    fn merged(mut self) -> Sums {
+        for requesters in &self.finished_steps {
+            self.sums.requesters.merge_stored(requesters);
+        }
+        self.sums
+    }
+}
+
+/// Collects the values of consecutive messages of one model, which then take a tally's lock once.
+#[derive(Debug, Default)]
+pub(super) struct PendingSums {
+    model: Option<Arc<str>>,
+    sums: Sums,
+}
+
+impl PendingSums {
+    /// The sums to add a message's values to. Those of another model go to `tally` first.
+    #[inline]
+    pub(super) fn of(&mut self, model: &Arc<str>, tally: &Tally, now: Instant) -> &mut Sums {
+        if !self
+            .model
+            .as_ref()
+            .is_some_and(|own| Arc::ptr_eq(own, model))
+        {
+            self.flush(tally, now);
+            self.model = Some(Arc::clone(model));
+        }
+        &mut self.sums
+    }
+
+    pub(super) fn flush(&mut self, tally: &Tally, now: Instant) {
+        if let Some(model) = self.model.take() {
+            tally.add(&model, now, |sums| sums.add_values(&self.sums));
+            self.sums.values = [0; _];
+        }
     }
 }
 

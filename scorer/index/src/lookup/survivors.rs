@@ -143,7 +143,20 @@ impl Survivors {
         let mut read = 0;
         let mut kept = 0;
 
-        while let Some(&lane) = self.lanes.get(read) {
+        loop {
+            if !was_mixed {
+                let unchanged = unchanged_lanes(&self.lanes[read..], block_lanes);
+                if kept != read && unchanged > 0 {
+                    self.lanes.copy_within(read..read + unchanged, kept);
+                }
+                block_lanes = &block_lanes[unchanged..];
+                read += unchanged;
+                kept += unchanged;
+            }
+
+            let Some(&lane) = self.lanes.get(read) else {
+                break;
+            };
             let span = lanes::span(lane);
             while lanes::span(lane_at(block_lanes, 0)) < span {
                 block_lanes = &block_lanes[1..];
@@ -158,6 +171,8 @@ impl Survivors {
                 let remaining = lane & !lost;
                 self.lanes[kept] = remaining;
                 kept += usize::from(remaining & lanes::SLOTS != 0);
+                let has_span = lanes::span(lane_at(block_lanes, 0)) == span;
+                block_lanes = &block_lanes[usize::from(has_span)..];
                 read += 1;
                 continue;
             }
@@ -297,6 +312,15 @@ fn lane_at(lanes: &[AtomicU64], index: usize) -> u64 {
     lanes
         .get(index)
         .map_or(NO_LANE, |lane| lane.load(Ordering::Relaxed))
+}
+
+/// How many lanes at the beginning of both lists are equal. Neighbouring sets mostly differ in one.
+#[inline]
+fn unchanged_lanes(survivors: &[u64], block_lanes: &[AtomicU64]) -> usize {
+    let pairs = survivors.iter().zip(block_lanes);
+    pairs
+        .take_while(|(lane, other)| **lane == other.load(Ordering::Relaxed))
+        .count()
 }
 
 /// The slots of a GPU lane that are missing from `block_lanes`. `None` if some of these slots may

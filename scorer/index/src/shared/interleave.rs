@@ -50,7 +50,7 @@ fn a_block_that_moves_between_entry_and_slot_is_followed() {
 
     once(move |core| {
         put(core, 20);
-        core.table[hash.sub].set(position, hash.tag, 20);
+        core.table[hash.sub].set_slot(position, 20);
         let (page, offset) = core.page(10).expect("just set");
         page.put_set(offset, SetId::EMPTY);
     });

@@ -34,12 +34,21 @@ struct PageMeta {
     listed: bool,
 }
 
+impl PageMeta {
+    fn free_groups(&self) -> usize {
+        let words = self.free.iter();
+        words
+            .map(|free| whole_groups(*free).count_ones() as usize)
+            .sum()
+    }
+}
+
 /// Which pages a new run of blocks may begin in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seek {
     /// Empty pages, and partly filled ones only if a quarter of all slots is free.
     Sparse,
-    /// Like `Sparse`, but preferably at the start of a group. For long runs.
+    /// Like `Sparse`, but only at the start of a free group. Smaller gaps would scatter a long run.
     Aligned,
     /// Empty pages, separate from those of new runs. For compaction.
     Packed,
@@ -108,7 +117,7 @@ impl Arena {
         let frontier = frontier(seek);
         loop {
             let slot = self.frontiers[frontier].and_then(|from| match seek {
-                Seek::Aligned => self.first_group(from).or_else(|| self.first_free(from)),
+                Seek::Aligned => self.first_group(from),
                 _ => self.first_free(from),
             });
             if let Some(slot) = slot {
@@ -128,7 +137,11 @@ impl Arena {
     pub(crate) fn next_group(&self, after: Option<u32>, seek: Seek) -> Option<u32> {
         let next = after.and_then(|slot| slot.checked_add(1));
         let Some(next) = next.filter(|next| self.is_free(*next)) else {
-            return self.first_group(self.frontiers[frontier(seek)]?);
+            let from = self.frontiers[frontier(seek)]?;
+            let leaves_no_gap = |first: &u32| self.first_free(from) == Some(*first);
+            return self
+                .first_group(from)
+                .filter(|first| seek != Seek::Packed || leaves_no_gap(first));
         };
         if !(next as usize).is_multiple_of(GROUP) {
             return None;
@@ -139,9 +152,22 @@ impl Arena {
         (self.pages[page].free[word] & group == group).then_some(next)
     }
 
+    /// Lets compaction continue at the start of a group.
+    pub(crate) fn align_packing(&mut self) {
+        let packing = frontier(Seek::Packed);
+        self.frontiers[packing] = self.frontiers[packing].and_then(|from| self.first_group(from));
+    }
+
     /// Takes the group that [`Arena::next_group`] has just returned.
     #[inline]
-    pub(crate) fn take_group(&mut self, first: u32) {
+    pub(crate) fn take_group(&mut self, first: u32, seek: Seek) {
+        // The gaps that a run has jumped over must not get its next blocks.
+        if let Some(from) = &mut self.frontiers[frontier(seek)]
+            && *from as usize / PAGE == first as usize / PAGE
+        {
+            *from = first.max(*from);
+        }
+
         let (page, word, bit) = split(first);
         let meta = &mut self.pages[page];
         meta.free[word] &= !(bit * GROUP_BITS);
@@ -222,6 +248,10 @@ impl Arena {
         if self.absent.pop().is_some() {
             self.pages[page as usize] = meta;
         } else {
+            // Doubling would leave up to half of a long list unused.
+            if self.pages.len() == self.pages.capacity() {
+                self.pages.reserve_exact(self.pages.len() / 16 + 4);
+            }
             self.pages.push(meta);
         }
 
@@ -295,9 +325,8 @@ impl Arena {
 
         let page = match seek {
             Seek::Sparse | Seek::Aligned if self.free < self.present * PAGE / 4 => None,
-            Seek::Sparse | Seek::Aligned => {
-                self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8)
-            }
+            Seek::Aligned => self.scan_for(SCAN, |_, meta| meta.free_groups() * GROUP >= PAGE / 8),
+            Seek::Sparse => self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8),
             Seek::Packed => None,
             Seek::Any if self.free == 0 => None,
             Seek::Any => self

@@ -15,15 +15,15 @@ use crate::table::KeyHash;
 
 impl Writer {
     /// Finds a key's block through the table.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, key: BlockKey, hash: KeyHash) -> Option<BlockRun> {
         let table = &self.core.table[hash.sub];
         let position = table.find(hash.tag, |slot| {
             self.core
                 .page(slot)
-                .is_ok_and(|(page, offset)| page.key(offset) == key.0)
+                .is_ok_and(|(page, offset)| page.set_of(offset, key.0).is_some())
         })?;
-        Some(BlockRun::one(table.get(position).slot))
+        Some(BlockRun::one(table.slot(position)))
     }
 
     /// Adds a new block, right after the slot `after` if possible, otherwise as `seek` says.
@@ -50,18 +50,15 @@ impl Writer {
         Some(slot)
     }
 
-    #[inline]
     pub(super) fn remove_entry(&mut self, slot: u32, hash: KeyHash) {
-        let table = &self.core.table[hash.sub];
-        let Some(position) = table.find(hash.tag, |other| other == slot) else {
-            return;
-        };
-        table.remove(position, hash.tag);
+        self.counts[hash.sub] -= u32::from(self.core.table[hash.sub].remove(hash.tag, slot));
+        self.shrink_if_sparse(hash.sub);
+    }
 
-        let live = &mut self.counts[hash.sub];
-        *live -= 1;
-        if let Some(len) = table.shrink_to(*live, false) {
-            self.rebuild(hash.sub, len);
+    #[inline]
+    pub(super) fn shrink_if_sparse(&mut self, sub: usize) {
+        if let Some(len) = self.core.table[sub].shrink_to(self.counts[sub], false) {
+            self.rebuild(sub, len);
         }
     }
 
@@ -82,7 +79,7 @@ impl Writer {
         }
 
         self.sets.release(&self.core, set, 1);
-        self.drop_runs(&[BlockRun::one(slot)]);
+        self.drop_slots(BlockRun::one(slot));
     }
 
     /// Writes a block into a free slot.
@@ -156,6 +153,9 @@ impl Writer {
     /// Grows a sub-table if needed. Returns whether it can take one more entry.
     #[inline]
     fn reserve_entry(&mut self, sub: usize) -> bool {
+        if self.core.table[sub].grow_to(self.counts[sub]).is_some() {
+            self.remove_stale_of(sub);
+        }
         let table = &self.core.table[sub];
         let Some(len) = table.grow_to(self.counts[sub]) else {
             return true;
@@ -192,6 +192,7 @@ impl Writer {
         false
     }
 
+    #[cold]
     fn rebuild(&mut self, sub: usize, len: usize) {
         let table = self.core.table[sub].rebuilt(len);
         self.table_bytes = self.table_bytes + table.bytes() - self.core.table[sub].bytes();

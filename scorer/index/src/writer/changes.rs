@@ -7,12 +7,11 @@ use proto_model::{BlockKey, Medium};
 
 use super::arena::Seek;
 use super::groups::BlockRun;
+use super::prefetch::Prefetcher;
 use super::{CHUNK, Writer};
 use crate::intern::{Edit, SetsFull};
 use crate::lanes::SetId;
 use crate::page::GROUP;
-use crate::shared::Core;
-use crate::table::KeyHash;
 
 /// A run of this many new blocks starts at a group boundary, even if that leaves slots unused.
 const LONG_RUN: usize = 64;
@@ -62,7 +61,6 @@ impl Writer {
                     let hash = prefetcher.hash(self.core(), index);
                     found = self.find(key, hash);
                     last_was_new = found.is_none();
-                    prefetcher.expect_blocks(!last_was_new);
                     if last_was_new {
                         match self.add(key, hash, edit, last_slot, seek(keys.len() - index)) {
                             Some(new_slot) => {
@@ -72,6 +70,8 @@ impl Writer {
                             None => self.refuse(1),
                         }
                         index += 1;
+                    } else {
+                        prefetcher.expect_block(self.core(), index);
                     }
                 }
 
@@ -105,18 +105,16 @@ impl Writer {
                 let adjacent = self
                     .adjacent_group(&keys[index..], last_slot)
                     .or_else(|| self.adjacent(keys[index], last_slot));
-                prefetcher.expect_blocks(adjacent.is_none());
                 let found = adjacent.or_else(|| {
-                    let hash = prefetcher.hash(self.core(), index);
-                    self.find(keys[index], hash)
+                    prefetcher.expect_block(self.core(), index);
+                    self.find(keys[index], self.core.hash(keys[index].0))
                 });
                 let Some(run) = found else {
                     index += 1;
                     continue;
                 };
 
-                let hash = |core: &Core, offset: usize| prefetcher.hash(core, index + offset);
-                removed += self.leave(run, edit, &mut change, hash);
+                removed += self.leave(run, edit, &mut change, &keys[index..]);
                 last_slot = Some(run.end());
                 index += run.blocks as usize;
             }
@@ -146,16 +144,16 @@ impl Writer {
     }
 
     /// Removes the membership and returns how many blocks had it. Blocks without holders are
-    /// dropped; `hash` gives the hash of each of their keys.
+    /// dropped; `keys` begins with their keys.
     #[inline]
     fn leave(
         &mut self,
         run: BlockRun,
         edit: Edit,
         change: &mut SetChange,
-        hash: impl FnMut(&Core, usize) -> KeyHash,
+        keys: &[BlockKey],
     ) -> i64 {
-        let before = self.set_at(run.first);
+        let (before, _) = self.run_at(run.first, run.blocks as usize);
         let Ok(after) = self.edited(before, edit, change) else {
             self.move_references(change);
             for slot in run.first..run.first + run.blocks {
@@ -169,7 +167,7 @@ impl Writer {
 
         change.blocks += run.blocks;
         if after == SetId::EMPTY {
-            self.drop_run(run, hash);
+            self.drop_run(run, keys);
         } else {
             self.put_sets(run, after);
         }
@@ -219,66 +217,5 @@ fn seek(keys: usize) -> Seek {
         Seek::Sparse
     } else {
         Seek::Aligned
-    }
-}
-
-/// How many keys ahead a table entry is prefetched: a few hundred nanoseconds.
-const ENTRY_DISTANCE: usize = 24;
-/// How many keys ahead the entry's block is prefetched.
-const BLOCK_DISTANCE: usize = ENTRY_DISTANCE / 2;
-/// The size of the ring buffer of hashes, which must cover [`ENTRY_DISTANCE`].
-const RING: usize = 32;
-
-/// Hashes and prefetches ahead of the writer in a delta's keys. It starts at the first key that
-/// needs the table; adjacent blocks are found without the table.
-#[derive(Debug)]
-pub(super) struct Prefetcher<'a> {
-    keys: &'a [BlockKey],
-    hashes: [KeyHash; RING],
-    /// Table entries are prefetched for the keys before this index.
-    entries: usize,
-    /// Blocks are prefetched for the keys before this index.
-    blocks: usize,
-    /// Whether the next keys probably exist but are not adjacent, so that their blocks are worth
-    /// prefetching.
-    expects_blocks: bool,
-}
-
-impl<'a> Prefetcher<'a> {
-    pub(super) fn new(keys: &'a [BlockKey]) -> Self {
-        Self {
-            keys,
-            hashes: [KeyHash::default(); RING],
-            entries: 0,
-            blocks: 0,
-            expects_blocks: false,
-        }
-    }
-
-    pub(super) fn expect_blocks(&mut self, expects: bool) {
-        self.expects_blocks = expects;
-    }
-
-    /// The hash of the key at `index`, which must not decrease between calls.
-    #[inline]
-    pub(super) fn hash(&mut self, core: &Core, index: usize) -> KeyHash {
-        self.entries = self.entries.max(index);
-        let end = self.keys.len().min(index + ENTRY_DISTANCE);
-        while self.entries < end {
-            let hash = core.prefetch_entry_to_write(self.keys[self.entries].0);
-            self.hashes[self.entries % RING] = hash;
-            self.entries += 1;
-        }
-
-        if self.expects_blocks {
-            self.blocks = self.blocks.max(index);
-            let end = self.keys.len().min(index + BLOCK_DISTANCE);
-            while self.blocks < end {
-                core.prefetch_block(self.hashes[self.blocks % RING]);
-                self.blocks += 1;
-            }
-        }
-
-        self.hashes[index % RING]
     }
 }

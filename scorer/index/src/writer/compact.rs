@@ -9,6 +9,10 @@ use crate::lanes::SetId;
 use crate::page::{GROUP, PAGE};
 use crate::table::KeyHash;
 
+/// A run of this many blocks moves to the start of a group. The gaps before such runs must be too
+/// small to make a packed page sparse, or compaction would never end.
+const ALIGNED_RUN: usize = 128;
+
 impl Writer {
     /// Moves the blocks in up to `steps` slots of a sparse page. When `idle`, less sparse pages
     /// qualify too.
@@ -50,7 +54,7 @@ impl Writer {
                 && page.set(offset) != SetId::EMPTY
             {
                 for block in offset..offset + run.blocks as usize {
-                    hashes[block - begin] = self.core.prefetch_entry_to_write(page.key(block));
+                    hashes[block - begin] = self.core.prefetch_entry(page.key(block));
                 }
                 runs[run_count] = run;
                 run_count += 1;
@@ -63,6 +67,11 @@ impl Writer {
         let mut last_slot = None;
         let mut all_moved = true;
         for &BlockRun { first, blocks, .. } in &runs[..run_count] {
+            if blocks > 1 && self.begins_long_run(first) {
+                self.arena.align_packing();
+                last_slot = None;
+            }
+
             let index = first as usize % PAGE - begin;
             let hashes = &hashes[index..index + blocks as usize];
             last_slot = hashes
@@ -74,6 +83,12 @@ impl Writer {
         self.close_group();
 
         all_moved
+    }
+
+    fn begins_long_run(&self, first: u32) -> bool {
+        self.core.page(first).is_ok_and(|(page, offset)| {
+            page.blocks_with_common_set(offset, page.set(offset), ALIGNED_RUN) == ALIGNED_RUN
+        })
     }
 
     /// Moves a group with a common set to a free group. Returns the last block's new slot, or
@@ -96,11 +111,12 @@ impl Writer {
         let keys = std::array::from_fn(|index| BlockKey(page.key(offset + index)));
         let set = page.set(offset);
         let (target, target_offset) = self.core.page(to).ok()?;
-        target.put_new_group(target_offset, &keys, set, &self.core.checksum);
-        self.arena.take_group(to);
+        target.put_keys(target_offset, &keys, &self.core.checksum);
+        target.put_group(target_offset, set);
+        self.arena.take_group(to, Seek::Packed);
 
         for ((hash, position), slot) in hashes.iter().zip(positions).zip(to..) {
-            self.core.table[hash.sub].set(position, hash.tag, slot);
+            self.core.table[hash.sub].set_slot(position, slot);
         }
 
         page.put_group(offset, SetId::EMPTY);
@@ -129,7 +145,7 @@ impl Writer {
 
         let to = self.take_slot(after, Seek::Packed)?;
         self.put(to, key, set);
-        self.core.table[hash.sub].set(position, hash.tag, to);
+        self.core.table[hash.sub].set_slot(position, to);
 
         if let Ok((page, offset)) = self.core.page(from) {
             page.put_set(offset, SetId::EMPTY);

@@ -4,15 +4,16 @@ use proto_model::BlockKey;
 
 use super::Writer;
 use super::arena::Seek;
-use super::changes::Prefetcher;
+use super::prefetch::Prefetcher;
 use crate::intern::Edit;
 use crate::lanes::SetId;
-use crate::page::GROUP;
-use crate::shared::{Core, PREFETCH_BATCH};
-use crate::table::KeyHash;
+use crate::page::{GROUP, PAGE};
 
 /// The last offset in a group.
 const LAST: usize = GROUP - 1;
+
+/// How many slots ahead of a run its page is prefetched.
+const SETS_AHEAD: usize = 4 * GROUP;
 
 /// All blocks of a group that has one set, or one block.
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,6 +84,12 @@ impl Writer {
             }
         })?;
 
+        // The run probably goes on, and its sets are about to be written.
+        page.prefetch_set(if backwards {
+            offset.saturating_sub(SETS_AHEAD)
+        } else {
+            offset + SETS_AHEAD
+        });
         Some(BlockRun {
             backwards,
             ..BlockRun::group(first)
@@ -126,44 +133,48 @@ impl Writer {
         last: Option<u32>,
     ) -> Option<u32> {
         let keys = keys.get(start..)?.first_chunk()?;
-        let slot = self.arena.next_group(Some(last?), Seek::Aligned)?;
-        let hashes = std::array::from_fn(|index| prefetcher.hash(&self.core, start + index));
-        if !self.are_new(&hashes) {
-            return None;
-        }
-
+        let first = self.arena.next_group(Some(last?), Seek::Aligned)?;
         let set = self.sets.edit(&self.core, SetId::EMPTY, edit).ok()?;
-        let (page, offset) = self.core.page(slot).ok()?;
-        page.put_new_group(offset, keys, set, &self.core.checksum);
-        self.arena.take_group(slot);
+        let core = &*self.core;
+        let (page, offset) = core.page(first).ok()?;
 
-        for (slot, hash) in (slot..).zip(hashes) {
-            self.core.table[hash.sub].insert(hash.tag, slot);
+        page.prefetch((offset + SETS_AHEAD).min(PAGE - 1));
+
+        // With the keys in place, a search also finds a key that the group has twice.
+        page.put_keys(offset, keys, &core.checksum);
+        for (index, key) in keys.iter().enumerate() {
+            let hash = prefetcher.hash(core, start + index);
+            let table = &core.table[hash.sub];
+            let has_key = |slot: u32| {
+                core.page(slot)
+                    .is_ok_and(|(page, offset)| page.key(offset) == key.0)
+            };
+            if table.grow_to(self.counts[hash.sub]).is_some()
+                || table.find(hash.tag, has_key).is_some()
+            {
+                self.undo_entries(first, &keys[..index]);
+                return None;
+            }
+            table.insert(hash.tag, first + index as u32);
             self.counts[hash.sub] += 1;
         }
+
+        page.put_group(offset, set);
+        self.arena.take_group(first, Seek::Aligned);
         self.blocks += GROUP;
-        Some(slot + LAST as u32)
+        Some(first + LAST as u32)
     }
 
-    /// Whether a group's keys are all new and distinct, and the table can take them without
-    /// growing.
-    #[inline]
-    fn are_new(&self, hashes: &[KeyHash; GROUP]) -> bool {
-        let are_absent = hashes.iter().all(|hash| {
-            let table = &self.core.table[hash.sub];
-            let most = self.counts[hash.sub] + GROUP as u32;
-            table.grow_to(most).is_none() && table.find(hash.tag, |_| true).is_none()
-        });
-        are_absent && (1..GROUP).all(|index| !hashes[..index].contains(&hashes[index]))
+    #[cold]
+    fn undo_entries(&mut self, first: u32, keys: &[BlockKey]) {
+        for (slot, key) in (first..).zip(keys) {
+            self.remove_entry(slot, self.core.hash(key.0));
+        }
     }
 
-    /// Drops blocks whose set has become empty. `hash` gives the hash of each key.
+    /// Drops blocks whose set has become empty. `keys` begins with their keys.
     #[inline]
-    pub(super) fn drop_run(
-        &mut self,
-        run: BlockRun,
-        mut hash: impl FnMut(&Core, usize) -> KeyHash,
-    ) {
+    pub(super) fn drop_run(&mut self, run: BlockRun, keys: &[BlockKey]) {
         if let Ok((page, offset)) = self.core.page(run.first) {
             match run.blocks {
                 1 => page.put_set(offset, SetId::EMPTY),
@@ -171,30 +182,22 @@ impl Writer {
             }
         }
 
-        for index in 0..run.blocks {
-            let hash = hash(&self.core, index as usize);
-            self.remove_entry(run.slot(index), hash);
+        for (index, key) in (0..run.blocks).zip(keys) {
+            self.remove_entry_later(run.slot(index), self.core.hash(key.0));
         }
 
         self.arena.retire(run.first, run.blocks);
         self.blocks -= run.blocks as usize;
     }
 
-    /// Drops several runs, prefetching their table entries in batches.
-    pub(super) fn drop_runs(&mut self, runs: &[BlockRun]) {
-        for runs in runs.chunks(PREFETCH_BATCH) {
-            let mut hashes = [[KeyHash::default(); GROUP]; PREFETCH_BATCH];
-            for (hashes, run) in hashes.iter_mut().zip(runs) {
-                for (hash, slot) in hashes.iter_mut().zip(run.first..run.first + run.blocks) {
-                    let page = self.core.page(slot);
-                    let key = page.map_or(0, |(page, offset)| page.key(offset));
-                    *hash = self.core.prefetch_entry_to_write(key);
-                }
-            }
-
-            for (hashes, run) in hashes.iter().zip(runs) {
-                self.drop_run(*run, |_, index| hashes[index]);
+    /// Like [`Writer::drop_run`], but reads the keys from their slots.
+    pub(super) fn drop_slots(&mut self, run: BlockRun) {
+        let mut keys = [BlockKey(0); GROUP];
+        if let Ok((page, first)) = self.core.page(run.first) {
+            for (key, offset) in keys.iter_mut().zip(first..first + run.blocks as usize) {
+                *key = BlockKey(page.key(offset));
             }
         }
+        self.drop_run(run, &keys);
     }
 }

@@ -126,17 +126,15 @@ impl Writer {
     }
 
     fn clean_page(&mut self, round: &Round, end: usize) {
-        let mut dropped = Vec::new();
         let mut offset = round.offset;
         while offset < end {
             let first = (round.page * PAGE + offset) as u32;
             let (before, run) = self.run_at(first, end - offset);
-            self.clean_blocks(round, run, before, &mut dropped);
+            self.clean_blocks(round, run, before);
             offset += run.blocks as usize;
         }
 
         self.close_group();
-        self.drop_runs(&dropped);
     }
 
     /// The set of a slot, and the run from there that is known to share it: a whole group if
@@ -159,23 +157,15 @@ impl Writer {
     /// Sweeps blocks that are about to move, because their new slots may be behind the round.
     pub(super) fn clean_before_move(&mut self, run: BlockRun) {
         if let Some(round) = self.round.take() {
-            let mut dropped = Vec::new();
             let before = self.set_at(run.first);
-            self.clean_blocks(&round, run, before, &mut dropped);
-            self.drop_runs(&dropped);
+            self.clean_blocks(&round, run, before);
             self.round = Some(round);
         }
     }
 
-    /// Removes the round's holders from a run. A run without other holders is added to `dropped`.
+    /// Removes the round's holders from a run. A run without other holders is dropped.
     #[inline]
-    fn clean_blocks(
-        &mut self,
-        round: &Round,
-        run: BlockRun,
-        before: SetId,
-        dropped: &mut Vec<BlockRun>,
-    ) {
+    fn clean_blocks(&mut self, round: &Round, run: BlockRun, before: SetId) {
         if before == SetId::EMPTY {
             return;
         }
@@ -193,7 +183,7 @@ impl Writer {
         self.sets.refer(&self.core, after, run.blocks);
         self.sets.release(&self.core, before, run.blocks);
         if after == SetId::EMPTY {
-            dropped.push(run);
+            self.drop_slots(run);
         } else {
             self.put_sets(run, after);
         }

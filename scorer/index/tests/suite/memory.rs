@@ -294,3 +294,65 @@ fn a_few_free_pages_of_a_large_index_are_kept_for_the_next_blocks() {
     assert!(bytes_without(0..5_000) >= full);
     assert!(bytes_without(5_000..30_000) < full);
 }
+
+#[test]
+fn a_conversation_is_matched_exactly_after_its_turns_have_moved_or_left() {
+    const TURN: u64 = 150;
+    let index = PrefixIndex::new(IndexLimits::default());
+    index.apply_all(&[began(1), began(2)]);
+    let others = |turn: u64| (turn + 1) * 10_000..(turn + 1) * 10_000 + 900;
+    for turn in 0..20 {
+        index.apply(&stored(1, turn * TURN..(turn + 1) * TURN));
+        index.apply(&stored(2, others(turn)));
+    }
+    // The second lookup takes the shortcuts that the first one has left.
+    let matched = || [(); 2].map(|()| u64::from(blocks_of(&index, 1, 0..20 * TURN)));
+    assert_eq!(matched(), [20 * TURN; 2]);
+
+    for turn in (10..20).rev() {
+        index.apply(&removed(1, turn * TURN..turn * TURN + 1));
+        index.apply(&removed(2, others(turn)));
+        while index.sweep(1_000) {}
+        index.apply(&stored(1, others(turn).take(300)));
+        assert_eq!(matched(), [turn * TURN; 2]);
+    }
+}
+
+#[test]
+fn compaction_ends_with_runs_of_any_length() {
+    for length in [9, 65, 129, 137] {
+        let index = PrefixIndex::new(IndexLimits::default());
+        index.apply_all(&[began(0), began(1), began(2)]);
+        let run = |number: u32| u64::from(number) * length..u64::from(number + 1) * length;
+        let runs = 0..30_000 / length as u32;
+        for number in runs.clone() {
+            index.apply(&stored(number % 3, run(number)));
+        }
+
+        index.apply(&Delta::HolderEnded { holder: Holder(1) });
+        assert!((0..1_000).any(|_| !index.sweep(1_000)), "{length}");
+        for number in runs.step_by(3) {
+            assert_eq!(u64::from(blocks_of(&index, 0, run(number))), length);
+        }
+    }
+}
+
+/// The index is large enough to remove table entries in batches.
+#[test]
+fn blocks_that_return_or_repeat_are_listed_once() {
+    let index = PrefixIndex::new(IndexLimits::default());
+    index.apply_all(&[began(1), stored(1, 0..300_000)]);
+    for round in 0..20 {
+        let keys = round * 100..round * 100 + 1_000;
+        index.apply(&removed(1, keys.clone().rev()));
+        assert_eq!(blocks_of(&index, 1, keys.clone()), 0);
+
+        let repeats = |key: u64| std::iter::repeat_n(key, 1 + usize::from(key % 50 == round));
+        index.apply(&stored(1, keys.flat_map(repeats)));
+        assert_eq!(blocks_of(&index, 1, 0..5_000), 5_000);
+    }
+
+    let shards = (0..PrefixIndex::SHARDS).map(|shard| index.keys_of_shard(shard, |_| true).len());
+    assert_eq!(shards.sum::<usize>(), 300_000);
+    assert_eq!(index.stats().memberships, 300_000);
+}

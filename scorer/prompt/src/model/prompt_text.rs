@@ -2,13 +2,8 @@
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 
 use proto_model::CacheSalt;
-use quick_cache::Weighter;
-use quick_cache::sync::Cache;
-use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::tokenizer::Truncation;
 use super::{Model, ModelFamily, kimi};
@@ -20,6 +15,9 @@ const SEGMENT_BYTES: usize = 1024;
 
 /// Common texts have three to five bytes a token.
 const BYTES_PER_TOKEN: usize = 5;
+
+/// Once one in this many bytes of a text was found in the cache, room is made for all its ids.
+const SAMPLED_PART: usize = 16;
 
 /// A prompt's text, and the token ids of a prefix of it.
 pub struct PromptText {
@@ -41,7 +39,7 @@ pub struct PromptText {
     complete: bool,
 }
 
-/// The segment that is being tokenised; see [`SegmentCache`].
+/// The segment that is being tokenised; see [`crate::token_cache`].
 #[derive(Debug, Clone, Copy, Default)]
 struct Segment {
     key: u128,
@@ -145,6 +143,19 @@ impl PromptText {
         self.ids.len() + unread_tokens.max(1)
     }
 
+    /// Adds the ids of the whole current segment.
+    fn add_cached(&mut self, ids: &[u32]) {
+        self.read = self.segment.end;
+
+        // Doubling would copy the ids of a long conversation several times, each time into fresh pages.
+        let known = self.ids.len() + ids.len();
+        if known > self.ids.capacity() && self.read >= self.text.len() / SAMPLED_PART {
+            let expected = known * self.text.len() / self.read;
+            self.ids.reserve(expected + expected / 4 - self.ids.len());
+        }
+        self.ids.extend_from_slice(ids);
+    }
+
     fn finish(&mut self) {
         if let Some(truncation) = self.truncation {
             let mut text_ids = self.ids.split_off(self.before);
@@ -189,7 +200,7 @@ impl Model {
             text,
             read: 0,
             segment: Segment {
-                key: self.tokenizer.segments.start(salt),
+                key: self.tokenizer.segment_keys.start(salt),
                 end: 0,
                 first: before.len(),
             },
@@ -241,7 +252,7 @@ impl Model {
             // The ids of a segment before a media item are incomplete, and so are not cached.
             if prompt.read == prompt.segment.end && !before_media {
                 let Segment { key, first, .. } = prompt.segment;
-                self.tokenizer.segments.insert(key, &prompt.ids[first..]);
+                self.token_cache.insert(key, &prompt.ids[first..]);
             }
         }
 
@@ -259,7 +270,7 @@ impl Model {
 
         let text = &prompt.text[start..end];
         prompt.segment = Segment {
-            key: self.tokenizer.segments.after(prompt.segment.key, text),
+            key: self.tokenizer.segment_keys.after(prompt.segment.key, text),
             end,
             first: prompt.ids.len(),
         };
@@ -267,75 +278,11 @@ impl Model {
             return false;
         }
 
-        let Some(ids) = self.tokenizer.segments.get(prompt.segment.key) else {
+        let Some(ids) = self.token_cache.get(prompt.segment.key) else {
             return false;
         };
-        prompt.ids.extend_from_slice(&ids);
-        prompt.read = end;
+        prompt.add_cached(&ids);
         true
-    }
-}
-
-/// The memory limit of one tokenizer's cache, in bytes.
-const CACHE_BYTES: u64 = 64 << 20;
-
-/// The estimated number of segments, for sizing the cache.
-const CACHE_ENTRIES: usize = 4096;
-
-/// A cache of the token ids of text segments.
-///
-/// A conversation's next turn begins with the text of the previous turn. A text is therefore cut
-/// into segments before added tokens, where the ids do not depend on the surrounding text. A
-/// segment's key is a hash of the request's cache salt and of all text up to the segment's end.
-/// Response times thus reveal nothing about texts with another salt.
-#[derive(Debug)]
-pub(super) struct SegmentCache {
-    ids: Cache<u128, Arc<[u32]>, ByteWeighter>,
-    /// Random, so that clients cannot construct hash collisions.
-    seed: u64,
-}
-
-#[derive(Debug, Clone)]
-struct ByteWeighter;
-
-impl Weighter<u128, Arc<[u32]>> for ByteWeighter {
-    fn weight(&self, _: &u128, ids: &Arc<[u32]>) -> u64 {
-        // Includes the `Arc`'s counters and the table entry.
-        size_of_val(&**ids) as u64 + 96
-    }
-}
-
-impl SegmentCache {
-    pub(super) fn new() -> Self {
-        Self {
-            ids: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
-            seed: RandomState::new().hash_one(()),
-        }
-    }
-
-    /// The key that precedes a text's first segment.
-    fn start(&self, salt: Option<&CacheSalt>) -> u128 {
-        salt.map_or(0, |salt| self.hash(salt.expose().as_bytes()))
-    }
-
-    /// The key of a segment after the one with the key `before`.
-    fn after(&self, before: u128, text: &str) -> u128 {
-        let mut both = [0; 32];
-        both[..16].copy_from_slice(&before.to_le_bytes());
-        both[16..].copy_from_slice(&self.hash(text.as_bytes()).to_le_bytes());
-        self.hash(&both)
-    }
-
-    fn get(&self, key: u128) -> Option<Arc<[u32]>> {
-        self.ids.get(&key)
-    }
-
-    fn insert(&self, key: u128, ids: &[u32]) {
-        self.ids.insert(key, ids.into());
-    }
-
-    fn hash(&self, bytes: &[u8]) -> u128 {
-        xxh3_128_with_seed(bytes, self.seed)
     }
 }
 

@@ -11,10 +11,10 @@ use tokenizers::pipeline::{
 use tokenizers::{EncodeOptions, Tokenizer};
 
 use super::lookahead::has_short_lookahead;
-use super::prompt_text::SegmentCache;
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 use crate::engine::Engine;
+use crate::token_cache::SegmentKeys;
 
 /// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];
@@ -26,7 +26,7 @@ pub(super) struct ModelTokenizer {
     around: [Vec<u32>; 2],
     /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
     configured_around: Option<[Vec<u32>; 2]>,
-    pub(super) segments: SegmentCache,
+    pub(super) segment_keys: SegmentKeys,
 }
 
 impl fmt::Debug for ModelTokenizer {
@@ -84,7 +84,7 @@ impl ModelTokenizer {
             inner,
             around,
             configured_around: None,
-            segments: SegmentCache::new(),
+            segment_keys: SegmentKeys::new(),
         })
     }
 

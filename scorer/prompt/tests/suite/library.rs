@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use scorer_prompt::{
     LibraryError, LibrarySettings, ModelLibrary, ModelLocation, ModelSource, ServingSettings,
+    TokenizeOptions,
 };
 use tempfile::TempDir;
 
@@ -123,4 +124,42 @@ fn unknown_names_hold_no_place() {
         error.to_string(),
         "model \"/etc/passwd\" is not configured; add it to the configured models, with its directory or its hub name"
     );
+}
+
+#[test]
+fn models_share_the_limit_of_the_token_cache_but_no_tokens() {
+    let directory = recorded_model();
+    let options = TokenizeOptions {
+        add_special_tokens: false,
+        truncate: None,
+        truncate_right: false,
+    };
+
+    // The capacity, the hits, the misses and the bypassed segments.
+    for (token_cache_bytes, expected) in [
+        (None, [128 << 20, 1, 2, 0]),
+        (Some(1 << 20), [1 << 20, 1, 2, 0]),
+        (Some(0), [0, 0, 3, 3]),
+    ] {
+        let settings = LibrarySettings {
+            token_cache_bytes,
+            ..LibrarySettings::default()
+        };
+        let library = library(&[("a", &directory), ("b", &directory)], settings);
+        for name in ["a", "b", "a"] {
+            let model = library.get(name).unwrap();
+            model
+                .tokenize("One text.".to_owned(), options, None)
+                .unwrap();
+        }
+
+        let stats = library.token_cache_stats();
+        let seen = [
+            stats.capacity_bytes,
+            stats.hits,
+            stats.misses,
+            stats.bypassed,
+        ];
+        assert_eq!(seen, expected);
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use common_engine::{EngineDescription, ModelList, ServedModel};
 
+use super::aliases::EngineAliases;
 use super::follow::DescribedEngines;
 use super::model_engine::{ModelEngine, differences_of, renderings_of};
 use super::renderings::Renderings;
@@ -18,6 +19,7 @@ pub(crate) struct ServedModels {
     bases: BTreeMap<String, BaseModel>,
     /// `None` for a name that engines use for different models.
     names: HashMap<String, Option<Meaning>>,
+    pub(super) aliases: EngineAliases,
     /// Whether any model has several renderings.
     pub(super) is_mixed: bool,
     /// Whether a probe of any model differs.
@@ -80,7 +82,10 @@ impl BaseModel {
 impl ServedModels {
     /// Keeps the records of the engines that `scoring` knows already.
     pub(super) fn new(engines: &DescribedEngines, scoring: &Scoring) -> Self {
-        let mut served = Self::default();
+        let mut served = Self {
+            aliases: EngineAliases::new(engines),
+            ..Self::default()
+        };
         for (engine, is_trusted) in engines.all() {
             if let Some(list) = &engine.models {
                 served.add(engine, is_trusted, list, scoring);

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
+use proto_api::{Failure, FailureKind};
+use tonic::body::Body;
+use tonic::codegen::http::Response;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -31,42 +33,35 @@ pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
     })
 }
 
-/// The prefix of the protobuf decoder's error messages.
-const MALFORMED: &str = "failed to decode Protobuf message";
-/// The same prefix in a header, where spaces are escaped.
-const MALFORMED_ESCAPED: &str = "failed%20to%20decode%20Protobuf%20message";
+/// How the messages of the protobuf decoder and of gzip begin.
+const MALFORMED: [&str; 2] = ["failed to decode Protobuf message", "Error decompressing"];
 
 /// Maps the status of a stream's message that could not be decoded.
 pub(super) fn map_stream_status(status: Status) -> Status {
-    let code = match status.code() {
-        Code::OutOfRange => Code::ResourceExhausted,
-        Code::Internal if status.message().starts_with(MALFORMED) => Code::InvalidArgument,
-        _ => return status,
+    unreadable_message(&status).map_or(status, Status::from)
+}
+
+/// Maps the same statuses for a unary call, which fails before any service sees it.
+pub(super) fn map_unary_status(response: Response<Body>) -> Response<Body> {
+    let status = Status::from_header_map(response.headers());
+    status
+        .as_ref()
+        .and_then(unreadable_message)
+        .map_or(response, super::failed)
+}
+
+/// No service here returns "out of range" itself.
+fn unreadable_message(status: &Status) -> Option<Failure> {
+    let message = status.message();
+    let is_from_decoder = MALFORMED.iter().any(|start| message.starts_with(start));
+
+    let kind = match status.code() {
+        Code::OutOfRange => FailureKind::TooLarge,
+        Code::ResourceExhausted if is_from_decoder => FailureKind::TooLarge,
+        Code::Internal if is_from_decoder => FailureKind::InvalidArgument,
+        _ => return None,
     };
-    Status::new(code, status.message())
-}
-
-/// Maps the same statuses for a unary call, which fails before any service sees it. No service here
-/// returns "out of range" itself.
-pub(super) fn map_unary_status<B>(mut response: Response<B>) -> Response<B> {
-    let malformed = is_malformed(response.headers());
-    if let Some(code) = response.headers_mut().get_mut("grpc-status") {
-        // 11 is "out of range", 8 "resource exhausted", 13 "internal" and 3 "invalid argument".
-        if code == "11" {
-            *code = HeaderValue::from_static("8");
-        } else if code == "13" && malformed {
-            *code = HeaderValue::from_static("3");
-        }
-    }
-    response
-}
-
-fn is_malformed(headers: &HeaderMap) -> bool {
-    headers.get("grpc-message").is_some_and(|message| {
-        let message = message.as_bytes();
-        message.starts_with(MALFORMED.as_bytes())
-            || message.starts_with(MALFORMED_ESCAPED.as_bytes())
-    })
+    Some(Failure::new(kind, message))
 }
 
 #[cfg(test)]

@@ -28,6 +28,11 @@ impl IndexerService for GrpcService {
             candidates: request.pod_identifiers,
             ..Default::default()
         });
+        let scoring = self.scorer.scoring();
+        let query = query.and_then(|mut query| {
+            scoring.resolve_aliases(&mut query.candidates)?;
+            Ok(query)
+        });
         let candidates = query
             .as_ref()
             .map(|query| query.candidates.clone())
@@ -36,7 +41,6 @@ impl IndexerService for GrpcService {
         let query = query.map_err(Into::into);
         let outcome = self.scorer.score(Rpc::GetPodScores, query, timeout).await?;
 
-        let scoring = self.scorer.scoring();
         let listed = outcome.rows.iter().map(|row| &row.publisher.endpoint);
         let view = View::of(scoring.replicas());
         let shared = SharedAddresses::among(&view.directories(), listed);

@@ -1,4 +1,4 @@
-//! Metrics that are read at each scrape: those of the replicas and of the key cache.
+//! Metrics that are read at each scrape: those of the replicas and of the caches.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use proto_api::ReplicaState;
 use proto_model::LearningPhase;
 use scorer_index::IndexStats;
+use scorer_prompt::ModelLibrary;
 
-use crate::compat::{TOKEN_CACHE_COUNTERS, TOKEN_CACHE_GAUGES, TOKEN_CACHE_HELP};
 use crate::replica::{Replica, Replicas};
 use crate::scoring::KeyCache;
 
@@ -198,7 +198,6 @@ pub(crate) struct CacheCollector(pub(crate) Arc<KeyCache>);
 impl Collector for CacheCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let stats = self.0.stats();
-        let unused = |name| (name, TOKEN_CACHE_HELP, 0);
 
         let gauges = [
             (
@@ -217,7 +216,7 @@ impl Collector for CacheCollector {
                 stats.capacity_bytes,
             ),
         ];
-        for (name, help, value) in gauges.into_iter().chain(TOKEN_CACHE_GAUGES.map(unused)) {
+        for (name, help, value) in gauges {
             write(&mut encoder, name, help, &ConstGauge::new(value))?;
         }
 
@@ -238,7 +237,64 @@ impl Collector for CacheCollector {
                 stats.evictions,
             ),
         ];
-        for (name, help, value) in counters.into_iter().chain(TOKEN_CACHE_COUNTERS.map(unused)) {
+        for (name, help, value) in counters {
+            write(&mut encoder, name, help, &ConstCounter::new(value))?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct TokenCacheCollector(pub(crate) Arc<ModelLibrary>);
+
+impl Collector for TokenCacheCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let stats = self.0.token_cache_stats();
+
+        let gauges = [
+            (
+                "token_cache_pieces",
+                "Pieces of text in the token cache",
+                stats.segments,
+            ),
+            (
+                "token_cache_bytes",
+                "Memory used by the token cache",
+                stats.bytes,
+            ),
+            (
+                "token_cache_capacity_bytes",
+                "Memory limit of the token cache",
+                stats.capacity_bytes,
+            ),
+        ];
+        for (name, help, value) in gauges {
+            write(&mut encoder, name, help, &ConstGauge::new(value))?;
+        }
+
+        let counters = [
+            (
+                "token_cache_hits",
+                "Pieces of text found in the token cache",
+                stats.hits,
+            ),
+            (
+                "token_cache_misses",
+                "Pieces of text missing from the token cache",
+                stats.misses,
+            ),
+            (
+                "token_cache_evictions",
+                "Pieces of text evicted from the token cache",
+                stats.evictions,
+            ),
+            (
+                "token_cache_bypassed",
+                "Pieces of text too large for the token cache",
+                stats.bypassed,
+            ),
+        ];
+        for (name, help, value) in counters {
             write(&mut encoder, name, help, &ConstCounter::new(value))?;
         }
         Ok(())

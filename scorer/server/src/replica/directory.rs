@@ -79,6 +79,8 @@ pub struct Directory {
     publishers: Slab<KnownPublisher>,
     /// Slots in `publishers`, as are the numbers in `holders`.
     by_name: BTreeMap<Key, usize>,
+    /// By the publishers' names in the store. Every message of an engine needs its slot.
+    slots: HashMap<Publisher, usize>,
     hosts: Hosts,
     /// Base models that a publisher serves or has stored blocks of.
     models: BTreeMap<String, KnownModel>,
@@ -117,7 +119,7 @@ impl Directory {
 
     /// By the publisher's name in the store.
     pub(super) fn slot_of(&self, publisher: &Publisher) -> Option<usize> {
-        self.by_name.get(&self.key(publisher)).copied()
+        self.slots.get(publisher).copied()
     }
 
     /// How long ago an ingestor last heard the publisher in this slot. `None` if one hears it now, if
@@ -288,39 +290,43 @@ impl Directory {
     }
 
     fn begin(&mut self, holder: Holder, publisher: &Publisher, source: Source) {
-        let key = self.key(publisher);
         let leases = self.leases.naming(publisher);
-        let known = self.entry(&key);
+        let known = self.entry(publisher);
+        let slot = known.slot;
         known.leases = leases;
         let replaced = known.holder_of(source).replace(holder);
 
         if source == Source::Confirmed {
             // The engine may have restarted with other groups.
-            let slot = known.slot;
             self.change_groups(slot, Vec::clear);
         }
 
         if let Some(replaced) = replaced {
             self.holders.remove(&replaced);
         }
-        self.holders.insert(holder, (self.by_name[&key], source));
+        self.holders.insert(holder, (slot, source));
     }
 
     fn set_status(&mut self, status: &PublisherStatus) {
-        let key = self.key(&status.publisher);
-        let listed = PublisherStatus {
-            publisher: key.0.clone(),
-            ..status.clone()
-        };
-        let known = self.entry(&key);
-        let before = known.status.replace(listed);
+        let known = self.entry(&status.publisher);
         known.statuses_while_parked = match status.parked {
             0 => 0,
             _ => known.statuses_while_parked.saturating_add(1),
         };
 
-        let model_before = before.map_or_else(String::new, |before| before.model);
-        if model_before != status.model {
+        // The names are kept, because copying them would cost more than the rest.
+        let (publisher, model) = match known.status.take() {
+            Some(before) => (before.publisher, before.model),
+            None => (Publisher::clone(&known.name), String::new()),
+        };
+        let listed = known.status.insert(PublisherStatus {
+            publisher,
+            model,
+            ..*status
+        });
+
+        if listed.model != status.model {
+            let model_before = std::mem::replace(&mut listed.model, status.model.clone());
             self.change_model(&model_before, |model| model.serving -= 1);
             self.change_model(&status.model, |model| model.serving += 1);
         }
@@ -339,31 +345,39 @@ impl Directory {
         (publisher.clone(), None)
     }
 
-    /// The publisher with this key, which is added if it is new.
-    fn entry(&mut self, key: &Key) -> &mut KnownPublisher {
-        let (name, own_cluster) = key;
-        let slot = *self.by_name.entry(key.clone()).or_insert_with(|| {
-            let slot = self.publishers.vacant_key();
-            self.hosts.add(name.endpoint.address(), slot);
-            if let Some(cluster) = own_cluster {
-                *self.own_clusters.entry(cluster.clone()).or_default() += 1;
-            }
-            self.publishers.insert(KnownPublisher {
-                name: Arc::new(name.clone()),
-                own_cluster: own_cluster.clone(),
-                status: None,
-                holder: None,
-                speculative: None,
-                estimated: None,
-                spaces: BTreeSet::new(),
-                groups: AnnouncedGroups::default(),
-                learning: None,
-                statuses_while_parked: 0,
-                slot,
-                leases: NamingLeases::default(),
-            })
-        });
+    /// The publisher with this name in the store, which is added if it is new.
+    fn entry(&mut self, publisher: &Publisher) -> &mut KnownPublisher {
+        let slot = self.slot_of(publisher);
+        let slot = slot.unwrap_or_else(|| self.add(publisher));
         &mut self.publishers[slot]
+    }
+
+    fn add(&mut self, publisher: &Publisher) -> usize {
+        let key = self.key(publisher);
+        let slot = self.publishers.vacant_key();
+        self.slots.insert(publisher.clone(), slot);
+        self.by_name.insert(key.clone(), slot);
+
+        let (name, own_cluster) = key;
+        self.hosts.add(name.endpoint.address(), slot);
+        if let Some(cluster) = &own_cluster {
+            *self.own_clusters.entry(cluster.clone()).or_default() += 1;
+        }
+
+        self.publishers.insert(KnownPublisher {
+            name: Arc::new(name),
+            own_cluster,
+            status: None,
+            holder: None,
+            speculative: None,
+            estimated: None,
+            spaces: BTreeSet::new(),
+            groups: AnnouncedGroups::default(),
+            learning: None,
+            statuses_while_parked: 0,
+            slot,
+            leases: NamingLeases::default(),
+        })
     }
 
     fn end(&mut self, holder: Holder) {
@@ -377,9 +391,8 @@ impl Directory {
 
     fn announce(&mut self, announced: &SpaceAnnounced) {
         let space = &announced.space;
-        let key = self.key(&announced.publisher);
+        let slot = self.entry(&announced.publisher).slot;
         if space.holds_markers() {
-            let slot = self.entry(&key).slot;
             return self.change_groups(slot, |spaces| spaces.push(space.clone()));
         }
 
@@ -389,7 +402,7 @@ impl Directory {
             Some((known, _)) => Arc::clone(known),
             None => Arc::new(space.clone()),
         };
-        if self.entry(&key).spaces.insert(Arc::clone(&shared)) {
+        if self.publishers[slot].spaces.insert(Arc::clone(&shared)) {
             self.change_model(&space.model, |model| {
                 *model.spaces.entry(shared).or_default() += 1;
             });
@@ -445,10 +458,11 @@ impl Directory {
     }
 
     fn remove(&mut self, publisher: &Publisher) {
-        let key = self.key(publisher);
-        let Some(slot) = self.by_name.remove(&key) else {
+        let Some(slot) = self.slots.remove(publisher) else {
             return;
         };
+        let key = self.key(publisher);
+        self.by_name.remove(&key);
         self.change_groups(slot, Vec::clear);
         let known = self.publishers.remove(slot);
         self.hosts.remove(key.0.endpoint.address(), slot);

@@ -1,17 +1,18 @@
 //! Shows a replica's content to `scorer-analytics`.
 
+use std::cell::OnceCell;
+
 use parking_lot::RwLockReadGuard;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
 use scorer_analytics::{IndexView, ObservedIndex};
-use scorer_index::PrefixIndex;
 
 use super::{Content, Directory};
 
 impl ObservedIndex for Content {
     fn view(&self) -> impl IndexView {
         ContentView {
-            index: self.index(),
-            directory: self.directory(),
+            content: self,
+            directory: OnceCell::new(),
         }
     }
 
@@ -21,29 +22,39 @@ impl ObservedIndex for Content {
 }
 
 struct ContentView<'a> {
-    index: &'a PrefixIndex,
-    directory: RwLockReadGuard<'a, Directory>,
+    content: &'a Content,
+    /// Most deltas do not need the lock.
+    directory: OnceCell<RwLockReadGuard<'a, Directory>>,
+}
+
+impl ContentView<'_> {
+    fn directory(&self) -> &Directory {
+        self.directory.get_or_init(|| self.content.directory())
+    }
 }
 
 impl IndexView for ContentView<'_> {
     fn is_confirmed(&self, holder: Holder) -> bool {
-        matches!(self.directory.holder(holder), Some((_, Source::Confirmed)))
+        matches!(
+            self.directory().holder(holder),
+            Some((_, Source::Confirmed))
+        )
     }
 
     fn key_space(&self, holder: Holder) -> Option<&KeySpace> {
-        let (publisher, _) = self.directory.holder(holder)?;
+        let (publisher, _) = self.directory().holder(holder)?;
         publisher.spaces.first().map(AsRef::as_ref)
     }
 
     fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
-        self.index.holders(key)
+        self.content.index().holders(key)
     }
 
     fn prefetch(&self, keys: &[BlockKey]) {
-        self.index.prefetch(keys);
+        self.content.index().prefetch(keys);
     }
 
     fn held_by(&self, holder: Holder) -> [u64; Medium::ALL.len()] {
-        self.index.held_by(holder)
+        self.content.index().held_by(holder)
     }
 }

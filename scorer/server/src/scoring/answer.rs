@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
-use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
+use proto_api::{Candidate, MediumWeights, PromptExtent, ScoreQuery, limits, v1};
 use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher};
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,8 @@ pub struct Outcome {
     pub rows: Vec<Row>,
     /// The rest of the answer. Its `endpoints` are empty until they are made from `rows`.
     pub answer: ScoreResponse,
+    /// The query's candidates that the answer repeats.
+    pub(crate) aliases: Vec<Candidate>,
 }
 
 impl Outcome {
@@ -38,9 +40,24 @@ impl Outcome {
         ScoreResponse {
             request_id,
             block_size: if is_common { first_size } else { 0 },
-            endpoints: self.rows.iter().map(Row::to_score).collect(),
+            endpoints: self.endpoints(),
             ..self.answer
         }
+    }
+
+    fn endpoints(&self) -> Vec<EndpointScore> {
+        let mut endpoints: Vec<_> = self.rows.iter().map(Row::to_score).collect();
+        if self.aliases.is_empty() {
+            return endpoints;
+        }
+
+        let aliases = CandidateSet::new(&self.aliases);
+        for (endpoint, row) in endpoints.iter_mut().zip(&self.rows) {
+            if let Some(first) = aliases.matching(&row.publisher).min() {
+                endpoint.candidate = self.aliases[first].to_string();
+            }
+        }
+        endpoints
     }
 }
 
@@ -104,6 +121,10 @@ impl Row {
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
     pub(crate) fn has_incomplete_events(&self) -> bool {
         self.trust_only().has_incomplete_events()
+    }
+
+    pub(crate) fn is_routed_only(&self) -> bool {
+        self.trust_only().trust() == v1::Trust::Estimated
     }
 
     /// The fields that say how far the row can be believed.
@@ -348,7 +369,9 @@ impl<'a> Listing<'a> {
         // The best holders follow the query's own candidates, and are never called unknown.
         self.seen.truncate(query.candidates.len());
         let freshness = view.into_freshness();
+        let aliases = query.candidates.iter().filter(|name| name.is_alias());
         Outcome {
+            aliases: aliases.cloned().collect(),
             rows: self.rows,
             answer: ScoreResponse {
                 revision: freshness.revision.0,

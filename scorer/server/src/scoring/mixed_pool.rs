@@ -241,6 +241,7 @@ fn combine(
     Outcome {
         rows,
         answer: other,
+        ..
     }: Outcome,
 ) -> Outcome {
     first.rows.extend(rows);
@@ -302,7 +303,7 @@ fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
 
 /// Each rendering has brought as many best holders as were asked for. Ties go to named candidates, and
 /// then by the query's seed, as within one rendering.
-fn keep_best_holders(Outcome { rows, answer }: &mut Outcome, query: &ScoreQuery) {
+fn keep_best_holders(Outcome { rows, answer, .. }: &mut Outcome, query: &ScoreQuery) {
     let candidates = CandidateSet::new(&query.candidates);
     let is_named = |row: &Row| candidates.matching(&row.publisher).next().is_some();
     let hasher = BuildHasherDefault::<DefaultHasher>::new();

@@ -300,10 +300,23 @@ impl<'a> CandidateSet<'a> {
             .collect()
     }
 
-    /// The names of the candidates whose flag in `seen` is false.
+    /// The names of the candidates whose flag in `seen` is false. An alias of several addresses is
+    /// listed once, and only if none of them was seen.
     pub(crate) fn unseen(&self, seen: &[bool]) -> Vec<String> {
-        let unseen = self.candidates.iter().zip(seen).filter(|(_, seen)| !**seen);
-        unseen.map(|(candidate, _)| candidate.to_string()).collect()
+        let flagged = || self.candidates.iter().zip(seen);
+        let mut settled_aliases: HashSet<_> = flagged()
+            .filter(|(candidate, seen)| **seen && candidate.is_alias())
+            .map(|(candidate, _)| candidate.to_string())
+            .collect();
+
+        let mut names = Vec::new();
+        for (candidate, _) in flagged().filter(|(_, seen)| !**seen) {
+            let name = candidate.to_string();
+            if !candidate.is_alias() || settled_aliases.insert(name.clone()) {
+                names.push(name);
+            }
+        }
+        names
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Engines asked for the token ids of what cannot be computed here.
 
+mod aliases;
 mod described;
 mod findings;
 mod hits;

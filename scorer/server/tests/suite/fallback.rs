@@ -104,3 +104,18 @@ async fn tokens_are_needless_only_until_any_engine_sends_an_event() {
         .await;
     assert!(!scoring.has_only_routes("m"));
 }
+
+#[tokio::test]
+async fn candidates_without_events_get_their_estimate_in_the_same_call() {
+    let world = world().await;
+    let mut query = query("m", &chat(&json!("hi")));
+    query.candidates = vec!["10.0.0.1".parse().unwrap()];
+    assert!(answer(&world, query.clone()).await.by_text.is_some());
+
+    let space = space("m", None, 4);
+    let blocks = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
+    world
+        .publish(&publisher("10.0.0.1", 0), &space, blocks)
+        .await;
+    assert!(answer(&world, query).await.by_text.is_none());
+}

@@ -8,12 +8,16 @@ use futures::StreamExt;
 use proto_api::llmd::GetPodScoresRequest;
 use proto_api::llmd::indexer_service_client::IndexerServiceClient;
 use proto_api::v1::index_client::IndexClient;
+use proto_api::v1::picker_client::PickerClient;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
-use proto_api::v1::{ReplicaState, ScoreRequest, ScoreResponse, TokenIds, Trust, WatchRequest};
+use proto_api::v1::{
+    PickRequest, ReplicaState, ScoreRequest, ScoreResponse, TokenIds, Trust, WatchRequest,
+};
 use proto_api::{Failure, FailureKind};
 use proto_model::Medium;
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
+use tonic::codec::CompressionEncoding;
 use tonic::{Code, Request};
 
 fn request(id: &str, model: &str, ids: Vec<u32>) -> ScoreRequest {
@@ -323,4 +327,36 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
         ask(&["10.0.0.2:8000", "10.0.0.3"]).await,
         [("10.0.0.2:8000".to_owned(), cpu)]
     );
+}
+
+#[tokio::test]
+async fn a_request_may_be_compressed_but_not_beyond_the_limit() {
+    let world = world_with_one().await;
+    let plain = ScorerClient::new(serve(&world).await);
+    let mut gzip = plain.clone().send_compressed(CompressionEncoding::Gzip);
+    let answer = gzip.score(request("7", "m", tokens(1, 13))).await;
+    assert_eq!(
+        answer.expect("ok").get_ref().endpoints[0].reusable_tokens,
+        12
+    );
+
+    for mut client in [plain, gzip] {
+        let long = request("8", &"m".repeat(9 << 20), Vec::new());
+        let status = client.score(long).await.expect_err("too large");
+        assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
+        let pushback = status.metadata().get("grpc-retry-pushback-ms");
+        assert_eq!(pushback.expect("no retry"), "-1");
+    }
+}
+
+#[tokio::test]
+async fn a_scorer_says_where_pick_is() {
+    let world = World::new().await;
+    let mut client = PickerClient::new(serve(&world).await);
+    let status = client
+        .pick(PickRequest::default())
+        .await
+        .expect_err("no picker");
+    assert_eq!(status.code(), Code::Unimplemented);
+    assert!(status.message().contains("epp.pick_grpc"), "{status:?}");
 }

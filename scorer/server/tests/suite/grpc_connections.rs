@@ -1,13 +1,17 @@
-//! Connections that do not do their part.
+//! A port's health, the age of its connections, and connections that do not do their part.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::World;
+use common_server::admin::Readiness;
+use futures::SinkExt;
 use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
-use scorer_server::{GrpcError, GrpcSettings, ModelsSettings, Routes, ScorerSettings, serve_grpc};
+use scorer_server::{
+    GrpcError, GrpcSettings, ModelsSettings, MoreServices, Routes, ScorerSettings, serve_grpc,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -16,6 +20,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
 
@@ -30,8 +35,12 @@ const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// The server's answer to it: SETTINGS with the flag ACK.
 const HEARD: &[u8] = b"\0\0\0\x04\x01\0\0\0\0";
 
+/// GOAWAY with the highest stream id and no error, which lets every open stream go on.
+const GO_AWAY: &[u8] = b"\0\0\x08\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\0";
+
 struct Served {
     world: World,
+    readiness: Readiness,
     address: std::net::SocketAddr,
     task: JoinHandle<Result<(), GrpcError>>,
 }
@@ -47,17 +56,20 @@ async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
     let address = listener.local_addr().expect("bound");
     let (scorer, store) = (Arc::clone(&world.scorer), Arc::clone(&world.store));
     let (routes, stop) = (Routes::refusing(&scorer, String::new()), world.stop.clone());
+    let more = MoreServices::default();
+    let readiness = more.readiness.clone();
     let task = tokio::spawn(serve_grpc(
         listener.into(),
         scorer,
         vec![store as _],
         routes,
-        Default::default(),
+        more,
         settings,
         stop,
     ));
     Served {
         world,
+        readiness,
         address,
         task,
     }
@@ -88,6 +100,7 @@ impl Served {
 const PATIENT: GrpcSettings = GrpcSettings {
     per_connection: 8,
     keepalive: NEVER,
+    connection_age: NEVER,
     preface: NEVER,
     arrival: NEVER,
     last_answers: NEVER,
@@ -206,4 +219,75 @@ async fn who_asks_for_health_may_not_send_much() {
     let asked = ends(client.check(HealthCheckRequest { service })).await;
     let status = asked.expect_err("too long");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
+}
+
+#[tokio::test]
+async fn an_old_connection_is_sent_away_unless_its_client_would_lose_a_call() {
+    let settings = GrpcSettings {
+        connection_age: Duration::from_secs(600),
+        ..PATIENT
+    };
+    let served = serve(NEVER, settings).await;
+    let mut other_client = served.open().await;
+    let mut client = ScorerClient::new(served.channel().await);
+    let (mut queries, stream) = futures::channel::mpsc::channel::<ScoreRequest>(1);
+    let mut answers = client
+        .score_stream(stream)
+        .await
+        .expect("open")
+        .into_inner();
+
+    tokio::time::pause();
+    tokio::time::advance(settings.connection_age).await;
+    tokio::time::resume();
+
+    let mut seen = Vec::new();
+    while !seen.windows(GO_AWAY.len()).any(|part| part == GO_AWAY) {
+        assert_ne!(
+            ends(other_client.read_buf(&mut seen)).await.expect("read"),
+            0
+        );
+    }
+
+    queries.send(ScoreRequest::default()).await.expect("open");
+    assert!(answers.message().await.expect("open").is_some());
+    let status = client
+        .score(ScoreRequest::default())
+        .await
+        .expect_err("an empty query");
+    assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
+}
+
+#[tokio::test]
+async fn health_follows_the_whole_process_and_one_name_needs_a_live_index() {
+    let served = serve(NEVER, PATIENT).await;
+    let gate = served.readiness.gate("models");
+    let mut client = HealthClient::new(served.channel().await);
+    let named = |name: &str| HealthCheckRequest {
+        service: name.to_owned(),
+    };
+
+    let mut live = client
+        .watch(named("kvatlas.live"))
+        .await
+        .expect("known")
+        .into_inner();
+    let mut next_live = async || Some(ends(live.message()).await.expect("ok")?.status());
+    let mut scorer = async || {
+        let answer = client.check(named("kvatlas.v1.Scorer")).await;
+        answer.expect("known").get_ref().status()
+    };
+    assert_eq!(next_live().await, Some(ServingStatus::NotServing));
+    assert_eq!(scorer().await, ServingStatus::NotServing);
+
+    gate.ready();
+    assert_eq!(next_live().await, Some(ServingStatus::Serving));
+    assert_eq!(scorer().await, ServingStatus::Serving);
+
+    served.world.store.close().await;
+    assert_eq!(next_live().await, Some(ServingStatus::NotServing));
+    assert_eq!(scorer().await, ServingStatus::Serving);
+
+    served.world.stop.cancel();
+    assert_eq!(next_live().await, None, "a watch does not delay the end");
 }

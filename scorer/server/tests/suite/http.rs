@@ -312,6 +312,7 @@ async fn metrics_count_every_way_and_result() {
         "kvatlas_scorer_prompt_tokens_count 2",
         "kvatlas_scorer_in_flight 0",
         "kvatlas_scorer_token_cache_bytes 0",
+        "kvatlas_scorer_token_cache_capacity_bytes 67108864",
         "kvatlas_scorer_token_cache_hits_total 0",
         "kvatlas_scorer_memberships 6",
         "kvatlas_scorer_replica_resets_total 1",

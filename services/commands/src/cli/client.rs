@@ -108,7 +108,7 @@ pub(crate) enum PoolAction {
 pub struct WhyArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    /// The request ID. If omitted, the latest requests are listed.
+    /// The request ID, or its beginning. If omitted, the latest requests are listed.
     pub(crate) request_id: Option<String>,
     /// List only requests whose API key has this name.
     #[arg(long, value_name = "NAME")]

@@ -160,9 +160,13 @@ struct RawPublished {
     payload_b64: String,
 }
 
+/// The beginning of the name of the folder that [`unpack`] makes.
+pub(super) const FOLDER_PREFIX: &str = "kvatlas-demo-";
+
 /// Unpacks the built-in recordings into a temporary folder, laid out as `--recordings` expects.
 pub(super) fn unpack() -> Result<TempDir> {
-    let folder = tempfile::tempdir().context("no temporary folder for the recordings")?;
+    let folder =
+        TempDir::with_prefix(FOLDER_PREFIX).context("no temporary folder for the recordings")?;
     let mut packed = BufReader::new(GzDecoder::new(PACKED));
 
     let mut head = String::new();

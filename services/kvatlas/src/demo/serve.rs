@@ -9,8 +9,6 @@
 //! The gateway is the real one with its default policy. Both fleets begin with the same caches, get each
 //! request at the same moment, and have the same [`incidents`].
 
-mod chat_client;
-mod conversation;
 mod fleets;
 mod incidents;
 mod users;
@@ -30,12 +28,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::fleets::Fleets;
 use self::users::Users;
-use super::{RunningStandalone, plan, recording};
+use super::{MODEL, RunningStandalone, free_address, plan, recording};
 use crate::roles::standalone::{FrontEnd, Standalone};
 use crate::roles::{Process, tune_system};
-
-/// The model that the simulated engines serve.
-const MODEL: &str = "demo";
 
 /// The users chat for this long before the dashboard is announced, so that it opens with a history.
 const HEAD_START: Duration = Duration::from_secs(3);
@@ -122,20 +117,6 @@ async fn gateway_config(args: &DemoArgs, dashboard: &str, model_files: &Path) ->
         config.scorer.grpc = beside(&config.scorer.grpc, usual.grpc.port()).await?;
     }
     Ok(config)
-}
-
-/// Reads the value of `flag`, and checks that the address can be bound. A bare port is on loopback.
-async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
-    let address = match text.trim().parse() {
-        Ok(port) => ListenAddress::loopback(port),
-        Err(_) => serde_json::from_value(text.into()).context(flag)?,
-    };
-
-    address
-        .bind()
-        .await
-        .with_context(|| format!("give {flag} another address"))?;
-    Ok(address)
 }
 
 /// The host of `other` with `port`, or with any port if that one is in use.

@@ -122,6 +122,7 @@ impl Picker {
         PoolParts {
             admin: Arc::clone(&self.admin),
             prefill_rate: self.prefill_rate,
+            takes_candidates: self.takes_candidates,
         }
     }
 
@@ -140,6 +141,7 @@ impl Picker {
         MoreServices {
             routes: self.pick_service.grpc_routes(),
             names: vec![picker_server::SERVICE_NAME],
+            ..MoreServices::default()
         }
     }
 
@@ -155,9 +157,11 @@ impl Picker {
 
         let port = bind_grpc(config, address).await?;
         let url = bound_url(&port)?;
-        let server =
-            self.grpc_services()
-                .serve(port, GrpcSettings::default(), process.roles.stop());
+        let services = MoreServices {
+            readiness: process.readiness.clone(),
+            ..self.grpc_services()
+        };
+        let server = services.serve(port, GrpcSettings::default(), process.roles.stop());
         process.roles.spawn("gRPC of Pick", server);
         Ok(Some(url))
     }

@@ -1,5 +1,6 @@
 //! `kvatlas scorer`: a replica of each store, gRPC and HTTP.
 
+mod freed_memory;
 mod in_process;
 mod peers;
 
@@ -62,6 +63,10 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
     role.spawn(process, routes, MoreServices::default());
+
+    let library = Arc::clone(scorer.scoring().library());
+    let keeping = freed_memory::keep_during_conversations(library);
+    process.spawn_until_stop("freed memory", keeping);
 
     let delay = config.scorer.drain_delay;
     process.stop_after_drain(async move {
@@ -259,6 +264,7 @@ impl ScorerRole {
             .route("/v1/ports", ports)
             .merge(more_routes);
         add_relay_service(&mut more_services, router.clone(), self.admission);
+        more_services.readiness = process.readiness.clone();
 
         let grpc = scorer_server::serve_grpc(
             self.grpc,
@@ -315,13 +321,9 @@ fn spawn_replicas(
 
 fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     let section = &config.scorer;
-    if let Some(note) = section.without_effect() {
-        tracing::warn!("{note}");
-    }
-
     let models = services_config::models_settings(config)?;
     let library =
-        ModelLibrary::new(models.with_sources(services_config::library_settings(&config.hub)?));
+        ModelLibrary::new(models.with_sources(services_config::library_settings(config)?));
     let catalog = Arc::new(ModelCatalog::new(models));
     let prompts = Prompts::new(Arc::new(library), section.request_limits());
 

@@ -147,7 +147,7 @@ async fn serve(
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
     indexer_store_raft::server()
-        .layer(access.grpc())
+        .layer(access)
         .add_routes(
             node.services()
                 .add_service(TraceRequests.named_layer(service)),

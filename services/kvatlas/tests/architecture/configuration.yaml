@@ -180,6 +180,8 @@ epp:
   trust_clients: false
   refuse_connecting_fields: false
   pass_priority: false
+  ttft_objective: null
+  read_ttft_header: false
   fetch:
     enabled: false
     ports: []

@@ -8,6 +8,13 @@ use crate::workspace::{Workspace, cargo};
 const FOR_TESTS: &str = "--edges=normal,build,dev";
 const FOR_PROGRAMS: &str = "--edges=normal,build";
 
+/// A command without a package, such as `cargo build --bin kvatlas`, selects the default members.
+const DEFAULT_MEMBERS: &str = concat!(
+    "--manifest-path=",
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../Cargo.toml"
+);
+
 /// A line with name, version and features for each crate that is compiled for the selected packages.
 fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
     // Without a target, the tree confuses a build script's copy of a crate with the program's.
@@ -28,8 +35,8 @@ fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
         .collect()
 }
 
-fn assert_shared<'a>(packages: impl IntoIterator<Item = &'a str>, edges: &str) {
-    let for_all = compiled("--workspace", edges);
+fn assert_shared<'a>(packages: impl IntoIterator<Item = &'a str>, all: &str, edges: &str) {
+    let for_all = compiled(all, edges);
     assert!(for_all.len() > 100, "only {} crates", for_all.len());
 
     let mut faults = Vec::new();
@@ -56,24 +63,22 @@ fn the_tests_of_one_crate_have_the_features_of_all_tests() {
         .packages
         .iter()
         .map(|package| package.name.as_str());
-    assert_shared(names, FOR_TESTS);
+    assert_shared(names, "--workspace", FOR_TESTS);
 }
 
 #[test]
 fn all_programs_have_the_same_features() {
-    let programs = [
-        "kvatlas",
-        "loadtest-bench",
-        "loadtest-chaos",
-        "loadtest-engines",
-    ];
-    assert_shared(programs, FOR_PROGRAMS);
+    let programs = ["kvatlas", "loadtest-chaos", "loadtest-engines"];
+    assert_shared(programs, DEFAULT_MEMBERS, FOR_PROGRAMS);
+
+    // The routing studies add the paused clock.
+    assert_shared(["loadtest-bench"], "--workspace", FOR_PROGRAMS);
 }
 
 #[test]
-fn no_program_has_a_feature_for_tests() {
+fn no_shipped_program_has_a_feature_for_tests() {
     let is_for_tests = |word| ["test-util", "in-memory", "conformance"].contains(&word);
-    let lines = compiled("--workspace", FOR_PROGRAMS);
+    let lines = compiled(DEFAULT_MEMBERS, FOR_PROGRAMS);
     let faults = lines
         .iter()
         .filter(|line| line.split([' ', ',']).any(is_for_tests));

@@ -33,11 +33,10 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 ];
 
 /// The modules of `router/decision` that are the steps of a decision, in their order.
-pub(crate) const DECISION_STEPS: [&str; 6] =
-    ["admit", "filter", "prefix", "hold", "choose", "commit"];
+pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
 
 /// The modules of `services/overview`. Each imports only those before it.
-pub(crate) const OVERVIEW_MODULES: [&str; 14] = [
+pub(crate) const OVERVIEW_MODULES: [&str; 15] = [
     "compat",
     "names",
     "trust",
@@ -45,6 +44,7 @@ pub(crate) const OVERVIEW_MODULES: [&str; 14] = [
     "cluster",
     "findings",
     "history",
+    "index_history",
     "comparison",
     "fleet",
     "store_nodes",
@@ -167,7 +167,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 SERVER,
                 ENGINE,
             ],
-            &["proto-api"],
+            &["proto-api", LIVE],
         ),
         "router-pick-api" => (
             &[

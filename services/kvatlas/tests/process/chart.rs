@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::gateway::engine;
-use crate::replicated::role::{Role, free_port, http, ready};
+use crate::replicated::role::{Role, curl, free_port, http, ready};
 use crate::running::{run, text, wait_for};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
@@ -95,6 +95,13 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         folder.path().to_str().expect("UTF-8"),
     ]);
     ready(&gateway.at("http"));
+
+    // The series of queries begin with the first one.
+    let query = r#"{"model": "q", "tokens": [1]}"#;
+    curl(
+        &format!("{}/v1/score", gateway.at("http")),
+        &["--data", query],
+    );
 
     // Until the engine has been asked for its load.
     let scraped = format!("{}/metrics", gateway.at("http"));

@@ -1,7 +1,9 @@
-//! `kvatlas demo`: every prediction equals vLLM's figure, and `--serve` routes better than round robin.
+//! `kvatlas demo`: every prediction equals vLLM's figure, `--serve` routes better than round robin, and
+//! `--replicated` answers through a failover.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::{BufRead as _, BufReader};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
@@ -153,4 +155,78 @@ fn the_served_demo_names_the_flag_for_a_port_that_is_in_use() {
         said.contains("--serve") && said.contains(&address),
         "{said}"
     );
+}
+
+#[test]
+fn the_replicated_demo_names_the_flag_for_a_port_that_is_in_use() {
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("an address").to_string();
+
+    for (flag, other) in [("--serve", "--listen"), ("--listen", "--serve")] {
+        let output = run(&["demo", "--replicated", flag, &address, other, "0"]);
+        let said = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2));
+        assert!(said.contains(flag) && said.contains(&address), "{said}");
+    }
+}
+
+#[test]
+fn the_replicated_demo_answers_the_readme_and_leaves_nothing_behind_when_killed() {
+    let port = free_port().to_string();
+    let dashboard = format!("http://127.0.0.1:{port}");
+    let temporary = tempfile::tempdir().expect("a folder");
+
+    let mut command = kvatlas(&["demo", "--replicated", "--serve", &port]);
+    command
+        .env("TMPDIR", temporary.path())
+        .env("KVATLAS_CONFIG", "of-another-deployment.yaml")
+        .stdout(Stdio::piped());
+    let mut demo = Killed(command.spawn().expect("kvatlas"));
+
+    let output = BufReader::new(demo.0.stdout.as_mut().expect("piped"));
+    let lines = output.lines().map_while(Result::ok);
+    let printed: Vec<_> = lines.take_while(|line| !line.contains("Ctrl-C")).collect();
+    let is_process = |line: &&String| {
+        ["store-", "ingestor-", "scorer-"]
+            .iter()
+            .any(|role| line.starts_with(role))
+    };
+    let addresses: Vec<_> = printed
+        .iter()
+        .filter(is_process)
+        .filter_map(|line| line.rsplit(' ').next())
+        .collect();
+    assert_eq!(addresses.len(), 7, "{printed:#?}");
+    assert!(printed.concat().contains("The answer stands"));
+
+    let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../README.md"))
+        .expect("the README");
+    let query = readme
+        .split('\'')
+        .find(|quoted| quoted.starts_with(r#"{"model": "demo""#));
+    let (_, answer) = curl(
+        &format!("{dashboard}/v1/score"),
+        &["--data", query.expect("a query")],
+    );
+    let answer: Value = answer.parse().expect("JSON");
+    assert_eq!(answer["prompt_tokens"], 34);
+    assert_eq!(answer["endpoints"][0]["reusable_tokens"], 32);
+    assert_eq!(answer["endpoints"][1]["reusable_tokens"], 16);
+
+    let browser = Browser::open(&dashboard);
+    browser.shows("#panels", "Score calls per second");
+    browser.shows("#panels", "3 of 3 store nodes up");
+    wait_for("data in every panel", || {
+        (browser.run("return document.querySelector('#panels .empty') === null") == true)
+            .then_some(())
+    });
+
+    drop(demo);
+    wait_for("the end of all processes", || {
+        addresses
+            .iter()
+            .all(|address| TcpStream::connect(address).is_err())
+            .then_some(())
+    });
+    assert_eq!(fs::read_dir(&temporary).expect("the folder").count(), 0);
 }

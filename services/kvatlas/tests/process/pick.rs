@@ -7,6 +7,11 @@ use proto_api::v1::pick_request::Input;
 use proto_api::v1::picker_client::PickerClient;
 use proto_api::v1::{PickBatchRequest, PickReport, PickReportRequest, PickRequest, PickTokens};
 use serde_json::{Value, json};
+use tonic::codec::CompressionEncoding;
+use tonic::transport::Endpoint;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::epp::FREE;
 use crate::gateway::engine;
@@ -24,7 +29,18 @@ fn post(url: &str, token: &str, body: &Value) -> (u16, Value) {
 /// A batch of two, a pick, and the end of all three.
 #[tokio::main(flavor = "current_thread")]
 async fn over_grpc(url: String, address: &str) {
-    let mut picker = PickerClient::connect(url).await.expect("a connection");
+    let endpoint = Endpoint::from_shared(url).expect("a URL");
+    let channel = endpoint.connect().await.expect("a connection");
+    for service in ["", "kvatlas.v1.Picker"].map(str::to_owned) {
+        let mut health = HealthClient::new(channel.clone());
+        let answer = health.check(HealthCheckRequest { service }).await;
+        assert_eq!(
+            answer.expect("known").get_ref().status(),
+            ServingStatus::Serving
+        );
+    }
+
+    let mut picker = PickerClient::new(channel).send_compressed(CompressionEncoding::Gzip);
     let request = PickRequest {
         input: Some(Input::TokenIdsLe("abcdefgh".into())),
         candidates: vec![address.to_owned()],
@@ -236,7 +252,7 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
     });
     let findings = || text(&run(&["doctor", "--http", &process.http]).stdout);
     let found = findings();
-    assert!(found.contains(" endpoints in the index, "), "{found}");
+    assert!(found.contains("1 endpoint in the index, "), "{found}");
     assert!(
         !found.contains("tokenizer") && !found.contains("p2p"),
         "{found}"
@@ -298,4 +314,12 @@ fn engines_with_one_p2p_port_are_a_finding_and_the_log_says_how_to_end_a_drain()
         run(&["pool", "drain", address, "--http", &process.http]);
     }
     process.logged("kvatlas pool add");
+}
+
+#[test]
+fn a_process_without_a_pool_says_where_engines_are_administered() {
+    let process = Running::start(&[]);
+    let paused = run(&["pool", "pause", "--http", &process.http]);
+    let message = text(&paused.stderr);
+    assert!(message.contains("Ask a gateway or a picker"), "{message}");
 }

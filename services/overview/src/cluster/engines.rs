@@ -32,7 +32,8 @@ const KEEPS_REGIONS: &str = "keeps_regions";
 /// How often a scorer looks for changes, and the shortest pause between two lists of a picker.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the lists of a pool may cost while it keeps changing. An engine takes about 30 bytes.
+/// What the lists of a pool may cost while it keeps changing. An engine takes about 30 bytes, and its
+/// name.
 const SENT_BYTES_PER_S: f64 = 32_768.0;
 
 /// How long the list of a picker that has gone still counts, which bridges its restart.
@@ -73,6 +74,9 @@ struct ListedModel {
 #[derive(Serialize, Deserialize)]
 struct ListedLocation {
     address: SocketAddr,
+    /// `None` if the pool names the engine by its address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     /// `None` for plain HTTP at the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
@@ -232,9 +236,10 @@ impl EngineGroup {
             has_hybrid_cache: traits.has_hybrid_cache,
         };
 
-        engines.into_iter().filter_map(move |listed| {
+        engines.into_iter().filter_map(move |mut listed| {
+            let name = listed.name.take();
             Some(Arc::new(EngineDescription {
-                name: listed.address.to_string(),
+                name: name.unwrap_or_else(|| listed.address.to_string()),
                 run: listed.run.unwrap_or(0),
                 location: listed.into_location()?,
                 revision: revision.clone(),
@@ -252,6 +257,7 @@ impl ListedLocation {
         let EngineLocation { address, url } = &engine.location;
         Self {
             address: *address,
+            name: (engine.name != address.to_string()).then(|| engine.name.clone()),
             url: (*url != BaseUrl::of(*address)).then(|| url.to_string()),
             run: (engine.run > 0).then_some(engine.run),
         }
@@ -289,7 +295,7 @@ mod tests {
                 "weights_label": "b", "has_hybrid_cache": true,
                 "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one", "run": 2}]},
             {"kind": "vllm", "version": null, "models": [{"id": "q", "root": null}], "only_decodes": false,
-                "engines": [{"address": "10.0.0.2:80"}, {"address": "[fd00::3]:80"}]},
+                "engines": [{"address": "10.0.0.2:80", "name": "ns/pod"}, {"address": "[fd00::3]:80"}]},
         ]);
         let engines: Vec<_> = decode(list.to_string().as_bytes()).collect();
 

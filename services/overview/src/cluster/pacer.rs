@@ -89,6 +89,7 @@ mod tests {
             let mut status = status("gateway", "a:1", 0);
             status.loads = Some(Arc::new(vec![load; endpoints]));
             status.pools = Some(Arc::new(PickerPools {
+                takes_candidates: false,
                 cluster: None,
                 pools: Vec::new(),
                 troubles: Vec::from_iter(is_flapping.then(|| second.to_string())),

@@ -14,6 +14,8 @@ pub struct PoolParts {
     pub admin: Arc<PoolAdmin>,
     /// `epp.policy.prefill_rate`.
     pub prefill_rate: u32,
+    /// Callers of `Pick` bring the engines.
+    pub takes_candidates: bool,
 }
 
 /// A picker's pools at one moment.
@@ -37,6 +39,7 @@ impl PoolParts {
                 cluster: self.admin.decider.settings().cluster.clone(),
                 pools,
                 troubles: listing.troubles,
+                takes_candidates: self.takes_candidates,
             }),
             loads: Arc::new(loads),
         }
@@ -112,15 +115,9 @@ impl PoolParts {
 
     fn is_saturated(&self, engine: &Engine) -> bool {
         let policy = &self.admin.decider.settings().policy;
-        let Some(sample) = engine.load() else {
-            return false;
-        };
-
-        if sample.ranks.is_empty() {
-            return policy.is_saturated(&sample.load);
-        }
-        let mut ranks = sample.ranks.iter();
-        ranks.all(|(_rank, load)| policy.is_saturated(load))
+        engine
+            .load()
+            .is_some_and(|sample| sample.is_saturated(policy))
     }
 }
 

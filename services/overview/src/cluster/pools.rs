@@ -333,6 +333,7 @@ mod tests {
         let mut status = status("gateway", name, 0);
         status.loads = Some(Arc::new(vec![load; engines.len()]));
         status.pools = Some(Arc::new(PickerPools {
+            takes_candidates: false,
             cluster,
             pools: vec![PickerPool {
                 name: pool.to_owned(),

@@ -12,6 +12,7 @@ use common_server::diagnosis::Diagnosis;
 use indexer_ingest::IngestReport;
 use router_admin::EndpointListing;
 use router_decision::QueuedModel;
+use scorer_server::QueryTotals;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,7 @@ const PROCESS: &str = "process";
 pub(super) const POOLS: &str = "pools";
 const LOADS: &str = "loads";
 const QUEUE: &str = "queue";
+const SCORER: &str = "scorer";
 const PUBLISHERS: &str = "publishers";
 pub(super) const INGEST_FINDINGS: &str = "ingest_findings";
 
@@ -34,6 +36,8 @@ pub(crate) struct Status {
     /// One for each endpoint of `pools`, in that order.
     pub(crate) loads: Option<Arc<Vec<EndpointLoad>>>,
     pub(crate) queue: Option<Arc<PickerQueue>>,
+
+    pub(crate) scorer: Option<Arc<ScorerStatus>>,
 
     /// The ingestor's report without its findings.
     pub(crate) publishers: Option<Arc<IngestReport>>,
@@ -73,11 +77,22 @@ pub(crate) enum Phase {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ScorerStatus {
+    /// Since the scorer's start.
+    pub(crate) queries: QueryTotals,
+    /// The age of its copy of the index. `None` until it has one.
+    pub(crate) age_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PickerPools {
     /// `epp.cluster`.
     pub(crate) cluster: Option<String>,
     pub(crate) pools: Vec<PickerPool>,
     pub(crate) troubles: Vec<String>,
+    /// Callers of `Pick` bring the engines.
+    #[serde(default)]
+    pub(crate) takes_candidates: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -133,13 +148,14 @@ pub(crate) struct SaturatedModel {
 }
 
 impl Status {
-    /// The status of a process without a picker or an ingestor.
+    /// The status of a process without a picker, a scorer or an ingestor.
     pub(crate) fn of(process: ProcessStatus) -> Self {
         Self {
             process: Arc::new(process),
             pools: None,
             loads: None,
             queue: None,
+            scorer: None,
             publishers: None,
             ingest_findings: None,
         }
@@ -174,6 +190,7 @@ impl Status {
             (POOLS, json(self.pools.as_ref())),
             (LOADS, json(self.loads.as_ref())),
             (QUEUE, json(self.queue.as_ref())),
+            (SCORER, json(self.scorer.as_ref())),
             (PUBLISHERS, json(self.publishers.as_ref())),
             (INGEST_FINDINGS, json(self.ingest_findings.as_ref())),
         ];
@@ -194,6 +211,7 @@ impl Status {
             pools: reader.read(POOLS, |status| status.pools.as_ref()),
             loads: reader.read(LOADS, |status| status.loads.as_ref()),
             queue: reader.read(QUEUE, |status| status.queue.as_ref()),
+            scorer: reader.read(SCORER, |status| status.scorer.as_ref()),
             publishers: reader.read(PUBLISHERS, |status| status.publishers.as_ref()),
             ingest_findings: reader.read(INGEST_FINDINGS, |status| status.ingest_findings.as_ref()),
         })

@@ -41,6 +41,8 @@ pub struct FindingsAnswer {
     /// `None` without a scorer.
     pub index: Option<IndexSummary>,
     pub learning: Option<FleetLearning>,
+    /// Advice that is no finding.
+    pub hint: Option<String>,
     #[serde(flatten)]
     pub scope: Scope,
 }

@@ -20,6 +20,7 @@ use crate::comparison::ComparisonFigures;
 use crate::findings::examine;
 use crate::fleet::{Component, Fleet};
 use crate::history::RECENT_S;
+use crate::index_history::IndexSeries;
 use crate::learning::FleetLearning;
 use crate::overview::Overview;
 use crate::relay::{NoScorer, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
@@ -105,6 +106,8 @@ struct OverviewAnswer {
     stores: Vec<Vec<Component>>,
     index: Option<IndexFigures>,
     learning: Option<FleetLearning>,
+    hint: Option<String>,
+    awaits_candidates: bool,
     processes: Vec<ListedProcess>,
     under_way: Option<RequestFigures>,
     saturated: Vec<SaturatedModel>,
@@ -122,6 +125,7 @@ struct OverviewAnswer {
 struct IndexFigures {
     state: String,
     blocks: u64,
+    history: IndexSeries,
 }
 
 #[derive(Serialize)]
@@ -157,6 +161,7 @@ async fn get_findings(
         .map_err(internal_error)?;
     let index = evidence.index.as_ref().map(IndexSummary::of);
     let learning = evidence.learning();
+    let hint = evidence.hint();
 
     if let Some(seconds) = parameters.silent_after {
         evidence.silent_after_s = seconds;
@@ -171,6 +176,7 @@ async fn get_findings(
         processes: ListedProcess::all(&processes),
         index,
         learning,
+        hint,
         scope: Scope::of(no_scorer.as_deref()),
     }))
 }
@@ -224,9 +230,11 @@ async fn get_overview(
         parameters.range,
     );
 
+    let resolution = traffic.range.resolution(Subject::Fleet);
     let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
         state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
         blocks: stats.blocks,
+        history: overview.index_history.lock().series(uptime, resolution),
     });
     let stores = overview.parts.store_nodes.list();
 
@@ -239,6 +247,8 @@ async fn get_overview(
         stores,
         index,
         learning: evidence.learning(),
+        hint: evidence.hint(),
+        awaits_candidates: evidence.awaits_candidates,
         processes: ListedProcess::all(&processes),
         saturated: evidence.backlog.saturated.iter().cloned().collect(),
         is_relayed: asking.is_some(),

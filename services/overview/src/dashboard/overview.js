@@ -3,6 +3,7 @@
 
 import { showComparison } from './comparison.js';
 import { box, changed, duration, link, memberItem, percent, place, rankOf, redraw, short, toneOf, written } from './draw.js';
+import { chosenIndexSeries, INDEX_NOTE, indexPanels } from './index.js';
 import { errors, fleetPanels, hits, showPanels, sourceNote, typical } from './panels.js';
 import { showProcesses } from './processes.js';
 import { count, find, make, plain, sortKey, Table } from './table.js';
@@ -12,6 +13,7 @@ import { enginesOf } from './trouble.js';
  * The answer of `GET /v1/overview`; `openapi.yaml` describes it.
  * @typedef {{mean: number, p50: number | null, p95: number | null} | null} Latency
  * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number, retried: number,
+ *   objective_requests: number, objective_met: number,
  *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number,
  *   saved_seconds: number, first_token: Latency, answer: Latency}} Figures
  * @typedef {{name: string, address: string, state: string, models: string[], disagreement?: string}} Member
@@ -20,7 +22,8 @@ import { enginesOf } from './trouble.js';
  *   pools: string[], findings: Finding[]}} Process
  * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay
  * @typedef {{name: string, now: Figures, total: Figures}} Model
- * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, peers: Member[], stores: Member[][], index: {state: string, blocks: number} | null,
+ * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, peers: Member[], stores: Member[][],
+ *   index: {state: string, blocks: number, history?: import('./index.js').IndexSeries} | null, hint?: string | null, awaits_candidates?: boolean,
  *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[],
  *   learning?: {summary: string, publishers: {name: string, progress: string}[]} | null,
@@ -65,21 +68,36 @@ function group(title, members, hasViews) {
   return box('div', '', box('h2', '', title, box('span', 'faint', ` ${sums}`)), box('p', 'map', ...squares), box('ul', 'members', ...named));
 }
 
+/** Links that set the parameter `name` of the address. @param {string} name @param {Record<string, string>} labels @param {string} current */
+function showSwitch(name, labels, current) {
+  redraw(find(`#${name}`), ...Object.entries(labels).map(([value, label]) =>
+    Object.assign(link(changed({ [name]: value }), label), { ariaCurrent: value === current ? 'true' : null })));
+}
+
+/** The panels of either the requests or the index. @param {Overview} overview @param {string} model */
+function showFigures(overview, model) {
+  const ofIndex = chosenIndexSeries(overview);
+  if (ofIndex) showPanels(find('#panels'), ofIndex, indexPanels(overview, ofIndex));
+  else showPanels(find('#panels'), overview, fleetPanels(overview, model));
+
+  find('#figures').hidden = !overview.index?.history;
+  showSwitch('figures', { requests: 'Requests', index: 'Index' }, ofIndex ? 'index' : 'requests');
+  showSwitch('range', { '10m': '10 min', '1h': '1 hour' }, overview.range);
+  redraw(find('#source'), ofIndex ? INDEX_NOTE : sourceNote(overview));
+}
+
 /** @param {Overview} overview */
 export function showOverview(overview) {
   const { index, source } = overview;
   const model = place().wanted.get('model') ?? '';
   showComparison(overview);
-  showPanels(find('#panels'), overview, fleetPanels(overview, model));
+  showFigures(overview, model);
 
   const names = new Set(['', ...overview.models.map((it) => it.name), model]);
   redraw(find('#model'), ...[...names].map((name) => make('option', { value: name }, plain(name, 60) || 'All models')));
   find('#model').value = model;
-  redraw(find('#range'), ...[['10m', '10 min'], ['1h', '1 hour']].map(([range, text]) =>
-    Object.assign(link(changed({ range }), text), { ariaCurrent: range === overview.range ? 'true' : null })));
-  redraw(find('#source'), sourceNote(overview));
 
-  find('#by-model').hidden = overview.models.length < 2;
+  find('#by-model').hidden = overview.models.length < 2 || Boolean(chosenIndexSeries(overview));
   models.show(overview.models.map((it) => ({ ...it, ...enginesOf(overview, it.name), errors: source === 'decisions' ? errors(it.total) : undefined })));
   const copy = index ? [{ name: 'index', address: '', state: index.state, models: [] }] : [];
   redraw(find('#members'),

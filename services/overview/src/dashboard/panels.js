@@ -10,19 +10,28 @@ import { enginesOf, FAILING, LONG_WAIT_S } from './trouble.js';
  * @import { Figures, Latency, Overview } from './overview.js'
  *
  * @typedef {(figures: Figures) => number | undefined} Measure
+ */
+
+/**
+ * @template T The figures of a span of time.
+ * @typedef {{now: T, total: T, steps: T[], age_seconds: number}} Series
+ */
+
+/**
+ * @template [T=Figures]
  * @typedef {object} Panel
  * @property {string} name
- * @property {Measure[]} lines The first is the figure.
+ * @property {((figures: T) => number | undefined)[]} lines The first is the figure.
  * @property {(value: number) => string} unit
  * @property {number} least The vertical axis reaches at least this far.
- * @property {(figures: Figures, isStep: boolean) => string | undefined} [figure] If it is not the first line's value.
+ * @property {(figures: T, isStep: boolean) => string | undefined} [figure] If it is not the first line's value.
  * @property {string} note
  * @property {string} [hint]
  * @property {string | false} [tone]
  */
 
 /** @param {number} part @param {number} whole */
-const ratio = (part, whole) => (whole > 0 ? part / whole : undefined);
+export const ratio = (part, whole) => (whole > 0 ? part / whole : undefined);
 /** A request may end in a later step than it began in. @type {Measure} */
 export const errors = (figures) => ratio(figures.failed, Math.max(figures.failed, figures.requests));
 /** @type {Measure} */
@@ -32,8 +41,8 @@ export const typical = (latency) => latency?.p50 ?? latency?.mean;
 /** @type {Measure} */
 const unknown = () => undefined;
 
-/** @param {Figures} total */
-const within = (total) => `in the last ${total.seconds >= 3_600 ? 'hour' : duration(Math.round(total.seconds))}`;
+/** @param {{seconds: number}} total */
+export const within = (total) => `in the last ${total.seconds >= 3_600 ? 'hour' : duration(Math.round(total.seconds))}`;
 
 /** @param {Overview} overview @param {string} model Empty for all models. */
 export function fleetPanels(overview, model) {
@@ -180,29 +189,34 @@ function savedPanel({ total }) {
 function latencyPanel({ now, total }) {
   const kind = total.first_token || !total.answer ? 'first_token' : 'answer';
   const p95 = now[kind]?.p95 ?? total[kind]?.p95;
+  const lineNote = p95 ? `median; P95 is ${duration(p95)} (dashed)` : total[kind] ? 'mean' : '';
+  const objectiveNote = total.objective_requests ? `${percent(total.objective_met / total.objective_requests)} met the TTFT objective ${within(total)}` : '';
 
   return {
     name: kind === 'answer' ? 'Response time' : 'Time to first token (TTFT)',
     lines: [(figures) => typical(figures[kind]), (figures) => figures[kind]?.p95 ?? undefined], unit: duration, least: 0.01,
-    note: p95 ? `median; P95 is ${duration(p95)} (dashed)` : total[kind] ? 'mean' : '',
+    note: [lineNote, objectiveNote].filter(Boolean).join('; '),
   };
 }
 
 // Drawing. One view is visible at a time, so the views share this state.
 
-/** @type {{parent: Element, overview: Overview, panels: Panel[], span: Span} | undefined} */
+/** @type {{parent: Element, series: Series<any>, panels: Panel<any>[], span: Span} | undefined} */
 let shown;
 /** The time that pointer or keys have chosen in the charts. @type {number | undefined} */
 let pointedAt;
 
-/** @param {Element} parent @param {Overview} overview @param {Panel[]} panels */
-export function showPanels(parent, overview, panels) {
+/**
+ * @template {{seconds: number}} T
+ * @param {Element} parent @param {Series<T>} series @param {Panel<T>[]} panels
+ */
+export function showPanels(parent, series, panels) {
   if (shown?.parent !== parent) pointedAt = undefined;
-  shown = { parent, overview, panels, span: spanOf(overview) };
+  shown = { parent, series, panels, span: spanOf(series) };
   draw();
 }
 
-/** @param {Overview} overview @returns {Span} */
+/** @param {Series<{seconds: number}>} series @returns {Span} */
 function spanOf({ steps, age_seconds: age }) {
   const to = Date.now();
   const times = [];
@@ -217,17 +231,17 @@ function spanOf({ steps, age_seconds: age }) {
 
 function draw() {
   if (!shown) return;
-  const { parent, overview, panels, span } = shown;
+  const { parent, series, panels, span } = shown;
 
   const distances = span.times.map((time) => Math.abs(time - (pointedAt ?? 0)));
   const pointed = pointedAt === undefined || !distances.length ? undefined : distances.indexOf(Math.min(...distances));
-  const figures = pointed === undefined ? overview.now : overview.steps[pointed];
+  const figures = pointed === undefined ? series.now : series.steps[pointed];
   const marks = pointed === undefined ? [] : [{ time: span.times[pointed], label: '' }];
 
   redraw(parent, ...panels.map(({ name, lines, unit, least, figure, note, hint, tone }) => {
     const value = figure?.(figures, pointed !== undefined) ?? written(lines[0](figures), unit);
     const caption = box('span', 'faint', pointed === undefined ? note : `at ${clock(span.times[pointed])}`);
-    const drawn = lines.map((line, index) => ({ values: overview.steps.map(line), look: index ? 'thin' : 'area' }));
+    const drawn = lines.map((line, index) => ({ values: series.steps.map(line), look: index ? 'thin' : 'area' }));
 
     return box('div', `panel ${tone || ''}`,
       make('h2', { title: hint ?? '' }, name),
@@ -255,7 +269,7 @@ function followArrows({ key }) {
   if (!direction || !shown) return point(undefined);
 
   const { from, to } = shown.span;
-  const step = 1e3 * (shown.overview.steps[0]?.seconds ?? 0);
+  const step = 1e3 * (shown.series.steps[0]?.seconds ?? 0);
   point(Math.min(to, Math.max(from, (pointedAt ?? to) + direction * step)));
 }
 

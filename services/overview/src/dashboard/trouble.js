@@ -54,10 +54,23 @@ function clusterChecks({ engines, peers, processes }) {
   ];
 }
 
+/** Pickers route without a failed call's answer, so such calls matter only to other callers. @param {Overview} overview @returns {Check} */
+function scoreCheck({ index, source }) {
+  const { failed = 0, calls = 0 } = index?.history?.now ?? {};
+  const failing = failed / Math.max(1, calls);
+  return [source !== 'decisions' && failing >= FAILING, 'bad', `${percent(failing)} of Score calls fail`];
+}
+
 /** @param {Overview} overview */
 function showScope({ own_part_only: reason }) {
   find('#scope').hidden = !reason;
   redraw(find('#scope'), reason ? `The dashboard shows only the part of this process, because ${plain(reason, 400)}.` : '');
+}
+
+/** @param {Overview} overview */
+function showHint({ hint }) {
+  find('#hint').hidden = !hint;
+  redraw(find('#hint'), hint && plain(hint, 1_000));
 }
 
 /** Learning is no trouble, so it leaves the verdict alone. @param {Overview} overview */
@@ -70,6 +83,7 @@ function showLearning({ learning }) {
 export function showTrouble(overview) {
   showScope(overview);
   showLearning(overview);
+  showHint(overview);
   const { findings, now, peers, stores } = overview;
   const { up, all } = enginesOf(overview);
   const drained = overview.engines.length - all;
@@ -84,12 +98,13 @@ export function showTrouble(overview) {
   const unserved = [...new Set(overview.engines.flatMap((it) => (/^(up|indexed|draining)$/.test(it.state) ? [] : it.models)))].filter((it) => !isServed(it));
   /** @type {Check[]} */
   const checks = [
-    [all === 0 && peers.length === 0, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
+    [all === 0 && peers.length === 0 && !overview.awaits_candidates, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
     [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more draining` : ''}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],
     [lost, 'bad', `${stores.length > 1 ? 'A' : 'The'} store has no majority: ${lost?.up} of ${counted(lost?.all ?? 0, 'node')} up`],
+    scoreCheck(overview),
     ...overloadChecks(overview),
     ...clusterChecks(overview),
   ];
@@ -98,7 +113,8 @@ export function showTrouble(overview) {
   const isBad = errors.length > 0 || troubles.some(([, tone]) => tone === 'bad');
   const tone = isBad ? 'bad' : troubles.length || findings.length ? 'warn' : 'good';
   const kinds = alike(findings);
-  const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : `${counted(peersUp, 'peer')} up`;
+  const withoutEngines = overview.awaits_candidates ? 'Ready for the first Pick call' : `${counted(peersUp, 'peer')} up`;
+  const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : withoutEngines;
   const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} draining` : working;
   const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
   const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether the engines work, and none reports to this process.';

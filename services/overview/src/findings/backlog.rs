@@ -79,7 +79,7 @@ fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
         "add engines or cache; kvatlas_epp_engines_needed says how many engines the conversations need"
     } else if saturated.is_empty() {
         "see whether an engine of the model is up, and whether a tenant is at its limit \
-         (epp.flow_control)"
+         (epp.flow_control), or an API key at its own (requests=)"
     } else {
         "add engines, or send less; epp.policy.saturated_waiting and saturated_kv_usage say when an \
          engine is saturated"

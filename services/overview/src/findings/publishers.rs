@@ -110,6 +110,19 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
     })
 }
 
+/// For an index that has heard no publisher.
+pub(super) fn hint_at_events(context: &PublisherContext<'_>) -> Option<String> {
+    let mut engines = context.engines.keys();
+    let lacks_events = engines.any(|engine| !context.explains_silence(&engine.to_string()));
+
+    lacks_events.then(|| {
+        format!(
+            "No engine has sent KV events, so Score finds no cached tokens, and routing can only \
+             estimate them. To index the caches, {START_WITH_EVENTS}."
+        )
+    })
+}
+
 const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
     true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
     (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
@@ -306,7 +319,13 @@ mod tests {
         for context in [pool(false), idle, connected] {
             assert_eq!(endpoints(&[], 1_010, 300, &context), []);
             assert_eq!(endpoints(&mixed, 1_010, 300, &context), []);
+            assert_eq!(hint_at_events(&context), None);
         }
+        assert!(
+            hint_at_events(&pool(true))
+                .unwrap()
+                .contains("--kv-events-config")
+        );
         assert_eq!(endpoints(&mixed[1..], 1_010, 300, &pool(true)), []);
         assert_eq!(endpoints(&mixed, 1_010, 300, &pool(true)).len(), 1);
     }

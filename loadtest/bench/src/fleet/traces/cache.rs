@@ -80,6 +80,12 @@ impl<'a> Cache<'a> {
         self.users[block] > 0 || self.freed_by[block] > 0
     }
 
+    /// Whether a sequence of `blocks` blocks that begins with `prompt` has room beside the running ones.
+    pub(super) fn fits(&self, prompt: &[u32], blocks: u32) -> bool {
+        let shared = prompt.partition_point(|block| self.users[*block as usize] > 0);
+        self.in_use + blocks - shared as u32 <= self.capacity
+    }
+
     /// Grows an allocation to `blocks` blocks, of which the prompt's first `named` can be found by
     /// others. False, and nothing changes, if there is no room.
     pub(super) fn grow(&mut self, allocation: &mut Allocation, named: &[u32], blocks: u32) -> bool {

@@ -19,9 +19,6 @@ const RAMP_SECONDS: f64 = 120.0;
 /// Up to this many seconds are added to each pause, because traces record whole seconds.
 const PAUSE_JITTER_SECONDS: f64 = 0.5;
 
-/// A client tries again after this long, as `retry-after` tells it.
-const RETRY_SECONDS: f64 = 1.0;
-
 /// The load at a wave's crest, as a multiple of that at its ends.
 const WAVE_HEIGHT: f64 = 4.0;
 
@@ -105,8 +102,8 @@ impl<'a> Clients<'a> {
         *self.timeouts.entry(request).or_default() += 1;
     }
 
-    pub(super) fn try_again(&mut self, request: usize, now: f64) {
-        self.later.add(now + RETRY_SECONDS, Due::Try(request));
+    pub(super) fn try_again(&mut self, request: usize, time: f64) {
+        self.later.add(time, Due::Try(request));
     }
 
     /// A user goes on with the session, or begins another. That takes at least until the next scrape,
@@ -129,10 +126,11 @@ impl<'a> Clients<'a> {
     }
 
     fn next_new_at(&self) -> f64 {
-        match self.remaining {
-            0 => f64::INFINITY,
-            _ => self.new.next_at(),
+        let next_at = self.new.next_at();
+        if self.remaining == 0 || next_at > self.setup.end_seconds {
+            return f64::INFINITY;
         }
+        next_at
     }
 
     /// Sends the requests at their timestamps, stretched to the load. Each is somewhere within its tick of

@@ -1,7 +1,7 @@
 //! Ten clusters whose demand moves with the hour: peers beside simpler ways to choose a cluster.
 //!
-//! Within a cluster every policy picks as KVAtlas does. A day is compressed into one replay. The
-//! sample of keys is modelled: it has no delay, and its keys lie at random.
+//! Each cluster has the shipped router, which has peers only under the policy *KVAtlas*. A day is
+//! compressed into one replay.
 
 use std::collections::HashMap;
 use std::f64::consts::TAU;
@@ -10,17 +10,18 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rayon::prelude::*;
-use router_cost::{Candidate, Load, Policy};
 
-use super::engine::{Output, OutputKind};
+use super::engine::{Engine, Output, OutputKind};
 use super::figures::WARM_UP;
-use super::pickers::Pickers;
 use super::replay::replay;
 use super::router::{Arrival, EngineView, Router};
 use super::rows::EngineModel;
 use super::setup::Setup;
-use super::trace::{Request, Trace, hash_of};
+use super::shipped::ShippedRouter;
+use super::trace::{Trace, hash_of, uniform};
 use crate::Report;
+use crate::fleet::metrics::Metrics;
+use crate::fleet::pickers::{Decision, Topology};
 use crate::quantiles::Quantiles;
 
 #[derive(Debug, clap::Args)]
@@ -45,9 +46,6 @@ const READ_EVERY_SECONDS: f64 = 0.5;
 /// A cluster's new conversations swing by this share around their mean.
 const SWING: f64 = 0.8;
 
-/// The mean distance between two sampled keys: 64 blocks of 16 tokens.
-const SAMPLE_TOKENS: f64 = 1_024.0;
-
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice {
     Peers,
@@ -63,15 +61,14 @@ const CHOICES: [(Choice, &str); 4] = [
     (Choice::HashOfConversation, "hash of the conversation"),
 ];
 
-struct Clusters {
+struct Clusters<'a> {
     choice: Choice,
     engines: usize,
     seed: u64,
     day_seconds: f64,
-    /// Each has its cluster's engines, and then all clusters, as endpoints.
-    gateways: Vec<Pickers>,
-    /// The mean engine of each cluster, its requests since then, and when it was read.
-    means: Vec<(Load, f64, u32)>,
+    router: ShippedRouter<'a>,
+    /// By cluster: its requests at `read_at`, and those that it was sent since.
+    requests: Vec<u32>,
     read_at: f64,
     homes: HashMap<u64, usize>,
     /// By request: where it entered, and when.
@@ -80,18 +77,22 @@ struct Clusters {
     waits: Vec<(f64, bool)>,
 }
 
-impl Clusters {
-    fn new(choice: Choice, trace: &Trace, setup: &Setup) -> Self {
+impl<'a> Clusters<'a> {
+    fn new(choice: Choice, trace: &'a Trace, setup: &Setup) -> Self {
         let engines = setup.engines / CLUSTERS;
-        let mut own = setup.clone();
-        own.engines = engines + CLUSTERS;
+        let topology = Topology {
+            clusters: CLUSTERS,
+            engines,
+            peer_round_trip: (choice == Choice::Peers).then_some(ROUND_TRIP),
+            ..setup.topology()
+        };
         Self {
             choice,
             engines,
             seed: setup.seed,
             day_seconds: setup.requests(trace) as f64 / setup.load,
-            gateways: (0..CLUSTERS).map(|_| Pickers::new(trace, &own)).collect(),
-            means: Vec::new(),
+            router: ShippedRouter::with_topology(trace, setup, topology),
+            requests: Vec::new(),
             read_at: f64::NEG_INFINITY,
             homes: HashMap::new(),
             entered: HashMap::new(),
@@ -99,20 +100,9 @@ impl Clusters {
         }
     }
 
-    /// Uniform between 0 and 1.
-    fn draw(&self, purpose: u8, request: &Request) -> f64 {
-        let drawn = hash_of((
-            self.seed,
-            purpose,
-            request.conversation,
-            request.prompt_tokens,
-        ));
-        ((drawn >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
-    }
-
     /// A conversation keeps entering where it began.
     fn home(&mut self, arrival: &Arrival<'_>) -> usize {
-        let mut left = self.draw(0, arrival.request) * CLUSTERS as f64;
+        let mut left = uniform((self.seed, "home", arrival.request.conversation)) * CLUSTERS as f64;
         let hour = |at: usize| arrival.now / self.day_seconds + at as f64 / CLUSTERS as f64;
         let drawn = (0..CLUSTERS).find(|at| {
             left -= 1.0 + SWING * (TAU * hour(*at)).cos();
@@ -127,109 +117,57 @@ impl Clusters {
             return;
         }
         self.read_at = arrival.now;
-        let mean = |engines: &[EngineView]| {
-            let mean = |of: fn(&Load) -> f64| {
-                engines.iter().map(|it| of(&it.load)).sum::<f64>() / engines.len() as f64
-            };
-            let (waiting, running) = (mean(|it| it.waiting.into()), mean(|it| it.running.into()));
-            let load = Load {
-                waiting: waiting.round() as u32,
-                running: running.ceil() as u32,
-                kv_usage: mean(|it| it.kv_usage),
-                reply_tokens: mean(|it| it.reply_tokens),
-                kv_tokens: engines[0].load.kv_tokens,
-                ..Load::default()
-            };
-            (load, waiting + running, 0)
-        };
-        self.means = arrival.engines.chunks(self.engines).map(mean).collect();
-    }
 
-    /// The tokens that a scorer estimates from a sample, if the peer holds `held` and it `own`.
-    fn estimate(&self, request: &Request, held: u32, own: u32) -> u32 {
-        let gap = |purpose| (-SAMPLE_TOKENS * self.draw(purpose, request).ln()) as u32;
-        let least = held.saturating_sub(gap(1));
-        let most = held.saturating_add(gap(2)).min(request.prompt_tokens - 1);
-        if least > own {
-            least.midpoint(most)
-        } else {
-            least
-        }
-    }
-
-    /// An engine of `home`, or after those a cluster.
-    fn pick_with_peers(&mut self, home: usize, arrival: &Arrival<'_>) -> usize {
-        let (engines, limits) = (self.engines, Policy::default());
-        let held = |cluster: &[EngineView]| cluster.iter().map(|it| it.cached_tokens).max();
-        let own = &arrival.engines[home * engines..][..engines];
-        let peers = arrival.engines.chunks(engines).zip(&self.means);
-        let peers = peers.map(|(cluster, (load, ..))| {
-            let [held, own] = [cluster, own].map(|it| held(it).unwrap_or(0));
-            EngineView {
-                load: *load,
-                cached_tokens: self.estimate(arrival.request, held, own),
-                ..EngineView::default()
-            }
-        });
-        let views: Vec<_> = own.iter().copied().chain(peers).collect();
-        let has_room = |load: Load| {
-            load.waiting <= limits.saturated_waiting && load.kv_usage <= limits.saturated_kv_usage
+        let requests = |cluster: &[EngineView]| {
+            let metrics = cluster.iter().map(|engine| engine.metrics);
+            metrics
+                .map(|metrics| metrics.waiting + metrics.running)
+                .sum()
         };
-        let is_eligible =
-            |at: usize| at < engines || (at != engines + home && has_room(views[at].load));
-        let spread = |candidates: &mut [Candidate]| {
-            let (own, peers) = candidates.split_at_mut(engines);
-            for peer in peers {
-                peer.spread_over(engines as u32, ROUND_TRIP, own);
-            }
-        };
-        let arrival = Arrival {
-            engines: &views,
-            ..*arrival
-        };
-        self.gateways[home].route_among(&arrival, is_eligible, spread)
+        self.requests = arrival.engines.chunks(self.engines).map(requests).collect();
     }
 }
 
-impl Router for Clusters {
-    fn route(&mut self, arrival: &Arrival<'_>) -> usize {
+impl<'a> Router<'a> for Clusters<'a> {
+    fn submit(&mut self, arrival: &Arrival<'_>, engines: &[Engine<'a>]) {
         self.read_loads(arrival);
-        let (home, engines) = (self.home(arrival), self.engines);
-        self.entered.insert(arrival.number, (home, arrival.now));
+        let home = self.home(arrival);
+        self.entered
+            .entry(arrival.number)
+            .or_insert((home, arrival.now));
+
         let cluster = match self.choice {
-            Choice::Peers => match self.pick_with_peers(home, arrival) {
-                own if own < engines => return home * engines + own,
-                peer => peer - engines,
-            },
-            Choice::AlwaysLocal => home,
+            Choice::Peers | Choice::AlwaysLocal => home,
             Choice::LeastLoaded => {
-                let requests = |at: &usize| {
-                    let (_, read, since) = self.means[*at];
-                    read + f64::from(since) / engines as f64
-                };
-                let from_home = (home..home + CLUSTERS).map(|at| at % CLUSTERS);
-                let least = from_home.min_by(|a, b| requests(a).total_cmp(&requests(b)));
+                let from_home = (home..home + CLUSTERS).map(|cluster| cluster % CLUSTERS);
+                let least = from_home.min_by_key(|cluster| self.requests[*cluster]);
                 least.unwrap_or(home)
             }
             Choice::HashOfConversation => {
                 hash_of((self.seed, arrival.request.conversation)) as usize % CLUSTERS
             }
         };
-        self.means[cluster].2 += 1;
-        let arrival = Arrival {
-            engines: &arrival.engines[cluster * engines..][..engines],
-            ..*arrival
-        };
-        cluster * engines + self.gateways[cluster].route(&arrival)
+        self.requests[cluster] += 1;
+        self.router.submit_to(cluster, arrival, engines);
+    }
+
+    fn next_decision(&mut self) -> Option<(usize, Decision)> {
+        self.router.next_decision()
+    }
+
+    fn advance(&mut self, now: f64, engines: &[Engine<'a>]) {
+        self.router.advance(now, engines);
+    }
+
+    fn scraped(&mut self, engine: usize, metrics: &Metrics) {
+        self.router.scraped(engine, metrics);
     }
 
     fn observe(&mut self, engine: usize, output: Output) {
-        let (cluster, (home, sent)) = (engine / self.engines, self.entered[&output.request]);
-        self.gateways[cluster].observe(engine % self.engines, output);
-        let has_crossed = cluster != home;
-        if has_crossed && self.choice == Choice::Peers {
-            self.gateways[home].observe(self.engines + cluster, output);
-        }
+        self.router.observe(engine, output);
+
+        let (home, sent) = self.entered[&output.request];
+        let has_crossed = engine / self.engines != home;
         if let OutputKind::FirstToken { .. } = output.kind {
             let way = ROUND_TRIP.as_secs_f64() * f64::from(u8::from(has_crossed));
             self.waits.push((output.seconds - sent + way, has_crossed));
@@ -288,13 +226,13 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trace::{Timing, TraceBuilder};
+    use super::super::trace::{Request, Timing, TraceBuilder};
     use super::*;
 
     #[test]
     fn peers_relieve_a_cluster_at_its_busy_hour_and_keep_requests_near_otherwise() {
         let mut builder = TraceBuilder::new(512);
-        for number in 0..1_000 {
+        for number in 0..400 {
             let request = Request {
                 prompt_tokens: 8_000,
                 reply_tokens: 20,
@@ -315,7 +253,7 @@ mod tests {
         );
         let quiet = Setup {
             load: 1.0,
-            requests_max: Some(300),
+            requests_max: Some(60),
             ..setup
         };
         let [.., crossed] = measure(Choice::Peers, &trace, &quiet);

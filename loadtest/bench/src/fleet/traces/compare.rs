@@ -6,10 +6,10 @@ use anyhow::Result;
 use rayon::prelude::*;
 
 use super::figures::{self, Figures};
-use super::pickers::Pickers;
 use super::replay::replay;
 use super::rivals::{Rival, RivalRouter};
-use super::setup::Setup;
+use super::setup::{PickerOptions, Setup};
+use super::shipped::ShippedRouter;
 use super::trace::Trace;
 use crate::Report;
 
@@ -17,12 +17,14 @@ use crate::Report;
 const TUNING_SEEDS: [u64; 2] = [1, 2];
 
 /// An empty report for [`Comparison::add_to`].
-pub(super) fn report(title: String) -> Report {
-    let names = ["trace, engines, load", "policy"];
-    Report::new(
-        title,
-        &[&names[..], &figures::COLUMNS, &["setting"]].concat(),
-    )
+pub(super) fn report(title: String, pickers: &PickerOptions) -> Report {
+    let mut columns = vec!["trace, engines, load", "policy"];
+    columns.extend(figures::COLUMNS);
+    if pickers.ttft_objective.is_some() {
+        columns.extend(figures::OBJECTIVE_COLUMNS);
+    }
+    columns.push("setting");
+    Report::new(title, &columns)
 }
 
 /// The policies that are measured beside KVAtlas.
@@ -57,11 +59,23 @@ impl Comparison {
         let mut variants = Vec::new();
         if setup.engines > router_cost::COMPARED_WHOLE_MAX {
             let figures = mean_of(setup, seeds, |setup| {
-                let mut pickers = Pickers::new(trace, setup);
-                pickers.all_candidates = true;
-                replay(trace, setup, &mut pickers)
+                let mut topology = setup.topology();
+                topology.all_candidates = true;
+                replay(
+                    trace,
+                    setup,
+                    &mut ShippedRouter::with_topology(trace, setup, topology),
+                )
             });
             variants.push(("all candidates", figures));
+        }
+        if setup.pickers.ttft_objective.is_some() {
+            let figures = mean_of(setup, seeds, |setup| {
+                let mut without = setup.clone();
+                without.pickers.ttft_objective = None;
+                replay(trace, setup, &mut ShippedRouter::new(trace, &without))
+            });
+            variants.push(("no objective", figures));
         }
         if contenders.variants {
             let mut replicated = setup.clone();
@@ -99,7 +113,11 @@ impl Comparison {
     pub(super) fn add_to(&self, report: &mut Report, row_name: &str) {
         let mut add = |policy: &str, setting: &str, figures: &Figures| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
-            report.row(names.chain(figures.columns()).chain([setting.to_owned()]));
+            let values = figures
+                .columns()
+                .into_iter()
+                .chain(figures.objective_columns());
+            report.row(names.chain(values).chain([setting.to_owned()]));
         };
 
         add("KVAtlas", "defaults", &self.ours);
@@ -114,7 +132,7 @@ impl Comparison {
 
 pub(super) fn ours(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
-        replay(trace, setup, &mut Pickers::new(trace, setup))
+        replay(trace, setup, &mut ShippedRouter::new(trace, setup))
     })
 }
 

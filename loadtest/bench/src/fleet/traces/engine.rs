@@ -9,6 +9,7 @@ use simulator::engine::{Calibration, EngineConfig};
 use super::cache::{Allocation, Cache};
 use super::trace::{Request, Trace};
 use super::transfers::Tier;
+use crate::fleet::metrics::Metrics;
 
 /// What a request's client sees, and when.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -28,18 +29,6 @@ pub(crate) enum OutputKind {
     Aborted,
 }
 
-/// An engine's gauges and counters.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Metrics {
-    pub(crate) waiting: u32,
-    pub(crate) running: u32,
-    pub(crate) kv_usage: f64,
-    /// Output tokens without the first of each reply, and the time before them.
-    pub(crate) tokens: f64,
-    pub(crate) token_seconds: f64,
-    pub(crate) replies: f64,
-}
-
 struct Sequence<'a> {
     number: usize,
     request: &'a Request,
@@ -50,6 +39,8 @@ struct Sequence<'a> {
     scheduled: u32,
     cached_tokens: Option<u32>,
     allocation: Allocation,
+    first_step_at: f64,
+    first_token_at: f64,
     last_token_at: f64,
     /// Until then its prefix is loaded from the CPU tier, and it computes nothing.
     loaded_at: f64,
@@ -90,7 +81,7 @@ impl<'a> Engine<'a> {
             waiting: VecDeque::new(),
             running: Vec::new(),
             busy_until: 0.0,
-            metrics: Default::default(),
+            metrics: [Metrics::of_new_engine(config.kv_tokens); 2],
             outputs: VecDeque::new(),
         }
     }
@@ -107,6 +98,8 @@ impl<'a> Engine<'a> {
             scheduled: 0,
             cached_tokens: None,
             allocation: Allocation::default(),
+            first_step_at: 0.0,
+            first_token_at: 0.0,
             last_token_at: 0.0,
             loaded_at: 0.0,
         };
@@ -141,6 +134,12 @@ impl<'a> Engine<'a> {
     /// The number of leading blocks of a prompt that the CPU tier has.
     pub(super) fn tier_blocks(&self, request: &Request) -> usize {
         self.tier.as_ref().map_or(0, |it| it.find(&request.blocks))
+    }
+
+    /// Whether blocks come from its CPU tier in no time.
+    pub(super) fn has_free_tier(&self) -> bool {
+        let tier = self.tier.as_ref();
+        tier.is_some_and(|tier| tier.load_seconds_per_token == 0.0)
     }
 
     /// Whether its clients have all their answers.
@@ -234,6 +233,12 @@ impl<'a> Engine<'a> {
             && self.running.len() < self.sequences_max
             && let Some(next) = self.waiting.front_mut()
         {
+            // As with vLLM's default `scheduler_reserve_full_isl`, the whole prompt must fit.
+            let blocks = next.tokens.div_ceil(self.block_tokens);
+            if !self.cache.fits(&next.request.blocks, blocks) {
+                break;
+            }
+
             let found = self.cache.find(&next.request.blocks) as u32;
             let found = found + self.cache.find_preempted(&next.allocation);
             let (in_tier, load_seconds) = self.tier.as_ref().map_or((0, 0.0), |tier| {
@@ -255,7 +260,10 @@ impl<'a> Engine<'a> {
                 self.loads_until = self.loads_until.max(self.busy_until) + load_seconds;
                 next.loaded_at = self.loads_until;
             }
-            next.cached_tokens.get_or_insert(next.computed);
+            if next.cached_tokens.is_none() {
+                next.cached_tokens = Some(next.computed);
+                next.first_step_at = self.busy_until.max(next.loaded_at);
+            }
             budget -= tokens;
             self.running.extend(self.waiting.pop_front());
         }
@@ -286,7 +294,7 @@ impl<'a> Engine<'a> {
             self.metrics[1].token_seconds += self.busy_until - sequence.last_token_at;
             sequence.last_token_at = self.busy_until;
         }
-        self.metrics[1].tokens += count * sequences;
+        self.metrics[1].tokens += u64::from(steps) * self.running.len() as u64;
     }
 
     fn finish_step(&mut self) {
@@ -308,11 +316,13 @@ impl<'a> Engine<'a> {
             if sequence.computed < sequence.tokens {
                 return true;
             }
-            if sequence.tokens == sequence.request.prompt_tokens {
-                let cached_tokens = sequence.cached_tokens.unwrap_or(0);
+            let cached_tokens = sequence.cached_tokens.unwrap_or(0);
+            if sequence.tokens == request.prompt_tokens {
+                sequence.first_token_at = now;
+                metrics.prompts += 1;
                 output(OutputKind::FirstToken { cached_tokens });
             } else {
-                metrics.tokens += 1.0;
+                metrics.tokens += 1;
                 metrics.token_seconds += now - sequence.last_token_at;
             }
             sequence.last_token_at = now;
@@ -321,7 +331,8 @@ impl<'a> Engine<'a> {
                 return true;
             }
             output(OutputKind::LastToken);
-            metrics.replies += 1.0;
+            let prefill_seconds = sequence.first_token_at - sequence.first_step_at;
+            metrics.count_reply(prefill_seconds, request.prompt_tokens, cached_tokens);
             self.cache
                 .free(&mut sequence.allocation, &sequence.request.blocks);
             false

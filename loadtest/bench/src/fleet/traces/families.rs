@@ -325,7 +325,8 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
     );
 
     let seeds = &args.seed;
-    let mut report = compare::report(format!("Generated traffic, means of {} seeds", seeds.len()));
+    let title = format!("Generated traffic, means of {} seeds", seeds.len());
+    let mut report = compare::report(title, &args.routers.pickers);
     let mut groups = Vec::new();
     for family in families {
         let mut rows = Vec::new();

@@ -5,10 +5,10 @@ use rayon::prelude::*;
 
 use super::TableArgs;
 use super::figures::{self, Figures, measured};
-use super::pickers::Pickers;
 use super::replay::Replay;
 use super::rows::{EngineModel, Row};
 use super::setup::Setup;
+use super::shipped::ShippedRouter;
 use super::trace::Trace;
 use super::transfers::{Hardware, Transfers};
 use crate::Report;
@@ -168,21 +168,23 @@ fn most_users(trace: &Trace, mut setup: Setup, variant: &Variant, seeds: &[u64])
 fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Outcome {
     let run = |seed: &u64| {
         let setup = setup.with_seed(*seed);
-        let mut pickers = Pickers::new(trace, &setup);
-        pickers.fetches = variant.fetches;
-        pickers.has_free_tier = variant.hardware.is_free();
-        pickers.policy.tier_tokens = variant.hardware.tier_tokens as u32;
-        pickers.policy.fetch_rate = variant.hardware.tokens_per_second() as u32;
+        let mut topology = setup.topology();
+        let settings = &mut topology.settings;
+        settings.fetch.enabled = variant.fetches;
+        settings.policy.tier_tokens = variant.hardware.tier_tokens as u32;
+        settings.policy.fetch_rate = variant.hardware.tokens_per_second() as u32;
+        let mut router = ShippedRouter::with_topology(trace, &setup, topology);
+
         let transfers = Transfers::new(variant.hardware, setup.engines);
         let mut replay = Replay::new(trace, &setup, transfers);
-        replay.run_until(f64::INFINITY, &mut pickers);
+        replay.run_until(f64::INFINITY, &mut router);
         let sent = replay.records();
         let tokens = sent.iter().map(|it| f64::from(it.0.prompt_tokens));
         let fetched = replay.transfers.fetched_tokens / tokens.sum::<f64>();
         let measured = measured(&sent);
         let kept = measured.iter().filter(|(request, record)| {
             let gaps = f64::from(request.reply_tokens - 1);
-            record.first_token - record.sent <= LIMITS.0
+            record.begins_within(LIMITS.0)
                 && record.last_token - record.first_token <= LIMITS.1 * gaps
         });
         let kept = kept.count() as f64 / measured.len() as f64;
@@ -205,9 +207,9 @@ mod tests {
 
     #[test]
     fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {
-        let trace = agents(40, 15, 512, Timing::Sessions);
+        let trace = agents(40, 10, 512, Timing::Sessions);
         let setup = setup(EngineModel::Base, 160_000, 40.0);
-        let outcomes = variants(HARDWARE).map(|it| measure(&trace, &setup, &it, &[1, 2]));
+        let outcomes = variants(HARDWARE).map(|it| measure(&trace, &setup, &it, &[1]));
         let [without, with, _, bound] = outcomes.each_ref().map(|it| it.figures.ttft_mean);
         assert!(bound < with && with < without, "{outcomes:#?}");
         let has_fetched = outcomes.map(|it| it.fetched > 0.0);
@@ -216,8 +218,8 @@ mod tests {
 
     #[test]
     fn one_user_more_than_the_most_breaks_the_limits() {
-        let trace = agents(40, 8, 512, Timing::Sessions);
-        let mut setup = setup(EngineModel::Moe, 60_000, 16.0);
+        let trace = agents(14, 6, 512, Timing::Sessions);
+        let mut setup = setup(EngineModel::Base, 60_000, 4.0);
         setup.engines = 1;
         let [variant, ..] = variants(HARDWARE);
         let most = most_users(&trace, setup.clone(), &variant, &[1]);

@@ -18,6 +18,9 @@ pub(super) const COLUMNS: [&str; 9] = [
     "refused %",
 ];
 
+/// The columns that an objective for the first token adds.
+pub(super) const OBJECTIVE_COLUMNS: [&str; 2] = ["met %", "unanswered %"];
+
 /// What became of one request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Record {
@@ -27,9 +30,11 @@ pub(super) struct Record {
     pub(super) cached_tokens: u32,
     /// Tries that got 429, or that the client gave up.
     pub(super) failed_tries: u32,
+    /// Its last try has failed too.
+    pub(super) is_unanswered: bool,
 }
 
-/// Of the requests after the warm-up.
+/// Of the requests after the warm-up. Times and hits leave out those that stay unanswered.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Figures {
     pub(super) ttft_mean: f64,
@@ -44,8 +49,12 @@ pub(super) struct Figures {
     pub(super) hit_rate: f64,
     /// Answers that were completed in a second, while clients were still sending.
     pub(super) turns_per_second: f64,
-    /// The share of the requests that needed more than one try.
+    /// The share of the requests whose first try has failed.
     pub(super) refused: f64,
+    /// The share of the requests whose last try has failed.
+    pub(super) unanswered: f64,
+    /// The share of the requests whose first token has come within the objective, if there is one.
+    pub(super) met: Option<f64>,
 }
 
 /// The requests after the warm-up.
@@ -53,23 +62,39 @@ pub(super) fn measured<T>(sent: &[T]) -> &[T] {
     &sent[(sent.len() as f64 * WARM_UP) as usize..]
 }
 
+impl Record {
+    pub(super) fn begins_within(&self, seconds: f64) -> bool {
+        !self.is_unanswered && self.first_token - self.sent <= seconds
+    }
+}
+
 impl Figures {
     /// `sent` are all requests, in the order of their first tries.
     pub(super) fn of(sent: &[(&Request, Record)]) -> Self {
-        let measured = measured(sent);
-        let count = measured.len() as f64;
+        Self::with_objective(sent, None)
+    }
+
+    pub(super) fn with_objective(sent: &[(&Request, Record)], objective: Option<f64>) -> Self {
+        let all = measured(sent);
+        let share = |counts: &dyn Fn(&Record) -> bool| {
+            all.iter().filter(|(_, record)| counts(record)).count() as f64 / all.len() as f64
+        };
+
+        let mut answered = all.to_vec();
+        answered.retain(|(_, record)| !record.is_unanswered);
+        let count = answered.len().max(1) as f64;
         let sum = |of: fn(&Request, &Record) -> f64| -> f64 {
-            let values = measured.iter().map(|(request, record)| of(request, record));
+            let values = answered.iter().map(|(request, record)| of(request, record));
             values.sum()
         };
 
-        let waits = measured.iter().map(|(_, it)| it.first_token - it.sent);
+        let waits = answered.iter().map(|(_, it)| it.first_token - it.sent);
         let waits = Quantiles::of(waits.collect());
         let decoding = sum(|_, it| it.last_token - it.first_token);
         let gaps = sum(|request, _| f64::from(request.reply_tokens - 1));
         let prompts = sum(|request, _| f64::from(request.prompt_tokens));
 
-        let sending = measured[0].1.sent..measured[measured.len() - 1].1.sent;
+        let sending = all[0].1.sent..all[all.len() - 1].1.sent;
         let completed = sent.iter().map(|(_, it)| it.last_token);
         let completed = completed.filter(|time| sending.contains(time)).count();
 
@@ -80,9 +105,11 @@ impl Figures {
             ttft_max: waits.at(1.0),
             itl_mean: decoding / gaps.max(1.0),
             answer_mean: sum(|_, it| it.last_token - it.sent) / count,
-            hit_rate: sum(|_, it| f64::from(it.cached_tokens)) / prompts,
+            hit_rate: sum(|_, it| f64::from(it.cached_tokens)) / prompts.max(1.0),
             turns_per_second: completed as f64 / (sending.end - sending.start).max(1e-9),
-            refused: sum(|_, it| f64::from(it.failed_tries.min(1))) / count,
+            refused: share(&|record| record.failed_tries > 0),
+            unanswered: share(&|record| record.is_unanswered),
+            met: objective.map(|seconds| share(&|record| record.begins_within(seconds))),
         }
     }
 
@@ -99,7 +126,18 @@ impl Figures {
             hit_rate: mean(|run| run.hit_rate),
             turns_per_second: mean(|run| run.turns_per_second),
             refused: mean(|run| run.refused),
+            unanswered: mean(|run| run.unanswered),
+            met: runs
+                .iter()
+                .map(|run| Some(run.met? / runs.len() as f64))
+                .sum(),
         }
+    }
+
+    /// The values of [`OBJECTIVE_COLUMNS`], or none without an objective.
+    pub(super) fn objective_columns(&self) -> impl Iterator<Item = String> {
+        let shares = self.met.into_iter().flat_map(|met| [met, self.unanswered]);
+        shares.map(|share| format!("{:.1}", share * 100.0))
     }
 
     /// The values of [`COLUMNS`].

@@ -1,21 +1,30 @@
 //! One replay of a trace: clients, a router and engines in virtual time.
 
-use router_cost::Load;
-
 use super::clients::{Clients, Due};
-use super::engine::{Engine, Metrics, Output, OutputKind};
+use super::engine::{Engine, Output, OutputKind};
 use super::figures::{Figures, Record};
-use super::router::{Arrival, EngineView, Moment, Release, Router};
+use super::router::{Arrival, EngineView, Router};
 use super::setup::Setup;
 use super::trace::{Request, Trace};
 use super::transfers::Transfers;
+use crate::fleet::pickers::{Decision, Destination};
 
 pub(super) const SCRAPE_SECONDS: f64 = 0.2;
 
-pub(super) fn replay(trace: &Trace, setup: &Setup, router: &mut dyn Router) -> Figures {
+/// A request that has waited in the router reaches its engine at most this long after the decision.
+const RELEASE_SECONDS: f64 = 0.01;
+
+/// A client that has given up tries again after this long.
+const RETRY_SECONDS: f64 = 1.0;
+
+pub(super) fn replay<'a>(
+    trace: &'a Trace,
+    setup: &'a Setup,
+    router: &mut dyn Router<'a>,
+) -> Figures {
     let mut replay = Replay::new(trace, setup, Transfers::default());
     replay.run_until(f64::INFINITY, router);
-    Figures::of(&replay.records())
+    Figures::with_objective(&replay.records(), setup.pickers.ttft_objective)
 }
 
 pub(super) struct Replay<'a> {
@@ -29,13 +38,14 @@ pub(super) struct Replay<'a> {
     members: Vec<Member>,
     views: Vec<EngineView>,
     scraped_at: f64,
+    now: f64,
 
     /// These two are by request.
     records: Vec<Record>,
     places: Vec<Place>,
     /// The requests in the order of their first tries.
     sent: Vec<usize>,
-    unanswered: usize,
+    unfinished: usize,
 }
 
 /// Where a request is.
@@ -50,7 +60,6 @@ enum Place {
 
 /// What is known of an engine outside of it.
 struct Member {
-    scraped: Metrics,
     /// By block: the requests in flight that have it.
     in_flight: Vec<u32>,
 }
@@ -73,41 +82,44 @@ impl<'a> Replay<'a> {
             members: (0..setup.engines).map(|_| Member::new(trace)).collect(),
             views: vec![EngineView::default(); setup.engines],
             scraped_at: -SCRAPE_SECONDS,
+            now: 0.0,
             records: vec![Record::default(); trace.requests.len()],
             places: vec![Place::Client; trace.requests.len()],
             sent: Vec::new(),
-            unanswered: 0,
+            unfinished: 0,
         }
     }
 
     /// Runs until the first scrape from `end` on. Returns false once no client has anything left to do.
-    pub(super) fn run_until(&mut self, end: f64, router: &mut dyn Router) -> bool {
-        while self.unanswered > 0 || self.clients.next_at().is_finite() {
+    pub(super) fn run_until(&mut self, end: f64, router: &mut dyn Router<'a>) -> bool {
+        while self.unfinished > 0 || self.clients.next_at().is_finite() {
             if self.scraped_at >= end {
                 return true;
             }
 
             let scrape_at = self.scraped_at + SCRAPE_SECONDS;
-            let (client_at, pass_at) = (self.clients.next_at(), router.next_pass_at());
-            let now = [client_at, pass_at, self.transfers.next_at()]
-                .into_iter()
-                .fold(scrape_at, f64::min);
+            let mut now = scrape_at
+                .min(self.clients.next_at())
+                .min(self.transfers.next_at());
+            if router.has_waiting() {
+                now = now.min(self.now + RELEASE_SECONDS);
+            }
+            self.now = now;
 
             self.run_engines(now, router);
+            self.follow_decisions(now, router);
             if now == scrape_at {
-                self.scrape(now);
+                self.scrape(now, router);
             }
             self.transfers.advance(now, self.trace, &mut self.engines);
 
-            if now == client_at {
+            if now == self.clients.next_at() {
                 match self.clients.take() {
                     Due::Try(number) => self.arrive(number, now, router),
                     Due::Timeout { request, attempt } => {
                         self.give_up(request, attempt, now, router)
                     }
                 }
-            } else if now == pass_at {
-                self.pass(now, router);
             }
         }
         false
@@ -120,12 +132,8 @@ impl<'a> Replay<'a> {
     }
 
     /// The fleet as of the last scrape.
-    pub(super) fn moment(&self) -> Moment<'_> {
-        Moment {
-            now: self.scraped_at,
-            scraped_at: self.scraped_at,
-            engines: &self.views,
-        }
+    pub(super) fn views(&self) -> &[EngineView] {
+        &self.views
     }
 
     /// An engine joins the pool with an empty cache. False while its predecessor still has requests.
@@ -135,7 +143,6 @@ impl<'a> Replay<'a> {
         }
 
         self.engines[at] = Engine::new(&self.setup.engine, self.trace);
-        self.members[at].scraped = Metrics::default();
         self.views[at] = EngineView::default();
         true
     }
@@ -145,16 +152,25 @@ impl<'a> Replay<'a> {
         self.views[at].is_absent = true;
     }
 
-    fn run_engines(&mut self, now: f64, router: &mut dyn Router) {
-        for at in 0..self.engines.len() {
-            self.engines[at].run_until(now);
-            while let Some(output) = self.engines[at].next_output(now) {
-                self.receive(at, output, router);
+    /// The router sees the engines' outputs in the order of their times.
+    fn run_engines(&mut self, now: f64, router: &mut dyn Router<'a>) {
+        let mut outputs = Vec::new();
+        for (number, engine) in self.engines.iter_mut().enumerate() {
+            engine.run_until(now);
+            while let Some(output) = engine.next_output(now) {
+                outputs.push((number, output));
             }
         }
+        outputs.sort_by(|(_, one), (_, other)| one.seconds.total_cmp(&other.seconds));
+
+        for (engine, output) in outputs {
+            router.advance(output.seconds, &self.engines);
+            self.receive(engine, output, router);
+        }
+        router.advance(now, &self.engines);
     }
 
-    fn receive(&mut self, engine: usize, output: Output, router: &mut dyn Router) {
+    fn receive(&mut self, engine: usize, output: Output, router: &mut dyn Router<'a>) {
         router.observe(engine, output);
         let number = output.request;
         let record = &mut self.records[number];
@@ -168,7 +184,7 @@ impl<'a> Replay<'a> {
             }
             OutputKind::LastToken => {
                 record.last_token = output.seconds;
-                self.unanswered -= 1;
+                self.unfinished -= 1;
                 self.clients.answered(number, output.seconds);
             }
             OutputKind::Aborted => {}
@@ -178,60 +194,58 @@ impl<'a> Replay<'a> {
         self.views[engine].distinct_tokens -= blocks * self.trace.block_tokens;
     }
 
-    fn scrape(&mut self, now: f64) {
+    fn scrape(&mut self, now: f64, router: &mut dyn Router<'a>) {
         self.scraped_at = now;
-        for (at, (member, view)) in self.members.iter_mut().zip(&mut self.views).enumerate() {
-            member.scrape(self.engines[at].metrics(now), self.setup, &mut view.load);
-            view.load.waiting += self.transfers.waiting_at(at);
-        }
-    }
-
-    fn arrive(&mut self, number: usize, now: f64, router: &mut dyn Router) {
-        let record = &mut self.records[number];
-        if record.failed_tries == 0 {
-            record.sent = now;
-            self.sent.push(number);
-            self.unanswered += 1;
-        }
-        self.clients.wait_for(number, record.failed_tries, now);
-
-        self.compare(number);
-        if router.holds(&self.arrival(number, now)) {
-            self.places[number] = Place::Router;
-        } else {
-            self.send(number, now, router);
-        }
-    }
-
-    fn pass(&mut self, now: f64, router: &mut dyn Router) {
-        while let Some(release) = router.release(Moment {
-            now,
-            ..self.moment()
-        }) {
-            match release {
-                Release::Admitted(number) => {
-                    self.compare(number);
-                    self.send(number, now, router);
-                }
-                Release::Refused(number) => self.try_again(number, now),
+        for (engine, view) in self.views.iter_mut().enumerate() {
+            if !view.is_absent {
+                view.metrics = self.engines[engine].metrics(now);
+                view.metrics.deferred = self.transfers.waiting_at(engine);
+                view.metrics.waiting += view.metrics.deferred;
+                router.scraped(engine, &view.metrics);
             }
         }
     }
 
-    /// The views must be those of this request.
-    fn send(&mut self, number: usize, now: f64, router: &mut dyn Router) {
-        let request = &self.trace.requests[number];
-        let at = router.route(&self.arrival(number, now));
+    fn arrive(&mut self, number: usize, now: f64, router: &mut dyn Router<'a>) {
+        let record = &mut self.records[number];
+        if record.failed_tries == 0 {
+            record.sent = now;
+            self.sent.push(number);
+            self.unfinished += 1;
+        }
+        self.clients.wait_for(number, record.failed_tries, now);
 
-        self.places[number] = Place::Engine(at);
-        self.views[at].distinct_tokens += self.members[at].enter(request) * self.trace.block_tokens;
-        match router.source() {
-            Some(source) => self.transfers.begin(now, number, source, at),
-            None => self.engines[at].submit(now, number, request),
+        self.compare(number);
+        self.places[number] = Place::Router;
+        router.submit(&self.arrival(number, now), &self.engines);
+        self.follow_decisions(now, router);
+    }
+
+    fn follow_decisions(&mut self, now: f64, router: &mut dyn Router<'a>) {
+        while let Some((number, decision)) = router.next_decision() {
+            match decision {
+                Decision::Send(destination) => self.send(number, now, destination),
+                Decision::Refuse { retry_after } => {
+                    self.fail(number, now, retry_after.as_secs_f64())
+                }
+            }
         }
     }
 
-    fn give_up(&mut self, number: usize, attempt: u32, now: f64, router: &mut dyn Router) {
+    fn send(&mut self, number: usize, now: f64, destination: Destination) {
+        let request = &self.trace.requests[number];
+        let engine = destination.engine;
+
+        self.places[number] = Place::Engine(engine);
+        let blocks = self.members[engine].enter(request);
+        self.views[engine].distinct_tokens += blocks * self.trace.block_tokens;
+        match destination.source {
+            Some(source) => self.transfers.begin(now, number, source, engine),
+            None => self.engines[engine].submit(now, number, request),
+        }
+    }
+
+    fn give_up(&mut self, number: usize, attempt: u32, now: f64, router: &mut dyn Router<'a>) {
         if self.records[number].failed_tries != attempt {
             return;
         }
@@ -249,13 +263,23 @@ impl<'a> Replay<'a> {
             _ => return,
         }
         self.clients.lose_patience(number);
-        self.try_again(number, now);
+        self.fail(number, now, RETRY_SECONDS);
     }
 
-    fn try_again(&mut self, number: usize, now: f64) {
+    /// The client tries again after `pause` seconds. After the last try, a user goes on with the next turn.
+    fn fail(&mut self, number: usize, now: f64, pause: f64) {
         self.places[number] = Place::Client;
-        self.records[number].failed_tries += 1;
-        self.clients.try_again(number, now);
+        let record = &mut self.records[number];
+        record.failed_tries += 1;
+
+        let retries = self.setup.clients.retries;
+        record.is_unanswered = retries.is_some_and(|retries| record.failed_tries > retries);
+        if record.is_unanswered {
+            self.unfinished -= 1;
+            self.clients.answered(number, now);
+        } else {
+            self.clients.try_again(number, now + pause);
+        }
     }
 
     /// Tells the views what each engine holds of a request.
@@ -269,7 +293,6 @@ impl<'a> Replay<'a> {
     fn arrival(&self, number: usize, now: f64) -> Arrival<'_> {
         Arrival {
             now,
-            scraped_at: self.scraped_at,
             number,
             request: &self.trace.requests[number],
             engines: &self.views,
@@ -280,25 +303,8 @@ impl<'a> Replay<'a> {
 impl Member {
     fn new(trace: &Trace) -> Self {
         Self {
-            scraped: Metrics::default(),
             in_flight: vec![0; trace.blocks],
         }
-    }
-
-    fn scrape(&mut self, new: Metrics, setup: &Setup, load: &mut Load) {
-        let old = std::mem::replace(&mut self.scraped, new);
-        *load = Load {
-            waiting: new.waiting,
-            running: new.running,
-            kv_usage: new.kv_usage,
-            kv_tokens: setup.engine.kv_tokens as u32,
-            reply_tokens: Load::mean_reply(new.tokens, new.replies, new.running),
-            ..*load
-        };
-        let seconds = new.token_seconds - old.token_seconds;
-        load.decoding = load
-            .decoding
-            .after(new.tokens - old.tokens, seconds, new.running);
     }
 
     fn compare(
@@ -310,15 +316,11 @@ impl Member {
     ) {
         let is_in_flight = |block: &u32| self.in_flight[*block as usize] > 0;
         let shared = request.blocks.partition_point(is_in_flight);
-        let computed = engine.cached_blocks(request);
-        let cached = computed.max(shared);
-        view.computed_tokens = request.reusable_tokens(computed, block_tokens);
+        let cached = engine.cached_blocks(request).max(shared);
+
         view.current_load = engine.current_load();
         view.shared_tokens = request.reusable_tokens(shared, block_tokens);
-        let on_gpu = request.reusable_tokens(cached, block_tokens);
-        view.servable_tokens = request.reusable_tokens(engine.tier_blocks(request), block_tokens);
-        view.cached_tokens = on_gpu.max(view.servable_tokens);
-        view.offloaded_tokens = view.cached_tokens - on_gpu;
+        view.cached_tokens = request.reusable_tokens(cached, block_tokens);
     }
 
     /// Returns the number of blocks that no other request in flight has.

@@ -5,12 +5,14 @@ use std::collections::VecDeque;
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use router_cost::Load;
 use simulator::engine::Calibration;
 
-use super::engine::{Output, OutputKind, prefill_seconds};
+use super::engine::{Engine, Output, OutputKind, prefill_seconds};
 use super::router::{Arrival, EngineView, Router};
 use super::setup::Setup;
 use super::trace::{Request, Trace};
+use crate::fleet::pickers::{Decision, Destination};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -147,6 +149,7 @@ pub(crate) struct RivalRouter<'a> {
     /// By request: the tokens that were thought to be cached.
     cached_tokens: Vec<u32>,
     routed: usize,
+    decision: Option<(usize, Decision)>,
     random: SmallRng,
 }
 
@@ -159,6 +162,7 @@ impl<'a> RivalRouter<'a> {
             sent: vec![Outstanding::default(); setup.engines],
             cached_tokens: vec![0; trace.requests.len()],
             routed: 0,
+            decision: None,
             random: SmallRng::seed_from_u64(setup.seed ^ 1),
         }
     }
@@ -237,9 +241,7 @@ impl<'a> RivalRouter<'a> {
         let kept = |at: &Choice<'_>| only(keeps_all || at.cached >= tokens, 0.0);
         all.iter().map(kept).collect()
     }
-}
 
-impl Router for RivalRouter<'_> {
     fn route(&mut self, arrival: &Arrival<'_>) -> usize {
         let (request, speed) = (arrival.request, self.calibration);
         let window = match self.rival {
@@ -277,7 +279,13 @@ impl Router for RivalRouter<'_> {
             ..
         } = choices[at];
         let prompt = f64::from(request.prompt_tokens);
-        let reply = view.load.reply_tokens * (speed.decode + speed.decode_context * prompt);
+        let metrics = &view.metrics;
+        let reply_tokens = Load::mean_reply(
+            metrics.tokens as f64,
+            metrics.replies as f64,
+            metrics.running,
+        );
+        let reply = reply_tokens * (speed.decode + speed.decode_context * prompt);
         self.cached_tokens[arrival.number] = view.cached_tokens;
         self.routed += 1;
         let sent = &mut self.sent[at];
@@ -288,6 +296,17 @@ impl Router for RivalRouter<'_> {
         sent.history.push_back((arrival.now, own_seconds + reply));
         sent.history_seconds += own_seconds + reply;
         at
+    }
+}
+
+impl Router<'_> for RivalRouter<'_> {
+    fn submit(&mut self, arrival: &Arrival<'_>, _: &[Engine<'_>]) {
+        let destination = Destination::engine(self.route(arrival));
+        self.decision = Some((arrival.number, Decision::Send(destination)));
+    }
+
+    fn next_decision(&mut self) -> Option<(usize, Decision)> {
+        self.decision.take()
     }
 
     fn observe(&mut self, engine: usize, output: Output) {

@@ -1,10 +1,12 @@
 //! The fleet, the load and the clients of one replay.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use simulator::engine::EngineConfig;
 
 use super::trace::{Request, Timing, Trace, hash_of};
-use crate::fleet::live_view::NewsOptions;
+use crate::fleet::pickers::{NewsOptions, PICKERS_MAX, Topology};
 
 /// Requests of one replay of sessions, unless a number is given.
 const SESSION_REQUESTS: usize = 6_000;
@@ -24,6 +26,8 @@ pub(super) struct Setup {
     pub(super) requests_max: Option<usize>,
     /// The load swells and falls again within this many seconds, and then ends.
     pub(super) wave_seconds: Option<f64>,
+    /// No new request is sent after this time.
+    pub(super) end_seconds: f64,
     pub(super) clients: ClientOptions,
     pub(super) pickers: PickerOptions,
     pub(super) seed: u64,
@@ -35,6 +39,9 @@ pub(super) struct ClientOptions {
     /// twice the patience. Default: it never gives up.
     #[arg(long)]
     pub(super) patience: Option<f64>,
+    /// With a trace: how often a client tries again after a refusal or a timeout. Default: without end.
+    #[arg(long)]
+    pub(super) retries: Option<u32>,
     /// With a trace: the share of the conversations whose answers are not streamed, so that KVAtlas does
     /// not see their first tokens. Rivals still do.
     #[arg(long, default_value_t = 0.0)]
@@ -55,6 +62,9 @@ pub(super) struct PickerOptions {
     /// With a trace: new and evicted conversations wait in KVAtlas while live contexts fill the caches.
     #[arg(long)]
     pub(super) admit_by_cache: bool,
+    /// With a trace: KVAtlas refuses requests that would wait longer for their first token.
+    #[arg(long, value_name = "SECONDS")]
+    pub(super) ttft_objective: Option<f64>,
 }
 
 impl Default for PickerOptions {
@@ -64,6 +74,7 @@ impl Default for PickerOptions {
             news: NewsOptions::default(),
             flow_control: false,
             admit_by_cache: false,
+            ttft_objective: None,
         }
     }
 }
@@ -77,6 +88,7 @@ impl Setup {
             pause_max: PAUSE_MAX,
             requests_max: None,
             wave_seconds: None,
+            end_seconds: f64::INFINITY,
             clients: ClientOptions::default(),
             pickers: PickerOptions::default(),
             seed: 0,
@@ -90,6 +102,18 @@ impl Setup {
         }
     }
 
+    pub(super) fn topology(&self) -> Topology {
+        let pickers = &self.pickers;
+        let mut topology = Topology::new(self.engines, pickers.count, self.seed);
+        topology.news = pickers.news;
+
+        let settings = &mut topology.settings;
+        settings.flow_control.enabled = pickers.flow_control;
+        settings.flow_control.by_cache = pickers.admit_by_cache;
+        settings.ttft_objective = pickers.ttft_objective.map(Duration::from_secs_f64);
+        topology
+    }
+
     pub(super) fn requests(&self, trace: &Trace) -> usize {
         let usual = (trace.timing == Timing::Sessions).then_some(SESSION_REQUESTS);
         let limit = self.requests_max.or(usual).unwrap_or(usize::MAX);
@@ -97,9 +121,20 @@ impl Setup {
     }
 
     pub(super) fn validate(&self, trace: &Trace) -> Result<()> {
-        for (name, count) in [("engines", self.engines), ("pickers", self.pickers.count)] {
-            let is_sensible = (1..=1_000).contains(&count);
-            ensure!(is_sensible, "{name} is {count}; give 1 to 1000");
+        let counts = [
+            ("engines", self.engines, 1_000),
+            ("pickers", self.pickers.count, PICKERS_MAX),
+        ];
+        for (name, count, most) in counts {
+            let is_sensible = (1..=most).contains(&count);
+            ensure!(is_sensible, "{name} is {count}; give 1 to {most}");
+        }
+        if let Some(seconds) = self.pickers.ttft_objective {
+            let is_sensible = (0.001..=3_600.0).contains(&seconds);
+            ensure!(
+                is_sensible,
+                "--ttft-objective is {seconds}; give 0.001 to 3600"
+            );
         }
         self.pickers.news.validate()?;
         self.clients.validate()?;

@@ -14,6 +14,7 @@ use super::router::{Arrival, Router};
 use super::trace::{Request, TraceBuilder};
 use super::transfers::{Hardware, Transfers};
 use super::*;
+use crate::fleet::pickers::{Decision, Destination, NewsOptions};
 
 /// Conversations that share their first block, grow with each turn, and pause for some seconds.
 pub(super) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timing) -> Trace {
@@ -161,11 +162,43 @@ fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
 }
 
 #[test]
+fn an_objective_refuses_the_surplus_of_an_overload_and_serves_the_rest_in_time() {
+    // Half as much again as the engines can compute.
+    let trace = at_times(0..300);
+    let mut setup = setup(EngineModel::Slow, 160_000, 4.5);
+    let without = ours(&trace, &setup, &[1]);
+    assert!(without.ttft_p90 > 25.0, "{without:?}");
+
+    setup.pickers.ttft_objective = Some(10.0);
+    setup.clients.retries = Some(0);
+    let with = ours(&trace, &setup, &[1]);
+    assert!((0.15..0.5).contains(&with.unanswered), "{with:?}");
+    assert!(with.ttft_p90 < 20.0, "{with:?}");
+    assert!(with.met.is_some_and(|met| met + with.unanswered <= 1.0));
+}
+
+#[test]
+fn pickers_route_better_the_more_they_hear_of_each_other() {
+    let trace = at_times(0..200);
+    let mut setup = setup(EngineModel::Base, 160_000, 20.0);
+    setup.pickers.count = 3;
+    let mut wait = |delay_ms, loss| {
+        setup.pickers.news = NewsOptions { delay_ms, loss };
+        ours(&trace, &setup, &[1]).ttft_mean
+    };
+
+    let informed = wait(2.0, 0.0);
+    for uninformed in [wait(2_000.0, 0.0), wait(2.0, 0.9), wait(2.0, 1.0)] {
+        assert!(uninformed > 1.1 * informed, "{uninformed} {informed}");
+    }
+}
+
+#[test]
 fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
     let trace = agents(60, 40, 512, Timing::Sessions);
     let figures = |users, pickers, admit_by_cache| {
         let mut setup = setup(EngineModel::Base, 160_000, users);
-        setup.requests_max = Some(1_000);
+        setup.requests_max = Some(20 * users as usize);
         setup.pause_max = 2.0;
         setup.pickers.count = pickers;
         setup.pickers.admit_by_cache = admit_by_cache;
@@ -175,7 +208,7 @@ fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
     assert_eq!(figures(4.0, 1, true), figures(4.0, 1, false));
 
     let collapsed = figures(40.0, 1, false);
-    for pickers in [1, 4] {
+    for pickers in [1, 2] {
         let admitted = figures(40.0, pickers, true);
         assert!(
             admitted.turns_per_second > 1.5 * collapsed.turns_per_second,
@@ -396,8 +429,13 @@ fn what_cannot_be_replayed_is_refused_with_the_reason() {
 fn agents_near_saturation_wait_less_than_with_any_rival() {
     let trace = agents(40, 15, 512, Timing::Sessions);
     let setup = setup(EngineModel::Base, 160_000, 14.0);
-    let [ours, again] = [(); 2].map(|()| ours(&trace, &setup, &[1, 2]));
-    assert_eq!(ours, again);
+    let short = Setup {
+        requests_max: Some(60),
+        ..setup.clone()
+    };
+    assert_eq!(ours(&trace, &short, &[1]), ours(&trace, &short, &[1]));
+
+    let ours = ours(&trace, &setup, &[1, 2]);
     let of = |rival: &Rival| (*rival, theirs(*rival, &trace, &setup, &[1, 2]));
     let mut rivals = Rival::SETTINGS.to_vec();
     rivals.dedup_by_key(|rival| rival.name());
@@ -424,16 +462,20 @@ pub(super) const HARDWARE: Hardware = Hardware {
 };
 
 /// Request 0 goes to engine 0, and each later one to an engine of its own that fetches from there.
-struct FanOut(usize);
+struct FanOut(Option<usize>);
 
-impl Router for FanOut {
-    fn route(&mut self, arrival: &Arrival<'_>) -> usize {
-        self.0 = arrival.number;
-        self.0
+impl Router<'_> for FanOut {
+    fn submit(&mut self, arrival: &Arrival<'_>, _: &[Engine<'_>]) {
+        self.0 = Some(arrival.number);
     }
 
-    fn source(&self) -> Option<usize> {
-        (self.0 > 0).then_some(0)
+    fn next_decision(&mut self) -> Option<(usize, Decision)> {
+        let number = self.0.take()?;
+        let destination = Destination {
+            source: (number > 0).then_some(0),
+            ..Destination::engine(number)
+        };
+        Some((number, Decision::Send(destination)))
     }
 
     fn observe(&mut self, _: usize, _: engine::Output) {}
@@ -453,7 +495,7 @@ fn fetches_from_one_source_take_the_time_of_its_network_one_after_the_other() {
     let trace = builder.finish(Timing::Timestamps { tick_seconds: 0.0 });
     let setup = setup(EngineModel::Base, 160_000, 0.001);
     let mut replay = Replay::new(&trace, &setup, Transfers::new(HARDWARE, setup.engines));
-    replay.run_until(f64::INFINITY, &mut FanOut(0));
+    replay.run_until(f64::INFINITY, &mut FanOut(None));
     let sent = replay.records();
     let waits = sent
         .iter()

@@ -110,3 +110,8 @@ impl Request {
 pub(crate) fn hash_of(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
+
+/// Between 0 and 1, and the same in every run.
+pub(super) fn uniform(value: impl Hash) -> f64 {
+    ((hash_of(value) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
+}

@@ -1,6 +1,7 @@
 //! A new conversation waits for room in the cache: behind Envoy, in the gateway, and for `Pick`.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use loadtest_bench::gateway::{Answer, Client, EchoEngine, Metrics, Pool, eventually, post};
 use loadtest_engines::free_ports;
@@ -47,27 +48,44 @@ async fn waits_for_room(engine: &EchoEngine, http: SocketAddr, ask: impl AsyncFn
     assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
+/// Without a scorer, admission would let every request pass. Returns its gRPC address.
+async fn scorer(folder: &Path) -> (Role, SocketAddr) {
+    let [grpc, http, events] = free_ports().await.unwrap();
+    let settings = json!({
+        "scorer": {"grpc": local(grpc), "http": local(http)},
+        "ingest": {"bind": [{"address": format!("tcp://127.0.0.1:{events}")}]},
+    });
+    let scorer = Role::start(folder, "scorer", "standalone", http, &settings).await;
+    (scorer, local(grpc))
+}
+
 /// Returns the clients' address, and that of the operators.
-async fn gateway(engine: &EchoEngine, folder: &std::path::Path) -> (Role, SocketAddr, SocketAddr) {
-    let [listen, http, scorer] = free_ports().await.unwrap();
+async fn gateway(engine: &EchoEngine, folder: &Path) -> ([Role; 2], SocketAddr, SocketAddr) {
+    let (scorer, grpc) = scorer(folder).await;
+    let [listen, http] = free_ports().await.unwrap();
     let settings = json!({
         "gateway": {"http": local(listen)},
         "scorer": {"http": local(http)},
-        // Nobody is there: the gateway's memory says what is cached.
         "epp": {
-            "endpoints": [engine.address()], "scorers": [local(scorer)],
+            "endpoints": [engine.address()], "scorers": [grpc], "scorer_timeout": "60s",
+            "serve": {"decision_timeout": "90s"},
             "flow_control": {"by_cache": true}, "policy": {"prefill_rate": PREFILL_RATE},
         },
     });
     let gateway = Role::start(folder, "gateway", "gateway", http, &settings).await;
-    (gateway, local(listen), local(http))
+    ([gateway, scorer], local(listen), local(http))
 }
 
 #[tokio::test]
 async fn behind_envoy() {
     let engines = echoes(&["127.0.0.1:0"]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let (_scorer, grpc) = scorer(folder.path()).await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
+        setup.scorers.push(grpc);
         setup.settings.extend([
+            "epp.scorer_timeout=60s".to_owned(),
+            "epp.serve.decision_timeout=90s".to_owned(),
             "epp.flow_control.by_cache=true".to_owned(),
             format!("epp.policy.prefill_rate={PREFILL_RATE}"),
         ]);
@@ -82,7 +100,7 @@ async fn behind_envoy() {
 async fn in_the_gateway() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let folder = tempfile::tempdir().unwrap();
-    let (_gateway, clients, http) = gateway(&engines[0], folder.path()).await;
+    let (_roles, clients, http) = gateway(&engines[0], folder.path()).await;
 
     let ask = async |conversation: &str| {
         let request = post(HOST, CHAT, &turn_of(conversation));
@@ -95,7 +113,7 @@ async fn in_the_gateway() {
 async fn for_pick() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let folder = tempfile::tempdir().unwrap();
-    let (_gateway, _, http) = gateway(&engines[0], folder.path()).await;
+    let (_roles, _, http) = gateway(&engines[0], folder.path()).await;
 
     let call = async |path: &str, body: Value| {
         let request = post("localhost", path, &body);

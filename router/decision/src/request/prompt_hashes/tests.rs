@@ -260,3 +260,31 @@ async fn a_long_conversation_has_few_marks_and_one_where_its_last_turn_ended() {
     assert!((30..=48).contains(&later.len()), "{}", later.len());
     assert!(later.contains(earlier.last().unwrap()));
 }
+
+#[tokio::test]
+async fn chats_keep_their_scorer_and_spread_despite_a_shared_system_prompt_or_id() {
+    for headers in [&[][..], &[("session-id", "shared")]] {
+        let affinity = async |texts: &[&str]| {
+            let mut messages = turns(texts);
+            messages.insert(0, json!({"role": "system", "content": rules()}));
+            let hashes = hashed_with(headers, CHAT, json!({"messages": messages})).await;
+            hashes.scorer_affinity().unwrap()
+        };
+
+        let first_turn = affinity(&["Why?"]).await;
+        assert_eq!(first_turn, affinity(&["Why?", &rules(), "And?"]).await);
+        assert_ne!(first_turn, affinity(&["How?"]).await);
+    }
+}
+
+#[tokio::test]
+async fn a_growing_text_changes_its_scorer_once_for_each_doubling() {
+    let mut affinities = Vec::new();
+    for turn in 4..16 {
+        let hashes = hashed("/v1/completions", json!({"prompt": rules().repeat(turn)})).await;
+        affinities.push(hashes.scorer_affinity().unwrap());
+    }
+
+    affinities.dedup();
+    assert!((2..=3).contains(&affinities.len()), "{affinities:?}");
+}

@@ -1,6 +1,6 @@
 //! One client's or model's requests do not cost another its turn.
 
-use router_decision::KnownClient;
+use router_decision::{KeyLimit, KnownClient};
 
 use super::*;
 
@@ -100,4 +100,73 @@ async fn a_request_that_computes_nothing_does_not_wait_behind_prompts() {
         let is_immediate = began.elapsed().is_zero();
         assert_eq!((is_routed, is_immediate), (passes, passes), "{path}");
     }
+}
+
+fn with_key_limit(requests: u32) -> RouteRequest {
+    let limit = KeyLimit {
+        key: 1,
+        requests: requests.try_into().expect("not 0"),
+    };
+    RouteRequest {
+        client: Some(KnownClient {
+            limit: Some(limit),
+            ..KnownClient::default()
+        }),
+        ..chat()
+    }
+}
+
+fn one_per_tenant() -> FlowControlSettings {
+    FlowControlSettings {
+        tenant_requests: std::num::NonZeroU32::new(1),
+        ..enabled()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_keys_limit_replaces_that_for_tenants_and_needs_no_flow_control() {
+    for settings in [one_per_tenant(), enabled(), FlowControlSettings::default()] {
+        let fleet = Fleet::new(&[A], 100);
+        let picker = picker(&fleet, settings);
+        let began = tokio::time::Instant::now();
+
+        let ends = (0..5).map(|_| async {
+            let served = serve(&picker, &fleet, with_key_limit(2), Duration::from_secs(1));
+            served.await.expect("it waits");
+            began.elapsed().as_secs()
+        });
+        assert_eq!(join_all(ends).await, [1, 1, 2, 2, 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_at_its_limit_queues_no_other_and_goes_on_when_its_predecessor_ends() {
+    let picker = picker(&Fleet::new(&[A], 100), one_per_tenant());
+    let running = picker.decider.decide(of("a")).await.expect("room");
+    let began = tokio::time::Instant::now();
+
+    let meanwhile = async {
+        sleep(Duration::from_millis(1_234)).await;
+        assert!(picker.decider.decide(of("b")).await.is_ok());
+        assert_eq!(picker.decider.stats().queue.outcomes[0].get(), 0);
+        drop(running);
+    };
+    let (next, ()) = join(picker.decider.decide(of("a")), meanwhile).await;
+    assert!(next.is_ok());
+    assert_eq!(began.elapsed().as_millis(), 1_234);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claiming_to_be_forwarded_does_not_lift_a_limit() {
+    let picker = picker(&Fleet::new(&[A], 100), one_per_tenant());
+    let _running = picker.decider.decide(chat()).await.expect("room");
+    let forwarded = with_header(router_discovery::HOP_HEADER, "0");
+
+    let meanwhile = async {
+        sleep(Duration::from_secs(1)).await;
+        let backlog = picker.decider.needs()[0].backlog;
+        assert_eq!((backlog.queued, backlog.for_engines()), (1, 0));
+    };
+    let (decision, ()) = join(picker.decider.decide(forwarded), meanwhile).await;
+    assert!(decision.is_err());
 }

@@ -4,8 +4,11 @@ use std::num::NonZeroU32;
 use std::sync::Mutex;
 
 use common_live::Hub;
+use router_decision::{End, RequestEvent};
+use router_openai::Usage;
 
 use super::*;
+use crate::eventually;
 use crate::live_view::{hear_each_other, joined};
 
 const STEP: Duration = Duration::from_millis(200);
@@ -103,6 +106,47 @@ async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn priorities_go_first_and_equal_tenants_take_turns() {
+    let cluster = Cluster::new(&[1], &enabled()).await;
+    let requests = ["a", "a", "a", "b", "urgent"].map(|tenant| (0, tenant));
+    assert_eq!(
+        cluster.order_of(&requests).await,
+        ["urgent", "a", "b", "a", "a"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenants_get_equal_tokens_at_one_picker_and_at_two() {
+    for pickers in [1, 2] {
+        let cluster = Cluster::new(&vec![1; pickers], &enabled()).await;
+        cluster.sampled(0);
+        sleep(STEP).await;
+        let served = Mutex::new([0; 2]);
+
+        let client = async |tenant: usize| {
+            let tokens = [2_000, 200][tenant];
+            while served.lock().unwrap().iter().sum::<u64>() < 60_000 {
+                let decider = &cluster.pickers[tenant % pickers].decider;
+                let mut routed = decider.decide(of(&tenant.to_string())).await.unwrap();
+                sleep(STEP / 4).await;
+
+                let usage = Usage {
+                    completion_tokens: tokens,
+                    ..Usage::default()
+                };
+                routed.observer.on(RequestEvent::Responded(200));
+                routed.observer.finished(End::Complete, Some(usage));
+                served.lock().unwrap()[tenant] += tokens;
+            }
+        };
+        join_all([0, 0, 1, 1, 1].map(client)).await;
+
+        let [long, short] = *served.lock().unwrap();
+        assert!(long.abs_diff(short) < 12_000, "{long} and {short} tokens");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_higher_priority_at_another_picker_goes_first() {
     let cluster = Cluster::new(&[1; 2], &enabled()).await;
     let requests = [(0, "usual"), (0, "usual"), (1, "urgent"), (1, "urgent")];
@@ -155,4 +199,44 @@ async fn the_clusters_limit_counts_over_all_pickers_and_the_pickers_limit_for_ea
         ..enabled()
     };
     assert_eq!(most_at_engine(&at_each).await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_tenant_keeps_its_position_and_blocks_no_other() {
+    let settings = FlowControlSettings {
+        tenant_requests: NonZeroU32::new(1),
+        ..enabled()
+    };
+    let cluster = Cluster::new(&[2], &settings).await;
+    cluster.sampled(0);
+    let running = cluster.pickers[0].decider.decide(of("a")).await.unwrap();
+
+    let unblocking = async {
+        eventually("an admission", || {
+            !cluster.admitted.lock().unwrap().is_empty()
+        })
+        .await;
+        drop(running);
+    };
+    let requests = ["a", "b", "c", "d", "e"].map(|tenant| (0, tenant));
+    let (order, ()) = join(cluster.order_of(&requests), unblocking).await;
+    assert_eq!(order, ["b", "c", "a", "d", "e"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_at_two_pickers_exceeds_a_shared_limit_only_at_first() {
+    let settings = FlowControlSettings {
+        cluster_tenant_requests: NonZeroU32::new(2),
+        ..enabled()
+    };
+    let cluster = Cluster::new(&[100; 2], &settings).await;
+    cluster.sampled(0);
+
+    let burst = (0..16).map(|number| cluster.serve(1, number % 2, "tenant"));
+    let after_first_wave = async {
+        sleep(3 * STEP / 2).await;
+        cluster.most_at_engine.store(0, Ordering::Relaxed);
+    };
+    join(join_all(burst), after_first_wave).await;
+    assert_eq!(cluster.most_at_engine.load(Ordering::Relaxed), 2);
 }

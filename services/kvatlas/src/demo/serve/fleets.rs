@@ -10,7 +10,7 @@ use services_overview::Pair;
 use simulator::engine::{EngineConfig, Generation};
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 
-use super::MODEL;
+use crate::demo::MODEL;
 
 /// The engines of each fleet.
 pub(super) const ENGINES: usize = 6;

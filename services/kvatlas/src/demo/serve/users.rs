@@ -11,9 +11,9 @@ use services_overview::{Comparison, Pair};
 use simulator::EngineSim;
 use tokio::time::sleep;
 
-use super::chat_client::ChatClient;
-use super::conversation::Conversation;
 use super::fleets::{ENGINES, Fleets};
+use crate::demo::chat_client::ChatClient;
+use crate::demo::conversation::Conversation;
 
 pub(super) const COUNT: usize = 24;
 

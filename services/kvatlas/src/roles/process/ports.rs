@@ -85,7 +85,7 @@ pub(crate) fn answer_http(
     router: Router,
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Infallible>> + Send {
-    let layers = (map_response(with_json_errors), port.access().http());
+    let layers = (map_response(with_json_errors), port.access().clone());
     let router = router.layer(layers);
     let listener = port.listen(Default::default(), stop);
     common_server::http::serve(listener, router, Default::default())

@@ -1,0 +1,69 @@
+//! A body that ends when its client loses the right to the call.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::body::Bytes;
+use futures::future::BoxFuture;
+use hyper::body::{Body, Frame, SizeHint};
+
+use super::{Claim, Denied, GuardedBody};
+
+pub(super) struct Revocable<B> {
+    /// `None` after the revocation, which frees all that the stream has held.
+    body: Option<B>,
+    revoked: BoxFuture<'static, Denied>,
+    is_response: bool,
+}
+
+impl<B: GuardedBody> Revocable<B> {
+    pub(super) fn request(body: B, claim: Arc<Claim>) -> B {
+        B::boxed(Self {
+            body: Some(body),
+            revoked: Box::pin(claim.revoked()),
+            is_response: false,
+        })
+    }
+
+    pub(super) fn response(body: B, claim: Arc<Claim>) -> B {
+        B::boxed(Self {
+            body: Some(body),
+            revoked: Box::pin(claim.revoked()),
+            is_response: true,
+        })
+    }
+}
+
+impl<B: GuardedBody> Body for Revocable<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let this = self.get_mut();
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
+        let Poll::Ready(denied) = this.revoked.as_mut().poll(context) else {
+            return Pin::new(body).poll_frame(context);
+        };
+
+        this.body = None;
+        if this.is_response {
+            Poll::Ready(Some(B::last_frame(denied)))
+        } else {
+            Poll::Ready(Some(Err(B::error(denied))))
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(B::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map(B::size_hint).unwrap_or_default()
+    }
+}

@@ -1,0 +1,248 @@
+//! A scorer that answers from a simulation's caches, at once and without a tokenizer.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use common_live::Hub;
+use proto_api::{Failure, FailureKind, v1};
+use router_decision::{ScorerApi, ScorerRequest, stable_hash};
+use tokio::sync::{mpsc, oneshot};
+
+use super::pool::{Pool, number_in, peer_name};
+
+/// A scorer's default weight of a block in host memory.
+const CPU_WEIGHT: f64 = 0.8;
+
+/// What a simulation knows of the engines' caches.
+pub(crate) trait Index {
+    fn lookup(&mut self, now: Duration, query: &Query) -> Lookup;
+
+    /// Takes a picker's route to an engine. Its keys are those of a [`Lookup`].
+    fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest);
+}
+
+pub(crate) struct Query {
+    /// The number of the request.
+    pub(crate) request: usize,
+    pub(crate) cluster: usize,
+    /// Asks for the match of the prompt's text with estimated routes.
+    pub(crate) by_text: Option<v1::Estimation>,
+}
+
+pub(crate) struct Lookup {
+    pub(crate) prompt_tokens: u32,
+    pub(crate) block_tokens: u32,
+    /// One for each whole block.
+    pub(crate) keys: Vec<u64>,
+    /// By engine.
+    pub(crate) held: Vec<Held>,
+    /// By cluster: the tokens that its sample of keys promises. Empty without peers.
+    pub(crate) at_peers: Vec<u32>,
+}
+
+/// The leading blocks of a prompt at one engine.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Held {
+    pub(crate) on_gpu: u32,
+    pub(crate) in_tier: u32,
+    /// By recorded routes.
+    pub(crate) routed: u32,
+}
+
+/// Passes calls to the simulation, which owns the caches.
+pub(super) struct SimulatedScorer {
+    pub(super) cluster: usize,
+    pub(super) names_best_holders: bool,
+    pub(super) hub: Option<Arc<Hub>>,
+    pub(super) calls: mpsc::Sender<Call>,
+}
+
+pub(super) enum Call {
+    Score {
+        query: Query,
+        /// `None` asks about all engines.
+        best_holders: Option<BestHolders>,
+        response: oneshot::Sender<v1::ScoreResponse>,
+    },
+    Record(v1::RecordRouteRequest),
+}
+
+/// Asks about the `named` engines, and about the `count` engines with the longest prefixes.
+pub(super) struct BestHolders {
+    named: Vec<usize>,
+    count: usize,
+    seed: u64,
+}
+
+#[async_trait]
+impl ScorerApi for SimulatedScorer {
+    async fn score(
+        &self,
+        asked: &ScorerRequest,
+        _: Duration,
+    ) -> Result<v1::ScoreResponse, Failure> {
+        let request = &asked.request;
+        let query = Query {
+            request: request.request_id.parse().expect("ids are numbers"),
+            cluster: self.cluster,
+            by_text: request.estimation,
+        };
+
+        let named = asked.candidates.iter();
+        let is_partial = self.names_best_holders && request.best_holders > 0;
+        let best_holders = is_partial.then(|| BestHolders {
+            named: named.map(|engine| number_in(&engine.to_string())).collect(),
+            count: request.best_holders as usize,
+            seed: request.seed,
+        });
+
+        let (response, answered) = oneshot::channel();
+        let call = Call::Score {
+            query,
+            best_holders,
+            response,
+        };
+        self.calls.send(call).await.map_err(|_| ended())?;
+        answered.await.map_err(|_| ended())
+    }
+
+    async fn record(&self, route: v1::RecordRouteRequest, _: Duration) -> Result<(), Failure> {
+        self.calls
+            .send(Call::Record(route))
+            .await
+            .map_err(|_| ended())
+    }
+
+    async fn remove_endpoint(
+        &self,
+        _: v1::RemoveEndpointRequest,
+        _: Duration,
+    ) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn hub(&self) -> Option<Arc<Hub>> {
+        self.hub.clone()
+    }
+
+    async fn is_serving(&self) -> bool {
+        true
+    }
+}
+
+fn ended() -> Failure {
+    Failure::new(FailureKind::Unavailable, "the simulation has ended")
+}
+
+impl Call {
+    /// `pools` are by cluster.
+    pub(super) fn serve(self, now: Duration, pools: &[Pool], index: &mut dyn Index) {
+        match self {
+            Self::Score {
+                query,
+                best_holders,
+                response,
+            } => {
+                let lookup = index.lookup(now, &query);
+                // The request's client may have left.
+                let _ = response.send(lookup.into_response(&pools[query.cluster], best_holders));
+            }
+            Self::Record(route) => {
+                let engine = number_in(&route.address);
+                if pools.iter().any(|pool| pool.has(engine, &route.address)) {
+                    index.record(now, engine, route);
+                }
+            }
+        }
+    }
+}
+
+impl Held {
+    pub(crate) fn blocks(self) -> u32 {
+        self.on_gpu.max(self.in_tier).max(self.routed)
+    }
+}
+
+impl BestHolders {
+    /// Keeps the engines that are asked about, and returns the most blocks of any other.
+    fn select(&self, engines: &mut Vec<usize>, held: &[Held]) -> u32 {
+        let is_named = |engine: &usize| self.named.contains(engine);
+        engines.retain(|engine| held[*engine].blocks() > 0);
+        engines.sort_by_cached_key(|engine| {
+            let tie = stable_hash(&(self.seed, engine));
+            (Reverse(held[*engine].blocks()), !is_named(engine), tie)
+        });
+
+        let best_unlisted = engines
+            .iter()
+            .skip(self.count)
+            .find(|engine| !is_named(engine));
+        let unlisted_blocks = best_unlisted.map_or(0, |engine| held[*engine].blocks());
+
+        engines.truncate(self.count);
+        engines.retain(|engine| !is_named(engine));
+        engines.extend(&self.named);
+        unlisted_blocks
+    }
+}
+
+impl Lookup {
+    /// The tokens that cached blocks save. An engine computes at least the last token.
+    pub(crate) fn tokens(&self, blocks: u32) -> u32 {
+        blocks.min(self.prompt_tokens.saturating_sub(1) / self.block_tokens) * self.block_tokens
+    }
+
+    fn into_response(self, pool: &Pool, best_holders: Option<BestHolders>) -> v1::ScoreResponse {
+        let mut engines = pool.present();
+        let unlisted_blocks = best_holders.map(|best| best.select(&mut engines, &self.held));
+
+        let engine_row = |engine| self.row(pool.address_of(engine), self.held[engine]);
+        let peer_row = |(cluster, tokens): (usize, &u32)| v1::EndpointScore {
+            cluster: peer_name(cluster),
+            reusable_tokens: *tokens,
+            ..Default::default()
+        };
+
+        v1::ScoreResponse {
+            prompt_tokens: self.prompt_tokens,
+            prompt_blocks: self.keys.len() as u32,
+            endpoints: engines.into_iter().map(engine_row).collect(),
+            peers: self.at_peers.iter().enumerate().map(peer_row).collect(),
+            unlisted_blocks,
+            route_keys: vec![v1::RouteKeys {
+                profile: v1::Profile::Content.into(),
+                block_size: self.block_tokens,
+                keys: self.keys,
+            }],
+            ..Default::default()
+        }
+    }
+
+    fn row(&self, address: &str, held: Held) -> v1::EndpointScore {
+        let reusable_tokens = self.tokens(held.blocks());
+        let gpu = self.tokens(held.on_gpu.max(held.routed));
+        let cpu = reusable_tokens - gpu;
+        let weighted_tokens = f64::from(gpu) + CPU_WEIGHT * f64::from(cpu);
+
+        v1::EndpointScore {
+            address: address.to_owned(),
+            matched_blocks: held.blocks(),
+            matched_tokens: held.blocks() * self.block_tokens,
+            reusable_tokens,
+            speculative_tokens: reusable_tokens - self.tokens(held.on_gpu.max(held.in_tier)),
+            servable_tokens: self.tokens(held.in_tier),
+            by_medium: Some(v1::MediumTokens {
+                gpu,
+                cpu,
+                ..Default::default()
+            }),
+            score: weighted_tokens / f64::from(self.prompt_tokens.max(1)),
+            trust: v1::Trust::Exact.into(),
+            block_size: self.block_tokens,
+            profile: v1::Profile::Content.into(),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! `Score` calls of growing chats, made of the paragraphs of this project's manual.
+//!
+//! Each caller has an engine of its own beside the fleet. That engine stores a chat's blocks after each call,
+//! and evicts them when the chat ends. Its events need the token ids, so every call asks for them.
+
+use std::collections::HashMap;
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use loadtest_engines::{BLOCK_SIZE, Feed, payload};
+use prost::Message as _;
+use proto_api::v1::ScoreRequest;
+use proto_api::v1::score_request::Input;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde_json::json;
+use simulator::engine::{CacheEvent, Link, Stored};
+use tokio::task::JoinSet;
+
+use crate::Report;
+use crate::gateway::{TOKENIZER, eventually};
+use crate::publishers::{MODEL, now_micros};
+use crate::quantiles::Quantiles;
+use crate::score::Caller;
+use crate::store::{Deployment, ScorerView};
+
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
+
+/// Calls a second of one caller, at most. It then rarely waits for its own last call.
+const CALLER_RATE: f64 = 4.0;
+
+/// The chats that one caller takes turns with.
+const OPEN_CHATS: usize = 4;
+
+/// A chat ends after this many turns on average.
+const TURNS: u32 = 6;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ChatArgs {
+    /// Score calls a second with chat requests.
+    #[arg(long, default_value_t = 0)]
+    chats: u16,
+    /// The bytes of a chat's first turn. A quarter is a system prompt that all chats share, and each
+    /// further turn adds a tenth.
+    #[arg(long, default_value_t = 18_000)]
+    chat_bytes: usize,
+    /// A folder with a model's tokenizer and chat template; default: the small one of the tests.
+    #[arg(long)]
+    tokenizer: Option<PathBuf>,
+}
+
+impl ChatArgs {
+    /// `None` without chats.
+    pub(super) fn tokenizer(&self) -> Result<Option<PathBuf>> {
+        if self.chats == 0 {
+            return Ok(None);
+        }
+
+        let folder = self.tokenizer.clone().unwrap_or_else(|| TOKENIZER.into());
+        Ok(Some(folder.canonicalize().context("--tokenizer")?))
+    }
+}
+
+pub(super) struct ChatCallers {
+    tasks: JoinSet<Result<ChatCaller>>,
+    grpc: u16,
+}
+
+impl ChatCallers {
+    /// Calls the first scorer for `time`. The engines are numbered from `first_engine`.
+    pub(super) async fn start(
+        args: &ChatArgs,
+        deployment: &Deployment,
+        first_engine: usize,
+        time: Duration,
+    ) -> Result<Self> {
+        let grpc = deployment.grpc;
+        let mut tasks = JoinSet::new();
+        if args.chats == 0 {
+            return Ok(Self { tasks, grpc });
+        }
+
+        let texts = Arc::new(ChatTexts::read(args.chat_bytes)?);
+        let count = (f64::from(args.chats) / CALLER_RATE).ceil();
+        let pause = Duration::from_secs_f64(count / f64::from(args.chats));
+        for number in first_engine..first_engine + count as usize {
+            let caller = ChatCaller {
+                scorer: Caller::connect(grpc, None).await?,
+                engine: ChatEngine {
+                    feed: Feed::connect(&deployment.events, number, MODEL).await?,
+                    users: HashMap::new(),
+                    timestamp_us: 0,
+                },
+                texts: Arc::clone(&texts),
+                random: SmallRng::seed_from_u64(number as u64),
+                calls: Vec::new(),
+            };
+            tasks.spawn(caller.run(pause, time));
+        }
+        Ok(Self { tasks, grpc })
+    }
+
+    /// On return, the index has no block of any chat.
+    pub(super) async fn finish(self) -> Result<ChatCalls> {
+        let scorer = ScorerView::connect(self.grpc, None).await?;
+        let mut calls = Vec::new();
+
+        for caller in self.tasks.join_all().await {
+            let mut caller = caller.context("a Score call with a chat")?;
+            calls.append(&mut caller.calls);
+
+            let engine = &caller.engine;
+            eventually("the eviction of all chats", async || {
+                let newest = scorer.clone().newest().await?.remove(&engine.feed.address);
+                Ok((newest.unwrap_or(0) >= engine.timestamp_us).then_some(()))
+            })
+            .await?;
+        }
+        Ok(ChatCalls(calls))
+    }
+}
+
+pub(super) struct ChatCalls(Vec<ChatCall>);
+
+struct ChatCall {
+    is_first_turn: bool,
+    latency: Duration,
+    prompt_tokens: usize,
+    /// At the caller's engine: in truth, and by the answer.
+    held_tokens: usize,
+    matched_tokens: usize,
+}
+
+impl ChatCalls {
+    /// `cores` is what the scorer has used for queries. `None` if there was no call.
+    pub(super) fn report(&self, time: Duration, cores: Option<f64>) -> Option<Report> {
+        self.0.first()?;
+        let columns = [
+            "turns",
+            "calls a second",
+            "mean tokens",
+            "p50 ms",
+            "p99 ms",
+            "held tokens found %",
+            "scorer's CPU ms per call",
+        ];
+        let mut report = Report::new("Score calls of chats", &columns);
+
+        for (name, only_first) in [("all", None), ("first", Some(true)), ("later", Some(false))] {
+            let is_counted =
+                |call: &&ChatCall| only_first.is_none_or(|only| only == call.is_first_turn);
+            let calls: Vec<_> = self.0.iter().filter(is_counted).collect();
+            let sum =
+                |tokens: fn(&ChatCall) -> usize| calls.iter().copied().map(tokens).sum::<usize>();
+
+            let rate = calls.len() as f64 / time.as_secs_f64();
+            let latencies = Quantiles::of(
+                calls
+                    .iter()
+                    .map(|call| call.latency.as_secs_f64())
+                    .collect(),
+            );
+            let found =
+                sum(|call| call.matched_tokens) as f64 / sum(|call| call.held_tokens).max(1) as f64;
+            let cores = cores.filter(|_| only_first.is_none());
+            report.row([
+                name.to_owned(),
+                format!("{rate:.1}"),
+                (sum(|call| call.prompt_tokens) / calls.len().max(1)).to_string(),
+                format!("{:.2}", latencies.at(0.5) * 1e3),
+                format!("{:.2}", latencies.at(0.99) * 1e3),
+                format!("{:.1}", found * 100.0),
+                cores.map_or_else(String::new, |cores| format!("{:.2}", cores / rate * 1e3)),
+            ]);
+        }
+
+        report.note(
+            "the CPU time is the difference between the two scorers in the last quarter, and includes \
+             the queries for the age of answers",
+        );
+        Some(report)
+    }
+}
+
+struct ChatCaller {
+    scorer: Caller,
+    engine: ChatEngine,
+    texts: Arc<ChatTexts>,
+    random: SmallRng,
+    calls: Vec<ChatCall>,
+}
+
+#[derive(Default)]
+struct OpenChat {
+    /// Each as JSON.
+    messages: Vec<String>,
+    /// The engine hashes of its last turn.
+    hashes: Vec<u64>,
+}
+
+impl ChatCaller {
+    /// Makes one call at a random moment of each `pause`.
+    async fn run(mut self, pause: Duration, time: Duration) -> Result<Self> {
+        let started = Instant::now();
+        let mut chats: [OpenChat; OPEN_CHATS] = Default::default();
+
+        for number in 0..time.div_duration_f64(pause) as usize {
+            let due = started + pause.mul_f64(number as f64 + self.random.random::<f64>());
+            let behind = due.elapsed();
+            tokio::time::sleep_until(due.into()).await;
+            self.take_turn(&mut chats[number % OPEN_CHATS], behind)
+                .await?;
+        }
+
+        for chat in chats {
+            self.engine.replace(&chat.hashes, &[], &[]).await?;
+        }
+        Ok(self)
+    }
+
+    /// The time that the caller is `behind` its schedule counts as latency.
+    async fn take_turn(&mut self, chat: &mut OpenChat, behind: Duration) -> Result<()> {
+        if self.random.random_ratio(1, TURNS) {
+            chat.messages.clear();
+        }
+        let is_first_turn = chat.messages.is_empty();
+        self.texts.add_turn(&mut chat.messages, &mut self.random);
+
+        let body = format!(r#"{{"messages":[{}]}}"#, chat.messages.join(","));
+        let request = ScoreRequest {
+            model: MODEL.to_owned(),
+            input: Some(Input::Chat(body.into())),
+            include_token_ids: true,
+            ..ScoreRequest::default()
+        };
+        let sent_at = Instant::now();
+        let answer = self.scorer.score(request.encode_to_vec().into()).await?;
+        let latency = behind + sent_at.elapsed();
+
+        let hashes = block_hashes(&answer.token_ids);
+        let own_row = answer
+            .endpoints
+            .iter()
+            .find(|row| row.address == self.engine.feed.address);
+        let matched_tokens = own_row.map_or(0, |row| row.matched_tokens as usize);
+        let held_tokens = self.engine.held_blocks(&hashes) * BLOCK_SIZE;
+        self.calls.push(ChatCall {
+            is_first_turn,
+            latency,
+            prompt_tokens: answer.token_ids.len(),
+            held_tokens,
+            matched_tokens,
+        });
+
+        self.engine
+            .replace(&chat.hashes, &hashes, &answer.token_ids)
+            .await?;
+        chat.hashes = hashes;
+        Ok(())
+    }
+}
+
+struct ChatEngine {
+    feed: Feed,
+    /// For each cached block, the number of open chats that have it.
+    users: HashMap<u64, u32>,
+    timestamp_us: u64,
+}
+
+impl ChatEngine {
+    fn held_blocks(&self, hashes: &[u64]) -> usize {
+        hashes.partition_point(|hash| self.users.contains_key(hash))
+    }
+
+    /// Stores the `new` blocks, which have these `tokens`, and evicts the `old` ones that no chat has.
+    async fn replace(&mut self, old: &[u64], new: &[u64], tokens: &[u32]) -> Result<()> {
+        let mut events = Vec::new();
+        let held = self.held_blocks(new);
+        if held < new.len() {
+            events.push(CacheEvent::Stored(Stored {
+                links: new[held..].iter().copied().map(Link::from).collect(),
+                parent: new[..held].last().copied().map(Link::from),
+                tokens: tokens[held * BLOCK_SIZE..new.len() * BLOCK_SIZE].to_vec(),
+                extras: Arc::default(),
+            }));
+        }
+
+        let kept = old
+            .iter()
+            .zip(new)
+            .take_while(|(old, new)| old == new)
+            .count();
+        for hash in &new[kept..] {
+            *self.users.entry(*hash).or_default() += 1;
+        }
+        for hash in old[kept..].iter().rev() {
+            let users = self.users.get_mut(hash).context("an unknown block")?;
+            *users -= 1;
+            if *users == 0 {
+                self.users.remove(hash);
+                events.push(CacheEvent::Removed((*hash).into()));
+            }
+        }
+        if events.is_empty() {
+            return Ok(());
+        }
+
+        self.timestamp_us = now_micros().max(self.timestamp_us + 1);
+        let message = payload(self.timestamp_us as f64 / 1e6, &events)?;
+        self.feed.publish(message.into()).await
+    }
+}
+
+fn block_hashes(tokens: &[u32]) -> Vec<u64> {
+    let mut hasher = DefaultHasher::new();
+    let chained = tokens.chunks_exact(BLOCK_SIZE).map(|block| {
+        block.hash(&mut hasher);
+        hasher.finish()
+    });
+    chained.collect()
+}
+
+struct ChatTexts {
+    paragraphs: Vec<String>,
+    first_turn_bytes: usize,
+}
+
+impl ChatTexts {
+    fn read(first_turn_bytes: usize) -> Result<Self> {
+        let mut paragraphs = Vec::new();
+        add_paragraphs(Path::new(MANUAL), &mut paragraphs)
+            .with_context(|| format!("read {MANUAL}"))?;
+        ensure!(!paragraphs.is_empty(), "{MANUAL} has no pages");
+
+        paragraphs.sort();
+        Ok(Self {
+            paragraphs,
+            first_turn_bytes,
+        })
+    }
+
+    fn add_turn(&self, messages: &mut Vec<String>, random: &mut SmallRng) {
+        let bytes = self.first_turn_bytes;
+        if messages.is_empty() {
+            messages.push(self.message("system", bytes / 4, &mut SmallRng::seed_from_u64(0)));
+            messages.push(self.message("user", bytes * 3 / 4, random));
+        } else {
+            messages.push(self.message("assistant", bytes / 20, random));
+            messages.push(self.message("user", bytes / 20, random));
+        }
+    }
+
+    /// It begins as no other does.
+    fn message(&self, role: &str, bytes: usize, random: &mut SmallRng) -> String {
+        let mut text = format!("{:x}", random.random::<u64>());
+        while text.len() < bytes {
+            text.push_str("\n\n");
+            text.push_str(&self.paragraphs[random.random_range(0..self.paragraphs.len())]);
+        }
+
+        while text.len() > bytes {
+            text.pop();
+        }
+        json!({"role": role, "content": text}).to_string()
+    }
+}
+
+fn add_paragraphs(folder: &Path, paragraphs: &mut Vec<String>) -> Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            add_paragraphs(&path, paragraphs)?;
+        } else if path.extension() == Some("md".as_ref()) {
+            paragraphs.extend(fs::read_to_string(path)?.split("\n\n").map(str::to_owned));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! The priorities of the requests at one endpoint.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// For so long after a request, more of its priority are expected.
+const EXPECTED_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Priorities {
+    in_flight: BTreeMap<i32, u32>,
+    /// The highest recent priority, and when it was last sent.
+    highest: Option<(i32, Instant)>,
+}
+
+impl Priorities {
+    pub(super) fn begin(&mut self, priority: Option<i32>, now: Instant) {
+        let Some(priority) = priority else {
+            return;
+        };
+        *self.in_flight.entry(priority).or_default() += 1;
+        self.expect(priority, now);
+    }
+
+    pub(super) fn expect(&mut self, priority: i32, now: Instant) {
+        if !self.expects_above(priority, now) {
+            self.highest = Some((priority, now));
+        }
+    }
+
+    pub(super) fn end(&mut self, priority: Option<i32>) {
+        let Some(priority) = priority else {
+            return;
+        };
+        match self.in_flight.get_mut(&priority) {
+            Some(requests) if *requests > 1 => *requests -= 1,
+            _ => _ = self.in_flight.remove(&priority),
+        }
+    }
+
+    pub(super) fn requests_below(&self, priority: i32) -> u32 {
+        self.in_flight
+            .range(..priority)
+            .map(|(_, requests)| requests)
+            .sum()
+    }
+
+    /// One request may always run, or a small batch would be closed to lower priorities.
+    pub(super) fn leaves_reserve(&self, priority: i32, now: Instant) -> bool {
+        self.expects_above(priority, now) && self.in_flight.range(..=priority).next().is_some()
+    }
+
+    fn expects_above(&self, priority: i32, now: Instant) -> bool {
+        self.highest.is_some_and(|(highest, sent_at)| {
+            highest > priority && now.duration_since(sent_at) < EXPECTED_FOR
+        })
+    }
+}

@@ -1,0 +1,113 @@
+//! Since when refused requests have waited. A client's next try may come to any picker, so this is a
+//! topic of the live view.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use proto_api::v1::{AgeNews, PickerNews};
+use quick_cache::unsync::Cache;
+use router_cost::WAIT_MAX;
+use tokio::time::Instant;
+
+use crate::live::{ChangesLost, Origin, Topic};
+
+/// A request that is not tried again within this time begins a new wait.
+const RETRY_WITHIN: Duration = Duration::from_secs(120);
+
+/// Limits the requests that are remembered, and those in one piece of news.
+const REQUESTS_MAX: usize = 16_384;
+
+#[derive(Clone)]
+pub(in crate::admit) struct Ages(Arc<Mutex<State>>);
+
+struct State {
+    by_request: Cache<u64, Refusal>,
+    /// What the other pickers have yet to learn.
+    news: Vec<AgeNews>,
+}
+
+#[derive(Clone, Copy)]
+struct Refusal {
+    first_held_at: Instant,
+    refused_at: Instant,
+}
+
+impl Default for Ages {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(State {
+            by_request: Cache::new(REQUESTS_MAX),
+            news: Vec::new(),
+        })))
+    }
+}
+
+impl Ages {
+    pub(in crate::admit) fn first_held_at(&self, request: u64) -> Option<Instant> {
+        let refusal = *self.0.lock().by_request.get(&request)?;
+        (refusal.refused_at.elapsed() < RETRY_WITHIN).then_some(refusal.first_held_at)
+    }
+
+    /// A try has ended without reaching an engine.
+    pub(in crate::admit) fn note_refused(&self, request: u64, first_held_at: Instant) {
+        let mut state = self.0.lock();
+        state.remember(request, first_held_at);
+
+        let waited_ms = first_held_at.elapsed().as_millis() as u64;
+        state.add_news(request, waited_ms.max(1));
+    }
+
+    pub(in crate::admit) fn note_admitted(&self, request: u64) {
+        let mut state = self.0.lock();
+        if state.by_request.remove(&request).is_some() {
+            state.add_news(request, 0);
+        }
+    }
+}
+
+impl State {
+    fn remember(&mut self, request: u64, first_held_at: Instant) {
+        let refusal = Refusal {
+            first_held_at,
+            refused_at: Instant::now(),
+        };
+        self.by_request.insert(request, refusal);
+    }
+
+    fn add_news(&mut self, request: u64, waited_ms: u64) {
+        if self.news.len() < REQUESTS_MAX {
+            self.news.push(AgeNews { request, waited_ms });
+        }
+    }
+}
+
+impl Topic for Ages {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        news.ages = std::mem::take(&mut self.0.lock().news);
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        self.0.lock().news.clear();
+    }
+
+    /// A picker that joins learns of each request at its next refusal.
+    fn write_whole(&mut self, _news: &mut PickerNews) {}
+
+    fn read(&mut self, news: &PickerNews, _origin: Origin) {
+        for age in &news.ages {
+            let mut state = self.0.lock();
+            if age.waited_ms == 0 {
+                state.by_request.remove(&age.request);
+                continue;
+            }
+
+            let now = Instant::now();
+            let waited = Duration::from_millis(age.waited_ms).min(WAIT_MAX);
+            state.remember(age.request, now.checked_sub(waited).unwrap_or(now));
+        }
+    }
+
+    /// The clients of a picker that is gone try again at the others.
+    fn end_part(&mut self, _picker: u64) {}
+}

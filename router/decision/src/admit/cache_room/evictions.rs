@@ -1,0 +1,71 @@
+//! Contexts that were found evicted when their next turn came. Such a turn may wait for minutes, so the
+//! context stops counting as live at once, at all pickers.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use proto_api::v1::{EvictionNews, PickerNews};
+
+use crate::history::in_flight::InFlightTracker;
+use crate::live::{ChangesLost, Origin, Topic};
+
+/// Further contexts in one piece of news are left to fade at the other pickers.
+const NEWS_MAX: usize = 1_024;
+
+#[derive(Clone)]
+pub(in crate::admit) struct Evictions {
+    in_flight: Arc<InFlightTracker>,
+    /// What the other pickers have yet to learn.
+    news: Arc<Mutex<Vec<EvictionNews>>>,
+}
+
+impl Evictions {
+    pub(in crate::admit) fn new(in_flight: Arc<InFlightTracker>) -> Self {
+        Self {
+            in_flight,
+            news: Arc::default(),
+        }
+    }
+
+    /// A request is held back. Nothing happens if it is its conversation's first.
+    pub(in crate::admit) fn note(&self, conversation: u64, prompt_tokens: u32) {
+        let eviction = EvictionNews {
+            conversation,
+            prompt_tokens,
+        };
+        if self.forget_context(&eviction) {
+            let mut news = self.news.lock();
+            news.truncate(NEWS_MAX - 1);
+            news.push(eviction);
+        }
+    }
+
+    fn forget_context(&self, eviction: &EvictionNews) -> bool {
+        let mut records = self.in_flight.lock();
+        let now = records.now;
+        records
+            .ledger
+            .forget_context(eviction.conversation, eviction.prompt_tokens, now)
+    }
+}
+
+impl Topic for Evictions {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        news.evictions = std::mem::take(&mut self.news.lock());
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        self.news.lock().clear();
+    }
+
+    fn write_whole(&mut self, _news: &mut PickerNews) {}
+
+    fn read(&mut self, news: &PickerNews, _origin: Origin) {
+        for eviction in &news.evictions {
+            self.forget_context(eviction);
+        }
+    }
+
+    fn end_part(&mut self, _picker: u64) {}
+}

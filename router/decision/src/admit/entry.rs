@@ -1,0 +1,114 @@
+//! A request as the queue knows it.
+
+use router_cost::Newcomer;
+use router_discovery::HOP_HEADER;
+use router_monitor::Roster;
+
+use super::request_queue::FlowId;
+use crate::history::tenants::{Account, Tenants};
+use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Purpose, Requirements};
+use crate::{ClientOrigin, RouteRequest};
+
+/// Pictures and sound have far fewer tokens than their bytes suggest.
+const MEDIA_TOKENS_MAX: usize = 4_096;
+
+pub(super) struct Entry {
+    pub(super) flow: FlowId,
+    pub(super) account: Account,
+    pub(super) requirements: Requirements,
+    /// The size of the body.
+    pub(super) bytes: usize,
+    /// An estimate, because the request may not be scored yet.
+    prompt_tokens: u32,
+    /// The request has waited before, and its tenant was charged then.
+    pub(super) is_charged: bool,
+    /// Set if the request needs room in the caches.
+    pub(super) newcomer: Option<Newcomer>,
+    /// A peer that has capacity ends the newcomer's wait for room.
+    pub(super) may_go_to_peer: bool,
+
+    /// As of the last check: what the request waits for, and the hashes of the engines for whose capacity and
+    /// caches it competes. Requests with different requirements may compete for the same engines.
+    pub(super) awaited: Awaited,
+    pub(super) endpoints: u64,
+    pub(super) caches: u64,
+}
+
+/// The first condition that a request does not meet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Awaited {
+    /// Live contexts fill the caches.
+    Room,
+    /// Its tenant or its key has as many requests as it may.
+    Limit,
+    /// It has no engine, or all of them are saturated for its priority.
+    Capacity,
+    /// There is capacity, and the next pass decides whether a waiting request gets it.
+    Turn,
+    Nothing,
+}
+
+impl Entry {
+    pub(super) fn of(
+        pool: Option<usize>,
+        roster: &Roster,
+        route: &RouteRequest,
+        parsed: &ParsedRequest<'_>,
+    ) -> Self {
+        // A body of an unknown path may be work for the model too.
+        let mut requirements = Requirements::of(pool, route, parsed);
+        requirements.purpose = Purpose::Inference;
+
+        let mut prompt_tokens = parsed.bytes / BYTES_PER_TOKEN;
+        if parsed.has_media() || !parsed.is_scored() {
+            prompt_tokens = prompt_tokens.min(MEDIA_TOKENS_MAX);
+        }
+
+        Self {
+            flow: FlowId {
+                priority: parsed.model.priority,
+                tenant: route.tenant(),
+            },
+            account: account_of(route, roster),
+            requirements,
+            bytes: route.body.as_ref().map_or(0, |body| body.len()),
+            prompt_tokens: prompt_tokens as u32,
+            is_charged: false,
+            newcomer: None,
+            may_go_to_peer: false,
+            awaited: Awaited::Nothing,
+            endpoints: 0,
+            caches: 0,
+        }
+    }
+
+    /// What the request is charged. Charging a reply only at its end would let a tenant with long replies fill
+    /// the engines first.
+    pub(super) fn expected_tokens(&self, tenants: &Tenants) -> u32 {
+        let reply_tokens = tenants.mean_reply_tokens(self.flow.tenant, self.endpoints);
+        self.prompt_tokens.saturating_add(reply_tokens)
+    }
+}
+
+/// A request counts in the cluster where it has entered. If a forwarded request waited for the permits of requests
+/// that this cluster forwards in turn, two clusters could wait for each other.
+fn account_of(route: &RouteRequest, roster: &Roster) -> Account {
+    let origin = route.client.as_ref().map(|client| client.origin);
+    let account = match route.key_limit() {
+        Some(limit) => Account::Key(limit),
+        None if origin == Some(ClientOrigin::PeerWithLimit) => return Account::UNLIMITED,
+        None => Account::Tenant(route.tenant()),
+    };
+
+    // Any client can claim to be forwarded. So such requests have a limit too, which is a separate one only if the
+    // account's own requests may wait at a peer.
+    let mut peers = roster.peers.iter().filter_map(|engine| engine.peer());
+    let is_separate = route.headers.get(HOP_HEADER).is_some()
+        && peers.any(|peer| origin != Some(ClientOrigin::Direct) || peer.key().is_none());
+
+    if is_separate {
+        account.for_forwarded_requests()
+    } else {
+        account
+    }
+}

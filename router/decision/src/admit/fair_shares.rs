@@ -1,0 +1,128 @@
+//! Start-time fair queuing by tokens (Goyal, Vin and Cheng, 1996).
+//!
+//! The tenants that wait for the same engines at the same priority share a virtual time, which is counted in
+//! tokens. A tenant's next request starts where its last one finished, or at the virtual time if that is
+//! later. The earliest start goes first. So an idle tenant saves no credit, and none owes more than one request.
+//!
+//! All figures only grow, so pickers merge them by their maximum.
+
+use proto_api::v1::ShareNews;
+use quick_cache::unsync::Cache;
+
+use super::request_queue::FlowId;
+
+/// Clients choose the tenants' names. A forgotten tenant starts at the virtual time.
+const FLOWS_MAX: usize = 16_384;
+
+pub(super) struct FairShares {
+    /// By priority and engines.
+    virtual_times: Cache<(i32, u64), u64>,
+    /// By flow and engines.
+    finishes: Cache<(FlowId, u64), u64>,
+}
+
+impl FairShares {
+    pub(super) fn new() -> Self {
+        Self {
+            virtual_times: Cache::new(FLOWS_MAX),
+            finishes: Cache::new(FLOWS_MAX),
+        }
+    }
+
+    /// By how many tokens the flow's next request starts after the virtual time.
+    pub(super) fn lead(&self, flow: FlowId, endpoints: u64) -> u64 {
+        let finish = self.finish(flow, endpoints);
+        finish.saturating_sub(self.virtual_time(flow, endpoints))
+    }
+
+    /// Charges the flow for a request of so many tokens, while `flows` wait.
+    pub(super) fn charge(
+        &mut self,
+        flow: FlowId,
+        endpoints: u64,
+        tokens: u64,
+        flows: usize,
+    ) -> ShareNews {
+        let before = self.virtual_time(flow, endpoints);
+        let start = before.max(self.finish(flow, endpoints));
+
+        // The time must also move while ever new tenants come, or those with a lead would starve.
+        let is_new = start > self.finish(flow, endpoints) || start == 0;
+        let step = if is_new {
+            tokens.div_ceil(2 * flows.max(1) as u64)
+        } else {
+            0
+        };
+
+        let news = ShareNews {
+            priority: flow.priority,
+            tenant: flow.tenant,
+            endpoints,
+            virtual_time: start.saturating_add(step),
+            finish: start.saturating_add(tokens),
+        };
+        self.merge(&news);
+        news
+    }
+
+    pub(super) fn merge(&mut self, news: &ShareNews) {
+        let ShareNews {
+            priority,
+            tenant,
+            endpoints,
+            ..
+        } = *news;
+        let flow = FlowId { priority, tenant };
+
+        let virtual_time = news.virtual_time.max(self.virtual_time(flow, endpoints));
+        self.virtual_times
+            .insert((priority, endpoints), virtual_time);
+
+        let finish = news.finish.max(self.finish(flow, endpoints));
+        self.finishes.insert((flow, endpoints), finish);
+    }
+
+    fn virtual_time(&self, flow: FlowId, endpoints: u64) -> u64 {
+        let known = self.virtual_times.get(&(flow.priority, endpoints));
+        known.copied().unwrap_or(0)
+    }
+
+    fn finish(&self, flow: FlowId, endpoints: u64) -> u64 {
+        self.finishes.get(&(flow, endpoints)).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flow(tenant: u64) -> FlowId {
+        FlowId {
+            priority: 0,
+            tenant,
+        }
+    }
+
+    #[test]
+    fn ever_new_tenants_use_up_the_lead_of_another() {
+        let mut shares = FairShares::new();
+        shares.charge(flow(0), 1, 1_000, 2);
+        assert!(shares.lead(flow(0), 1) > 0);
+
+        for tenant in 1..=40 {
+            shares.charge(flow(tenant), 1, 100, 2);
+        }
+        assert_eq!(shares.lead(flow(0), 1), 0);
+    }
+
+    #[test]
+    fn the_traffic_of_other_engines_changes_no_lead() {
+        let mut shares = FairShares::new();
+        shares.charge(flow(0), 1, 1_000, 2);
+        let lead = shares.lead(flow(0), 1);
+
+        shares.charge(flow(1), 2, 1_000_000, 2);
+        assert_eq!(shares.lead(flow(0), 1), lead);
+        assert_eq!(shares.lead(flow(1), 1), 0);
+    }
+}

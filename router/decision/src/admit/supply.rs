@@ -1,0 +1,55 @@
+//! What the queue needs to know of the engines. The next step finds them.
+
+use std::time::Duration;
+
+use router_cost::Demand;
+use router_openai::Refused;
+
+use crate::request::Requirements;
+
+pub(crate) trait Supply: Send + Sync {
+    /// How many more requests with these requirements and this priority the engines and peers take. In a
+    /// large pool, capacity beyond `enough` requests may be left out.
+    fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> Capacity;
+
+    /// The time until an engine of this cluster begins a request that has so many `ahead` of it in the queue. Zero
+    /// while a peer takes requests from the queue too.
+    fn predicted_wait(&self, requirements: &Requirements, priority: i32, ahead: usize) -> Duration;
+
+    /// Why a request has waited in vain, unless its engines were saturated. An absent engine is not a busy
+    /// one, and the client should learn the difference.
+    fn absence(&self, requirements: &Requirements) -> Option<Refused>;
+
+    fn caches(&self, requirements: &Requirements) -> Caches;
+
+    /// Whether a peer would take a request for which this cluster has no room.
+    fn has_peer(&self, requirements: &Requirements) -> bool;
+}
+
+/// The free capacity of the endpoints that meet some requirements.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity {
+    /// A hash of their addresses.
+    pub(crate) endpoints: u64,
+    /// Requests until all of them are saturated.
+    pub(crate) requests: usize,
+}
+
+/// The engines of this cluster in whose caches a request's conversation would stay.
+pub(crate) struct Caches {
+    /// Equal for the same engines.
+    pub(crate) hash: u64,
+    pub(crate) demand: Demand,
+}
+
+impl Capacity {
+    pub(crate) const NONE: Self = Self {
+        endpoints: 0,
+        requests: 0,
+    };
+
+    pub(crate) const UNLIMITED: Self = Self {
+        endpoints: 0,
+        requests: usize::MAX,
+    };
+}

@@ -1,0 +1,70 @@
+//! The queue as a topic of the live view. Each picker keeps its own waiting requests, but their order and the
+//! tenants' counts are the cluster's.
+
+use std::sync::Arc;
+
+use proto_api::v1::{PickerNews, QueueNews};
+
+use super::queue::Queue;
+use crate::live::{ChangesLost, Origin, Topic};
+
+pub(super) struct QueueTopic {
+    queue: Arc<Queue>,
+    /// What all other pickers know of the queue, without its clock. `None` if they may know different states.
+    sent: Option<QueueNews>,
+}
+
+impl QueueTopic {
+    pub(super) fn new(queue: Arc<Queue>) -> Self {
+        Self { queue, sent: None }
+    }
+}
+
+impl Topic for QueueTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        // Under one lock, so that an admitted request is either in the queue or in its tenant's count.
+        let mut dispatcher = self.queue.dispatcher.lock();
+        let queue = dispatcher.take_news();
+        news.tenants = self.queue.tenants.take_changes();
+        drop(dispatcher);
+
+        let state = QueueNews {
+            clock: 0,
+            ..queue.clone()
+        };
+        if self.sent.as_ref() != Some(&state) {
+            self.sent = Some(state);
+            news.queue = Some(queue);
+        }
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        let _ = self.write_changes(&mut PickerNews::default());
+    }
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        news.queue = Some(self.queue.dispatcher.lock().state_news());
+        news.tenants = self.queue.tenants.whole();
+        self.sent = None;
+    }
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if news.queue.is_some() || !news.tenants.is_empty() {
+            let mut dispatcher = self.queue.dispatcher.lock();
+            if let Some(queue) = &news.queue {
+                dispatcher.read(origin.picker, queue);
+            }
+            self.queue.tenants.read(&news.tenants, origin);
+        }
+
+        // This topic is read last, so the pass sees the news of all others too.
+        self.queue.changes.notify_one();
+    }
+
+    fn end_part(&mut self, picker: u64) {
+        self.queue.dispatcher.lock().end_part(picker);
+        self.queue.tenants.end_part(picker);
+        self.queue.changes.notify_one();
+    }
+}

@@ -1,0 +1,99 @@
+//! The sums of a scorer's queries, in a form that can be sent to other scorers and added up.
+
+use std::time::Duration;
+
+use proto_api::FailureKind;
+use serde::{Deserialize, Serialize};
+
+/// Bucket `n` of the latencies begins at 2^(n/4) times this.
+const SHORTEST_S: f64 = 1e-5;
+const BUCKETS_PER_DOUBLING: f64 = 4.0;
+/// The last bucket begins at 35 s.
+const BUCKETS: usize = 88;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueryTotals {
+    pub calls: u64,
+    /// Calls that the scorer could not answer, because it was busy, late, not ready or broken.
+    pub failed: u64,
+    /// Calls that would fail at any scorer, such as those for an unknown model.
+    pub rejected: u64,
+    pub prompt_tokens: u64,
+    /// The part of `prompt_tokens` that each prompt's best endpoint can reuse.
+    pub matched_tokens: u64,
+    /// A histogram of the answered calls, without its empty end.
+    latencies: Vec<u64>,
+}
+
+impl QueryTotals {
+    pub fn count_answer(&mut self, prompt_tokens: u32, matched_tokens: u32, elapsed: Duration) {
+        self.calls += 1;
+        self.prompt_tokens += u64::from(prompt_tokens);
+        self.matched_tokens += u64::from(matched_tokens.min(prompt_tokens));
+
+        let doublings = (elapsed.as_secs_f64() / SHORTEST_S).log2();
+        let bucket = ((BUCKETS_PER_DOUBLING * doublings) as usize).min(BUCKETS - 1);
+        if self.latencies.len() <= bucket {
+            self.latencies.resize(bucket + 1, 0);
+        }
+        self.latencies[bucket] += 1;
+    }
+
+    pub fn count_failure(&mut self, kind: FailureKind) {
+        self.calls += 1;
+        match kind {
+            FailureKind::Busy
+            | FailureKind::Unavailable
+            | FailureKind::DeadlineExceeded
+            | FailureKind::Internal => self.failed += 1,
+            FailureKind::InvalidArgument
+            | FailureKind::NotFound
+            | FailureKind::FailedPrecondition
+            | FailureKind::TooLarge => self.rejected += 1,
+            FailureKind::Cancelled => {}
+        }
+    }
+
+    #[must_use]
+    pub fn plus(&self, other: &Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+
+    /// The seconds within which this share of the answers came, to within a fifth.
+    pub fn latency(&self, share: f64) -> Option<f64> {
+        let counts = self.latencies.iter().map(|count| *count as f64);
+
+        let mut left = share * counts.clone().sum::<f64>();
+        for (bucket, count) in counts.enumerate() {
+            if count > 0.0 && count >= left {
+                let position = bucket as f64 + left / count;
+                return Some(SHORTEST_S * (position / BUCKETS_PER_DOUBLING).exp2());
+            }
+            left -= count;
+        }
+        None
+    }
+
+    fn combine(&self, other: &Self, operation: fn(u64, u64) -> u64) -> Self {
+        let buckets = self.latencies.len().max(other.latencies.len()).min(BUCKETS);
+        let count =
+            |totals: &Self, bucket: usize| totals.latencies.get(bucket).copied().unwrap_or(0);
+        let latencies =
+            (0..buckets).map(|bucket| operation(count(self, bucket), count(other, bucket)));
+
+        Self {
+            calls: operation(self.calls, other.calls),
+            failed: operation(self.failed, other.failed),
+            rejected: operation(self.rejected, other.rejected),
+            prompt_tokens: operation(self.prompt_tokens, other.prompt_tokens),
+            matched_tokens: operation(self.matched_tokens, other.matched_tokens),
+            latencies: latencies.collect(),
+        }
+    }
+}
