@@ -209,10 +209,11 @@ mod tests {
     fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {
         let trace = agents(40, 10, 512, Timing::Sessions);
         let setup = setup(EngineModel::Base, 160_000, 40.0);
-        let outcomes = variants(HARDWARE).map(|it| measure(&trace, &setup, &it, &[1]));
-        let [without, with, _, bound] = outcomes.each_ref().map(|it| it.figures.ttft_mean);
+        let outcomes = variants(HARDWARE).map(|variant| measure(&trace, &setup, &variant, &[1]));
+        let [without, with, _, bound] =
+            outcomes.each_ref().map(|outcome| outcome.figures.ttft_mean);
         assert!(bound < with && with < without, "{outcomes:#?}");
-        let has_fetched = outcomes.map(|it| it.fetched > 0.0);
+        let has_fetched = outcomes.map(|outcome| outcome.fetched > 0.0);
         assert_eq!(has_fetched, [false, true, true, false]);
     }
 

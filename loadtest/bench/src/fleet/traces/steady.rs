@@ -243,7 +243,8 @@ impl Outcome {
         report.check(
             sensible.contains(&least) && sensible.contains(&most),
             || {
-                let (start, end) = (sensible.start(), sensible.end());
+                let start = sensible.start();
+                let end = sensible.end();
                 format!(
                     "{name}: there are {least} to {most} engines; expected are {start} to {end}"
                 )
