@@ -99,11 +99,7 @@ impl CapacityLearner {
             running_per_rank,
         );
 
-        let steps = if self.decoding.tokens > 0.0 {
-            gained.output_tokens / running.max(1.0)
-        } else {
-            seconds / Self::ASSUMED_STEP_SECONDS
-        };
+        let steps = self.steps(fullest, running, gained, seconds);
         self.batch.note(fullest, steps, seconds);
         self.stays.note(running, seconds, gained.begun_requests);
         self.prefill.note(gained, seconds * rank_count);
@@ -132,6 +128,23 @@ impl CapacityLearner {
             request_seconds: self.stays.mean_seconds(),
             prefill: self.prefill.speed(),
         };
+    }
+
+    /// The decode steps since the last sample, as evidence of a batch limit. All ranks have so many `running`.
+    fn steps(&self, fullest: &Load, running: f64, gained: &Counters, seconds: f64) -> f64 {
+        if self.decoding.tokens <= 0.0 {
+            return seconds / Self::ASSUMED_STEP_SECONDS;
+        }
+
+        let steps = gained.output_tokens / running.max(1.0);
+        let all_decode = steps >= 1.0 && gained.begun_requests == 0.0;
+        if !all_decode || fullest.running < self.batch.largest {
+            return steps;
+        }
+
+        // No prompt has made this step long. A slow engine would take minutes if each step counted once.
+        let step_seconds = gained.output_seconds / gained.output_tokens;
+        steps.max(step_seconds / Self::ASSUMED_STEP_SECONDS)
     }
 }
 

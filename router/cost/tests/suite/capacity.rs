@@ -121,6 +121,32 @@ fn a_standing_queue_shows_the_batch_limit_until_a_larger_batch_runs() {
 }
 
 #[test]
+fn three_slow_steps_show_the_batch_limit_unless_a_prompt_has_slowed_them() {
+    let after_slow_steps = |decoding_requests: f64| {
+        let step = Counters {
+            output_tokens: decoding_requests,
+            output_seconds: 2.4 * decoding_requests,
+            ..Counters::default()
+        };
+        let mut engine = Engine::new();
+        engine.sample(Load::default(), &Counters::default());
+        for _ in 0..3 {
+            engine.sample(load(2, 2, 0.01), &step);
+            (0..11).for_each(|_| engine.sample(load(2, 2, 0.01), &Counters::default()));
+        }
+        engine
+    };
+    assert_eq!(after_slow_steps(1.0).load.capacity.batch_limit(), None);
+
+    let mut engine = after_slow_steps(2.0);
+    assert_eq!(engine.load.capacity.batch_limit(), Some(2));
+    assert!(engines_needed(&[engine.member()]) >= 2.0);
+
+    engine.sample(load(2, 0, 0.01), &Counters::default());
+    assert!(engines_needed(&[engine.member()]) >= 1.0);
+}
+
+#[test]
 fn other_reasons_to_wait_show_no_batch_limit() {
     let for_slots = Load {
         deferred: 5,
