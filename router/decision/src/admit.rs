@@ -151,6 +151,12 @@ impl Admitter {
         self.check_connecting_fields(&route).await?;
 
         let mut request = self.parse(pool, route, parsing, began).await?;
+        let client = request.route.client.as_ref();
+        if client.is_some_and(|client| client.has_awaited_model) {
+            request.queued = began.duration_since(request.route.arrived);
+            request.is_objective_waived = true;
+        }
+
         request.ticket = self.enter(&request)?;
         if request.ticket.as_ref().is_some_and(Ticket::is_waiting) {
             // The box keeps this rare future from enlarging that of every request.
@@ -281,10 +287,7 @@ impl Admitter {
         let is_short = parsed.bytes / BYTES_PER_TOKEN < self.prefill_tokens_min as usize;
 
         Ok(Admitted {
-            is_objective_waived: route
-                .client
-                .as_ref()
-                .is_some_and(|client| client.has_awaited_model),
+            is_objective_waived: false,
             objective: self.objectives.objective_of(&route),
             skips_prefill: !roster.prefill.is_empty() && (is_short || !parsed.is_scored()),
             requirements: Requirements::of(pool, &route, &parsed),

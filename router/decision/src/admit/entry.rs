@@ -100,13 +100,11 @@ fn account_of(route: &RouteRequest, roster: &Roster) -> Account {
         None => Account::Tenant(route.tenant()),
     };
 
-    // Any client can claim to be forwarded. So such requests have a limit too, which is a separate one only if the
-    // account's own requests may wait at a peer.
-    let mut peers = roster.peers.iter().filter_map(|engine| engine.peer());
-    let is_separate = route.headers.get(HOP_HEADER).is_some()
-        && peers.any(|peer| origin != Some(ClientOrigin::Direct) || peer.key().is_none());
+    // A client with a key of its own is not believed. A caller without a key names its tenant itself anyway.
+    let is_forwarded =
+        route.headers.get(HOP_HEADER).is_some() && origin != Some(ClientOrigin::Direct);
 
-    if is_separate {
+    if is_forwarded && !roster.peers.is_empty() {
         account.for_forwarded_requests()
     } else {
         account

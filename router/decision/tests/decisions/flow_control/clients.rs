@@ -1,6 +1,7 @@
 //! One client's or model's requests do not cost another its turn.
 
-use router_decision::{KeyLimit, KnownClient};
+use router_decision::{ClientOrigin, KeyLimit, KnownClient};
+use router_discovery::{HOP_HEADER, PeerSettings, PoolEndpoint};
 
 use super::*;
 
@@ -160,7 +161,7 @@ async fn a_request_at_its_limit_queues_no_other_and_goes_on_when_its_predecessor
 async fn claiming_to_be_forwarded_does_not_lift_a_limit() {
     let picker = picker(&Fleet::new(&[A], 100), one_per_tenant());
     let _running = picker.decider.decide(chat()).await.expect("room");
-    let forwarded = with_header(router_discovery::HOP_HEADER, "0");
+    let forwarded = with_header(HOP_HEADER, "0");
 
     let meanwhile = async {
         sleep(Duration::from_secs(1)).await;
@@ -169,4 +170,60 @@ async fn claiming_to_be_forwarded_does_not_lift_a_limit() {
     };
     let (decision, ()) = join(picker.decider.decide(forwarded), meanwhile).await;
     assert!(decision.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn beside_a_peer_a_clients_key_gains_nothing_by_claiming_to_be_forwarded() {
+    let peer = PeerSettings {
+        name: "far".to_owned(),
+        url: B.to_owned(),
+        region: None,
+        key_file: None,
+    };
+    let mut view = pool(Strategy::LoadOnly, &[A]);
+    view.peers.push(Arc::new(PoolEndpoint {
+        peer: Some(Arc::new(peer)),
+        ..PoolEndpoint::new("far", B.parse().expect("an address"))
+    }));
+    let settings = PickerSettings {
+        flow_control: one_per_tenant(),
+        ..PickerSettings::default()
+    };
+    let picker = Picker::with(view, &[], settings);
+
+    for (origin, passes) in [
+        (Some(ClientOrigin::Direct), false),
+        (Some(ClientOrigin::Peer), true),
+        (None, true),
+    ] {
+        let decide = |request| {
+            let client = origin.map(|origin| KnownClient {
+                origin,
+                ..KnownClient::default()
+            });
+            picker.decider.decide(RouteRequest { client, ..request })
+        };
+        picker.engine(A).sampled(EngineLoad::of(Load::default()));
+
+        let _running = decide(chat()).await.expect("room");
+        let forwarded = decide(with_header(HOP_HEADER, "0")).await;
+        assert_eq!(forwarded.is_ok(), passes, "{origin:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_model_counts_towards_the_timeout() {
+    let picker = picker(&Fleet::new(&[A], 100), enabled());
+    let running = picker.decider.decide(with_key_limit(1)).await;
+    assert!(running.is_ok());
+
+    let timeout = enabled().timeout;
+    let arrived = tokio::time::Instant::now();
+    sleep(timeout / 2).await;
+
+    let mut request = with_key_limit(1);
+    request.arrived = arrived;
+    request.client.get_or_insert_default().has_awaited_model = true;
+    assert!(picker.decider.decide(request).await.is_err());
+    assert_eq!(arrived.elapsed(), timeout);
 }
