@@ -28,17 +28,32 @@ pub(crate) struct Metrics {
     computed_tokens: u64,
 }
 
+/// Reads one engine's metrics as the monitor does. Those of an idle engine are not parsed again.
+#[derive(Clone, Default)]
+pub(crate) struct MetricsReader {
+    last: Option<(Metrics, EngineLoad)>,
+}
+
+impl MetricsReader {
+    pub(crate) fn read(&mut self, metrics: &Metrics) -> EngineLoad {
+        if let Some((parsed, sample)) = &self.last
+            && parsed == metrics
+        {
+            return sample.clone();
+        }
+
+        let sample = EngineLoad::parse(&metrics.to_string()).expect("the text has vLLM's names");
+        self.last = Some((*metrics, sample.clone()));
+        sample
+    }
+}
+
 impl Metrics {
     pub(crate) fn of_new_engine(kv_tokens: usize) -> Self {
         Self {
             kv_tokens,
             ..Self::default()
         }
-    }
-
-    /// As the monitor reads them.
-    pub(crate) fn sample(&self) -> EngineLoad {
-        EngineLoad::parse(&self.to_string()).expect("the text has vLLM's names")
     }
 
     pub(crate) fn count_reply(

@@ -11,7 +11,7 @@ use router_cost::Adapters;
 
 use crate::fleet::FleetOptions;
 use crate::fleet::caches::Caches;
-use crate::fleet::metrics::Metrics;
+use crate::fleet::metrics::{Metrics, MetricsReader};
 use crate::fleet::pickers::{
     Decision, Destination, Index as _, MODEL, Pickers, Prompt, Query, Topology, text_of,
 };
@@ -85,6 +85,7 @@ pub(crate) struct Router<'a> {
     pub(crate) caches: Caches,
     /// By engine, as of the last scrape.
     metrics: Vec<Metrics>,
+    readers: Vec<MetricsReader>,
     /// Engines of the pool that answer, in order.
     present: Vec<usize>,
     /// Engines that only compute prompts.
@@ -106,6 +107,7 @@ impl<'a> Router<'a> {
             pickers: topology(strategy, options).map(Pickers::start),
             caches: Caches::new(options.engines, options.block_size),
             metrics: vec![Metrics::default(); options.engines],
+            readers: vec![MetricsReader::default(); options.engines],
             present: (prefill..options.engines).collect(),
             prefill: (0..prefill).collect(),
             // Each picker begins at another engine.
@@ -137,8 +139,9 @@ impl<'a> Router<'a> {
     pub(crate) fn scraped(&mut self, now: Duration, metrics: &[Metrics], adapters: &[Adapters]) {
         for engine in self.options.silent_engines..metrics.len() {
             self.metrics[engine] = metrics[engine];
-            if let Some(pickers) = self.pickers_at(now) {
-                let mut sample = metrics[engine].sample();
+            if let Some(pickers) = &mut self.pickers {
+                pickers.advance(now, &mut self.caches);
+                let mut sample = self.readers[engine].read(&metrics[engine]);
                 sample.adapters = adapters[engine].clone();
                 pickers.sampled(engine, sample);
             }

@@ -37,15 +37,18 @@ fn hit_rate(options: &FleetOptions, strategy: Strategy) -> f64 {
 #[test]
 fn the_same_seed_gives_the_same_outcome() {
     let of = |seed| {
-        let mut outcome = outcome(&FleetOptions { seed, ..small() }, Strategy::Precise);
+        let mut options = FleetOptions { seed, ..small() };
+        options.workload.stages = vec![Stage::new(8, 2), Stage::new(40, 3)];
+        let mut outcome = outcome(&options, Strategy::Precise);
         for stage in &mut outcome.stages {
             let [p50, p99] = std::mem::take(&mut stage.decision_us);
             assert!(0.0 < p50 && p50 <= p99);
         }
         outcome
     };
-    assert_eq!(of(1), of(1));
-    assert_ne!(of(1), of(2));
+    let first = of(1);
+    assert_eq!(first, of(1));
+    assert_ne!(first, of(2));
 }
 
 #[test]

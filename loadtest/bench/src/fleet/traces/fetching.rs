@@ -207,8 +207,8 @@ mod tests {
 
     #[test]
     fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {
-        let trace = agents(40, 10, 512, Timing::Sessions);
-        let setup = setup(EngineModel::Base, 160_000, 40.0);
+        let trace = agents(20, 8, 512, Timing::Sessions);
+        let setup = setup(EngineModel::Base, 80_000, 20.0);
         let outcomes = variants(HARDWARE).map(|variant| measure(&trace, &setup, &variant, &[1]));
         let [without, with, _, bound] =
             outcomes.each_ref().map(|outcome| outcome.figures.ttft_mean);

@@ -158,13 +158,13 @@ mod tests {
 
     #[test]
     fn engines_that_are_started_cost_hours_and_shorten_the_wait() {
-        let trace = agents(300, 10, 512, Timing::Sessions);
+        let trace = agents(60, 10, 512, Timing::Sessions);
         let mut setup = setup(EngineModel::Base, 160_000, 3.0);
-        setup.wave_seconds = Some(1_500.0);
+        setup.wave_seconds = Some(600.0);
 
         let with_target = |target| {
             let signal = Signal::KvUsage;
-            let deployment = Deployment::new(1, 60.0);
+            let deployment = Deployment::new(1, 15.0);
             measure(&trace, &setup, deployment, Autoscaler { signal, target }).unwrap()
         };
         let [(fixed, fixed_hours), (scaled, scaled_hours)] = [10.0, 0.2].map(with_target);

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use router_monitor::EngineLoad;
-
 use super::engine::{Engine, Output, OutputKind};
 use super::index::TraceIndex;
 use super::router::{Arrival, Router};
 use super::setup::{ClientOptions, Setup};
 use super::trace::{Trace, hash_of};
-use crate::fleet::metrics::Metrics;
+use crate::fleet::metrics::{Metrics, MetricsReader};
 use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, Prompt, Topology, text_of};
 
 pub(super) struct ShippedRouter<'a> {
@@ -20,8 +18,8 @@ pub(super) struct ShippedRouter<'a> {
     seed: u64,
     picker_count: usize,
     tries: usize,
-    /// By engine: its last metrics. Those of an idle engine need not be parsed again.
-    samples: Vec<Option<(Metrics, EngineLoad)>>,
+    /// By engine.
+    readers: Vec<MetricsReader>,
 }
 
 impl<'a> ShippedRouter<'a> {
@@ -38,7 +36,7 @@ impl<'a> ShippedRouter<'a> {
             seed: setup.seed,
             picker_count: topology.pickers,
             tries: 0,
-            samples: vec![None; setup.engines],
+            readers: vec![MetricsReader::default(); setup.engines],
             pickers: Pickers::start(topology),
         }
     }
@@ -109,10 +107,8 @@ impl<'a> Router<'a> for ShippedRouter<'a> {
     }
 
     fn scraped(&mut self, engine: usize, metrics: &Metrics) {
-        let last = &mut self.samples[engine];
-        last.take_if(|(parsed, _)| parsed != metrics);
-        let (_, sample) = last.get_or_insert_with(|| (*metrics, metrics.sample()));
-        self.pickers.sampled(engine, sample.clone());
+        let sample = self.readers[engine].read(metrics);
+        self.pickers.sampled(engine, sample);
     }
 
     fn has_waiting(&self) -> bool {

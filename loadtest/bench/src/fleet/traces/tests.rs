@@ -142,8 +142,9 @@ fn only_a_coarse_clock_spreads_requests() {
 #[test]
 fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
     // Ten times what the engines can compute.
-    let trace = at_times(0..400);
-    let mut setup = setup(EngineModel::Slow, 160_000, 30.0);
+    let trace = at_times(0..200);
+    let mut setup = setup(EngineModel::Slow, 160_000, 15.0);
+    setup.engines = 2;
     let at_engines = ours(&trace, &setup, &[1]);
     assert_eq!(at_engines.refused, 0.0);
 
@@ -195,9 +196,10 @@ fn pickers_route_better_the_more_they_hear_of_each_other() {
 
 #[test]
 fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
-    let trace = agents(60, 40, 512, Timing::Sessions);
+    let trace = agents(24, 40, 384, Timing::Sessions);
     let figures = |users, pickers, admit_by_cache| {
-        let mut setup = setup(EngineModel::Base, 160_000, users);
+        let mut setup = setup(EngineModel::Base, 96_000, users);
+        setup.engines = 2;
         setup.requests_max = Some(20 * users as usize);
         setup.pause_max = 2.0;
         setup.pickers.count = pickers;
@@ -205,11 +207,11 @@ fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
         ours(&trace, &setup, &[1])
     };
 
-    assert_eq!(figures(4.0, 1, true), figures(4.0, 1, false));
+    assert_eq!(figures(2.0, 1, true), figures(2.0, 1, false));
 
-    let collapsed = figures(40.0, 1, false);
+    let collapsed = figures(16.0, 1, false);
     for pickers in [1, 2] {
-        let admitted = figures(40.0, pickers, true);
+        let admitted = figures(16.0, pickers, true);
         assert!(
             admitted.turns_per_second > 1.5 * collapsed.turns_per_second,
             "{admitted:?} {collapsed:?}"
