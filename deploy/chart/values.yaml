@@ -17,7 +17,8 @@ size: small
 frontEnd: picker
 
 # Your gateway's implementation, for which the chart adds the resources that it needs:
-# none, envoy-gateway, istio, gke, agentgateway, ack.
+# none, envoy-gateway, istio, gke, agentgateway, nginx, ack.
+# docs/reference/helm-chart.md#gateway-providers has the limits of each.
 provider: none
 
 # The engines' pods.
@@ -78,11 +79,13 @@ pool:
   name: ""                    # default: the release's name
   # FailOpen: while no picker responds, the gateway chooses an engine itself and ignores regions.
   # Empty: FailClose if this cluster has a region or peer clusters, otherwise FailOpen.
+  # Envoy AI Gateway ignores this value, and always fails closed.
   failureMode: ""
+  annotations: {}             # such as {inference.networking.x-k8s.io/export: ClusterSet}
 
 # Further InferencePools that the same pickers serve, each at a port of its own (9010 to 9999):
 # {llama: {port: 9012, matchLabels: {app: vllm-llama}, targetPorts: [8000]}}
-# `pool.create`, `pool.failureMode` and the default of `targetPorts` apply to them too.
+# `pool.create`, `pool.failureMode`, `pool.annotations` and the default of `targetPorts` apply to them too.
 pools: {}
 
 httpRoute:

@@ -164,7 +164,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: e84217e5a22cc0f656fd0ff4c3a0131b7126e832320362eabcd6d7712d1e03c0
+        checksum/config: 2cf53c0f52d8635d840ecf78a02a7adc48a5f66e11064871203f17160b88e905
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

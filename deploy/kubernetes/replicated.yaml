@@ -306,7 +306,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
+        checksum/config: 70304cb8265325bf1046ae479eef759de902a6382c5cbf398211a9bb02ea4e14
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp
@@ -393,7 +393,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
+        checksum/config: 87a88165c90eca95afda732f17dbaa4b543a8afd21918196b78f49a5f45ff2c7
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp
@@ -485,7 +485,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
+        checksum/config: 7bcf12edd5dada3b1c565b6d704d82c62192d78985c8903707fd97aeea3d386b
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 45
@@ -571,7 +571,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
+        checksum/config: 268af97eafd83eb63d98709869e5b89ffa52935ae51dc029d3e8cddf0504e6ad
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 40

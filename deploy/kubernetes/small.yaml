@@ -165,7 +165,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: e84217e5a22cc0f656fd0ff4c3a0131b7126e832320362eabcd6d7712d1e03c0
+        checksum/config: 5976be1d8fc2da071ed1b765259a196b103aa615fa6b6d2042a0deb0936d9d01
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

@@ -78,6 +78,14 @@ fleet fleet.cluster=ohio,access.enabled=true --set=access.private=false
 fleet size=small 'set fleet.cluster'
 fleet fleet.cluster=ohio,frontEnd=picker 'need frontEnd=gateway'
 gives 'fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].address=b' Error address url
+peer='fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].url=https://b'
+gives "$peer,provider=istio" WARNING 'cannot send requests to peer clusters'
+gives "$peer,provider=istio,frontEnd=gateway" 'Clients use' '!WARNING'
+gives 'config.epp.peers[0].name=b,provider=agentgateway' WARNING 'Set frontEnd=gateway'
+gives provider=envoy-gateway '1,024 concurrent requests' 'single point of failure'
+gives provider=envoy-gateway,size=replicated '1,024 concurrent requests' '!single point of failure'
+gives provider=nginx "takes only the engine's address"
+gives pool.annotations.export=true 'annotations: {"export":"true"}'
 gives fleet=null,gateway=null 'failureMode: FailOpen'
 gives fleet.region=eu 'failureMode: FailClose'
 gives config.epp.region=eu,pool.failureMode=FailOpen 'failureMode: FailOpen' 'can leave its regions'
@@ -86,3 +94,25 @@ NAME=no gives size=small 'instance: "no"' 'name: "no"'
 NAME=7b gives size=small 'accepted: a letter'
 NAME=qwen2.5 gives size=small 'accepted: a letter'
 NAME="$(printf 'a%046d' 0)" gives size=replicated 'accepted: 46'
+
+# Each workload's template, with the checksum of its settings.
+checksums() {
+  "${HELM:-helm}" template q ../chart --set access.enabled=false,size=replicated,frontEnd=gateway \
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine "$@" |
+    awk -F '[/.]' '/^# Source:/ { role = $(NF - 1) } /checksum\/config/ { print role, $0 }' | sort
+}
+unchanged="$(checksums)"
+
+# VALUES, then the roles that they restart.
+restarts() {
+  local roles
+  roles="$(checksums --set "$1" | comm -13 <(echo "$unchanged") - | cut -d ' ' -f 1 | xargs)"
+  [[ "$roles" == "${*:2}" ]] || { echo "--set $1 restarts '$roles', expected '${*:2}'" >&2; exit 1; }
+}
+
+restarts config.epp.flow_control.enabled=true,config.epp.flow_control.tenant_requests=4
+restarts 'models[0].name=m,config.epp.rewrites.chat.m=1,store.replicas=5'
+restarts config.epp.flow_control.by_cache=true router
+restarts config.scorer.in_flight=9 scorer
+restarts config.ingest.forget_after=1m,config.store.history=1MiB ingestor store
+restarts config.telemetry.log_level=debug ingestor router scorer store

@@ -73,6 +73,9 @@ class FrontEnd:
             server.wait_until_ready()
         return self._servers[-1]
 
+    def log(self) -> str:
+        return self._servers[0].log.read_text()
+
     def decision(self, request_id: str) -> Any:
         """What `kvatlas why` shows of a request that has ended."""
 

@@ -13,6 +13,7 @@ import litellm_proxy
 import rolling_update
 import scenarios
 import sglang_apart
+import streams
 import transfers
 import two_kinds
 import warm
@@ -32,6 +33,7 @@ SCENARIOS = {
     **admission.SCENARIOS,
     **scenarios.OTHER_SCENARIOS,
     **full_batch.SCENARIOS,
+    **streams.SCENARIOS,
     **two_kinds.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,

@@ -28,4 +28,4 @@ pub use in_memory::connect_in_memory;
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};
 pub use rank_header::{RankHeaderSince, RankRoute, Release};
-pub use revision::{EngineRevision, WeightsRevision};
+pub use revision::{EngineRevision, WeightsMatch, WeightsRevision};

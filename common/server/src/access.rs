@@ -20,7 +20,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use axum::http::{Method, Request};
 use futures::future::BoxFuture;
@@ -38,8 +37,7 @@ use self::reviews::Reviews;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;
-
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 
 /// What a client may do. A greater right includes the smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -283,15 +281,16 @@ impl AccessState {
 async fn reload_clients(state: Weak<AccessState>) {
     let broken = Diagnoses::default();
     let mut was_blank = false;
+    let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
     loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let is_early = timer.due().await == ReloadTrigger::Hangup;
         let Some(state) = state.upgrade() else {
             return;
         };
 
         match Clients::read(&state.file).await {
             // A file is blank for a moment while it is overwritten, which must not end all streams.
-            Ok(clients) if clients.is_blank && !was_blank => was_blank = true,
+            Ok(clients) if clients.is_blank && (is_early || !was_blank) => was_blank = true,
             Ok(clients) => {
                 was_blank = clients.is_blank;
                 *state.clients.write() = Arc::new(clients);

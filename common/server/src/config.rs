@@ -22,5 +22,5 @@ pub use mistakes::{Mistake, Mistakes, Origin};
 pub use sources::{
     MAX_FILE_BYTES, OPEN_BRACKETS_MAX, Sources, is_nested_too_deeply, stray_characters, to_yaml,
 };
-pub use text::{decode_text, entries, read_bounded, read_text};
+pub use text::{decode_text, entries, from_home, read_bounded, read_text};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};

@@ -17,5 +17,6 @@ pub mod listener;
 pub mod memory;
 pub mod metrics;
 pub mod process_client;
+pub mod reload;
 pub mod telemetry;
 pub mod tls;

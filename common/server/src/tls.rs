@@ -14,7 +14,6 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
@@ -23,6 +22,7 @@ use self::expiry::Expiry;
 pub(crate) use self::expiry::register;
 pub use self::expiry::watch_certificate;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::reload::ReloadTimer;
 
 /// Where the certificate of a port comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,7 +99,7 @@ struct WatchedFiles {
     /// Set while the files on disk are unusable.
     unusable: Diagnoses,
     expiry: Expiry,
-    reload_timer: Interval,
+    reload_timer: ReloadTimer,
 }
 
 #[derive(PartialEq, Eq)]
@@ -156,7 +156,7 @@ impl Certificates {
     /// Completes when the next [`reload`](Self::reload) is due.
     pub async fn reload_due(&mut self) {
         match &mut self.files {
-            Some(files) => _ = files.reload_timer.tick().await,
+            Some(files) => _ = files.reload_timer.due().await,
             None => std::future::pending().await,
         }
     }
@@ -189,15 +189,12 @@ impl WatchedFiles {
         let (config, expiry) = files.parse(&contents)?;
         expiry.check();
 
-        let mut reload_timer = interval_at(Instant::now() + reload_interval, reload_interval);
-        reload_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
         let watched = Self {
             files: files.clone(),
             contents,
             unusable: Diagnoses::default(),
             expiry,
-            reload_timer,
+            reload_timer: ReloadTimer::new(reload_interval),
         };
         Ok((config, watched))
     }

@@ -13,13 +13,9 @@ The pod of a role. Takes a dict:
 {{- define "kvatlas.pod" -}}
 {{- $values := .root.Values -}}
 {{- $access := include "kvatlas.access" .root -}}
-{{- /* Running processes learn of further store nodes from the store. */}}
-{{- $config := include "kvatlas.config" .root | fromYaml }}
-{{- $_ := set $config "store" (omit $config.store "addresses" "peers") }}
 {{- $fleet := include "kvatlas.fleet" .root | fromJson }}
-{{- $config = mergeOverwrite $config $fleet.config }}
 {{- $secrets := get $fleet (eq .role "check" | ternary "router" .role) }}
-{{- $checksum := dict "checksum/config" (list $config $values.config | toJson | sha256sum) -}}
+{{- $checksum := dict "checksum/config" (include "kvatlas.startupSettings" . | sha256sum) -}}
 metadata:
   labels:
     {{- $own := include "kvatlas.selector" (list .root .role) | fromYaml }}

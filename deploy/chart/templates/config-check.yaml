@@ -1,11 +1,18 @@
-{{- /* With a volume the old pod ends first, so a mistake under `config` has to be found before. */}}
+{{- /*
+Finds a mistake in the settings before an upgrade. No rollout would stall on one that pods reload,
+and with a volume the old pod ends before the new one starts.
+*/}}
 {{- $name := .Release.Name }}
 {{- $access := include "kvatlas.access" . }}
-{{- if and (eq .Values.size "small") .Values.small.persistence.enabled .Values.config
-  (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-epp" $name))
+{{- $small := eq .Values.size "small" }}
+{{- $recreates := and $small .Values.small.persistence.enabled .Values.config }}
+{{- $installed := dig "data" "config.yaml" "" (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-kvatlas" $name)) }}
+{{- $changes := and (or .Values.config .Values.models (.Values.fleet).peers) (ne (trim $installed) (include "kvatlas.configFile" . | trim)) }}
+{{- if and $installed (or $recreates $changes)
   (or (not $access) (lookup "v1" "Secret" .Release.Namespace $access)) }}
-{{- $role := eq .Values.frontEnd "gateway" | ternary "gateway" "standalone" }}
+{{- $role := eq .Values.frontEnd "gateway" | ternary "gateway" ($small | ternary "standalone" "epp") }}
 {{- $args := concat (list "config" "check" "--role" $role) (include "kvatlas.poolArgs" . | fromJsonArray) }}
+{{- if not $recreates }}{{ $args = append $args "--no-files" }}{{ end }}
 {{- $pod := include "kvatlas.pod" (dict "root" $ "role" "check" "settings" .Values.small "args" $args "ports" (dict "http" 8090) "grace" 1) | fromYaml }}
 {{- $container := omit (first $pod.spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe" "resources" }}
 {{- $_ := set $container "resources" (fromYaml "{requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 1Gi}}") }}

@@ -8,6 +8,9 @@ apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
   name: {{ quote .name }}
+  {{- with $.Values.pool.annotations }}
+  annotations: {{ include "kvatlas.texts" . }}
+  {{- end }}
 spec:
   selector:
     matchLabels: {{ include "kvatlas.texts" .matchLabels }}

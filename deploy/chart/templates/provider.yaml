@@ -1,4 +1,4 @@
-{{- /* What gateways need beside InferencePool and HTTPRoute. agentgateway needs nothing. */}}
+{{- /* What gateways need beside InferencePool and HTTPRoute. agentgateway and nginx need nothing. */}}
 {{- $pool := include "kvatlas.pool" . | quote }}
 {{- if ne .Values.frontEnd "picker" }}
 {{- else if eq .Values.provider "istio" }}
@@ -39,7 +39,7 @@ spec:
     timeoutSec: {{ sub (mustDateModify $.Values.httpRoute.requestTimeout $now | unixEpoch) (unixEpoch $now) }}
 {{- end }}
 {{- else if and (has .Values.provider (list "envoy-gateway" "ack")) .Values.httpRoute.create }}
-# Envoy allows 1,024 requests at a time, and refuses the rest.
+# Raises Envoy's limit of 1,024 concurrent requests for the route. The picker's cluster keeps its own limit.
 apiVersion: gateway.envoyproxy.io/v1alpha1
 kind: BackendTrafficPolicy
 metadata:

@@ -162,7 +162,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 958eea866ec0f97f665b0d810a67ddfbddf246cde33d56fc2c7451db763d1591
+        checksum/config: 5976be1d8fc2da071ed1b765259a196b103aa615fa6b6d2042a0deb0936d9d01
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

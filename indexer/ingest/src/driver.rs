@@ -27,7 +27,7 @@ use crate::order::Work;
 use crate::publishers::{IdleCheck, PublisherWork, Publishers};
 use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
-use crate::settings::IngestSettings;
+use crate::settings::{IngestSettings, ModelSettings};
 
 /// The driver stops reading the queue at this many estimated bytes of pending messages.
 const PENDING_BYTES: usize = 32 << 20;
@@ -48,6 +48,7 @@ pub(crate) enum MonitorRequest {
     Absent(oneshot::Sender<Vec<Publisher>>),
     HeardIdle(oneshot::Sender<Vec<Publisher>>),
     Forget(Publisher),
+    SetModels(Vec<ModelSettings>),
     /// The sender is dropped when the ingestor may stop.
     Leave(oneshot::Sender<()>),
 }
@@ -234,6 +235,7 @@ impl Driver {
                 answer.send(self.publishers.heard_idle()).ok();
             }
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
+            MonitorRequest::SetModels(models) => self.publishers.set_models(&models),
             MonitorRequest::Leave(answer) => {
                 self.publishers.leave();
                 self.leaving = Some(answer);

@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use common_server::config::Mistakes;
@@ -29,7 +29,8 @@ use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
 use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
-use crate::settings::IngestSettings;
+use crate::settings::{IngestSettings, ModelSettings};
+use crate::translate::models::hash_rules;
 use crate::translate::{OffloadedLimits, PayloadSettings, SettingsProbe, TranslateContext};
 use crate::zmtp::{Budget, MessageLimits};
 use crate::{AddressError, TcpAddress, decode};
@@ -64,6 +65,7 @@ pub struct Monitor {
     requests: mpsc::Sender<MonitorRequest>,
     engines: watch::Sender<Arc<[PoolEngine]>>,
     followed: watch::Receiver<Arc<FollowedPool>>,
+    keep_originals: Arc<AtomicBool>,
 }
 
 impl Monitor {
@@ -121,6 +123,17 @@ impl Monitor {
         self.engines.send_replace(engines);
     }
 
+    /// Replaces the settings of models. A publisher whose blocks get other keys starts a new incarnation with
+    /// its next message.
+    pub async fn set_models(&self, models: Vec<ModelSettings>) {
+        let checks_hashes = !hash_rules(&models).is_empty();
+        self.keep_originals.store(checks_hashes, Ordering::Relaxed);
+        self.requests
+            .send(MonitorRequest::SetModels(models))
+            .await
+            .ok();
+    }
+
     /// The pool as far as the ingestor has acted on it.
     #[must_use]
     pub fn pool(&self) -> Arc<FollowedPool> {
@@ -169,6 +182,7 @@ impl Ingestor {
             // The connections' tasks fill the queue.
             let (queue, inbound) = QueueSender::new(&config, &metrics);
             let payloads = payload_settings(&config);
+            let keep_originals = Arc::clone(&payloads.keep_originals);
             let receive = Arc::new(ReceiveContext {
                 queue,
                 metrics: metrics.clone(),
@@ -214,6 +228,7 @@ impl Ingestor {
                 requests,
                 engines,
                 followed,
+                keep_originals,
             };
             let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
             tasks.spawn(follower.run(pool, divided, following));
@@ -305,7 +320,7 @@ fn payload_settings(config: &IngestSettings) -> PayloadSettings {
             payload_bytes: config.message_bytes,
             ..Default::default()
         },
-        keep_originals: !config.hash_rules().is_empty(),
+        keep_originals: Arc::new(AtomicBool::new(!hash_rules(&config.models).is_empty())),
     }
 }
 
@@ -314,7 +329,7 @@ fn translate_context(
     findings: &Findings,
     metrics: &IngestMetrics,
 ) -> TranslateContext {
-    let probe = SettingsProbe::new(config.hash_rules());
+    let probe = SettingsProbe::new(hash_rules(&config.models));
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
     let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
     context.older_readers = config.older_readers;

@@ -24,9 +24,9 @@ use crate::order::{ReplayEnd, Witness, Work};
 use crate::receive::queue::{ConnectionId, LiveMessage};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayNews, Replayed, Replayer};
-use crate::settings::IngestSettings;
-use crate::translate::models::Models;
-use crate::translate::{TranslateContext, Translator};
+use crate::settings::{IngestSettings, ModelSettings};
+use crate::translate::models::{Models, hash_rules};
+use crate::translate::{SettingsProbe, TranslateContext, Translator};
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
@@ -341,6 +341,16 @@ impl Publishers {
             });
         }
         Ok(())
+    }
+
+    pub(crate) fn set_models(&mut self, models: &[ModelSettings]) {
+        self.models = Models::new(models);
+        self.context.probe = Arc::new(SettingsProbe::new(hash_rules(models)));
+
+        for known in self.known.values_mut() {
+            let model = self.models.resolve(&known.translator.model().name);
+            known.translator.set_model(model, &self.context);
+        }
     }
 
     fn change_model(&mut self, publisher: &Arc<Publisher>, model: &str) {

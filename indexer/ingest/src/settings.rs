@@ -9,7 +9,6 @@ use common_server::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_
 use common_server::memory;
 use indexer_store::Backoff;
 use proto_model::Medium;
-use proto_model::engine::HashRules;
 use serde::{Deserialize, Serialize};
 
 pub use model::{EngineKind, ModelSettings};
@@ -197,14 +196,6 @@ impl IngestSettings {
     /// Findings of one kind that are listed one by one: twice as many as one connection can cause.
     pub(crate) fn findings_per_kind(&self) -> usize {
         2 * self.publishers_per_connection()
-    }
-
-    /// The hash rules of all models; empty if no hashes are checked.
-    pub(crate) fn hash_rules(&self) -> Vec<HashRules> {
-        self.models
-            .iter()
-            .filter_map(|model| model.hash.clone())
-            .collect()
     }
 }
 

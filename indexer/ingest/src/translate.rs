@@ -30,7 +30,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 
-use crate::findings::Findings;
+use crate::findings::{FindingKind, Findings};
 use crate::metrics::IngestMetrics;
 use crate::pending::PendingMessage;
 use crate::settings::EngineKind;
@@ -56,7 +56,7 @@ pub(crate) struct TranslateContext {
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
     pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlocks>>,
-    probe: Arc<SettingsProbe>,
+    pub(crate) probe: Arc<SettingsProbe>,
     offloaded: OffloadedLimits,
 }
 
@@ -128,6 +128,29 @@ impl Translator {
         self.engine = EngineTraits::replacement();
         self.unreadable = other.unreadable;
         self
+    }
+
+    /// Takes reloaded settings, and withdraws the findings about those that have changed.
+    pub(crate) fn set_model(&mut self, model: Arc<ModelRules>, context: &TranslateContext) {
+        if model.block_size != self.model.block_size {
+            context
+                .findings
+                .clear(FindingKind::BlockSize, &self.subject);
+        }
+        if !model.hashes_like(&self.model) {
+            context
+                .findings
+                .clear(FindingKind::HashMismatch, &self.subject);
+            let hasher = model.hasher.clone();
+            self.check = hasher.map(|hasher| HashCheck::new(hasher, DIGESTS));
+            self.spaces = KeySpaces::default();
+        }
+
+        if model.indexes_like(&self.model) {
+            self.model = model;
+        } else {
+            *self = Self::new(Arc::clone(&self.publisher), model).replacing(self);
+        }
     }
 
     pub(crate) fn model(&self) -> &Arc<ModelRules> {

@@ -2,6 +2,7 @@
 //!
 //! | file | has |
 //! |---|---|
+//! | `target.rs` | which target of a traffic split a request is for |
 //! | `queue.rs` | how a request enters, waits and leaves, and the dispatcher's task |
 //! | `entry.rs`, `request_queue.rs` | the waiting requests, and their budget |
 //! | `dispatch.rs`, `fair_shares.rs` | which of them goes next |
@@ -16,12 +17,14 @@ mod other_queues;
 mod queue;
 mod request_queue;
 mod supply;
+mod target;
 mod topic;
 mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::{ArcSwap, Guard};
 use router_cost::Newcomer;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PromptSize, Roster};
@@ -38,10 +41,12 @@ use crate::live::{NewsBell, Topic};
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Parsing, Requirements};
-use crate::{DecisionStats, PickerSettings, QueueOutcome, RouteRequest, Scorers};
+use crate::{
+    DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
+};
 
 pub(crate) use queue::WithoutRoom;
-pub(crate) use supply::{Caches, Capacity, Supply};
+pub(crate) use supply::{Availability, Caches, Capacity, Supply};
 pub use waiting::QueuedModel;
 pub(crate) use waiting::WaitingCounts;
 
@@ -53,7 +58,7 @@ pub(crate) struct Admitter {
     refuses_connecting_fields: bool,
     is_fetch_enabled: bool,
     prefill_tokens_min: u32,
-    pub(crate) objectives: ObjectiveRules,
+    pub(crate) objectives: ArcSwap<ObjectiveRules>,
 }
 
 /// A request that may go on to an engine. Later steps only read it, but the last takes its permit.
@@ -120,8 +125,18 @@ impl Admitter {
             refuses_connecting_fields: settings.refuse_connecting_fields,
             is_fetch_enabled: settings.fetch.enabled,
             prefill_tokens_min: settings.prefill_tokens_min(),
-            objectives: ObjectiveRules::new(settings),
+            objectives: ArcSwap::from_pointee(ObjectiveRules::new(settings)),
         }
+    }
+
+    pub(crate) fn reload(&self, settings: &PickerSettings) {
+        self.queue.reload(&settings.flow_control, &self.supply);
+        self.objectives
+            .store(Arc::new(ObjectiveRules::new(settings)));
+    }
+
+    pub(crate) fn flow_control(&self) -> Guard<Arc<FlowControlSettings>> {
+        self.queue.settings.load()
     }
 
     /// Waiting requests are admitted for as long as the handle is kept.
@@ -133,7 +148,7 @@ impl Admitter {
     pub(crate) fn topics(&self) -> Vec<Box<dyn Topic>> {
         let queue = &self.queue;
         let mut topics: Vec<Box<dyn Topic>> = vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
-        if queue.settings.by_cache {
+        if self.flow_control().by_cache {
             topics.push(Box::new(queue.ages.clone()));
             topics.push(Box::new(queue.evictions.clone()));
         }
@@ -217,6 +232,26 @@ impl Admitter {
         mut request: Admitted<'a>,
         parsing: Parsing,
     ) -> Result<Admitted<'a>, Refused> {
+        while request.ticket.as_ref().is_some_and(Ticket::is_waiting) {
+            let awaited_model = request.model().to_owned();
+            request = self.wait_and_parse(request, parsing).await?;
+
+            // The capacity of one target of a traffic split says nothing about another's.
+            if request.model() != awaited_model {
+                drop(request.ticket.take());
+                request.ticket = self.enter(&request)?;
+            }
+        }
+
+        self.complete(&mut request).await;
+        Ok(request)
+    }
+
+    async fn wait_and_parse<'a>(
+        &'a self,
+        mut request: Admitted<'a>,
+        parsing: Parsing,
+    ) -> Result<Admitted<'a>, Refused> {
         let Some(mut ticket) = request.ticket.take() else {
             return Ok(request);
         };
@@ -237,7 +272,6 @@ impl Admitter {
         request.queued = queued + waited;
         request.is_objective_waived = objective.is_none();
         request.ticket = Some(ticket);
-        self.complete(&mut request).await;
         Ok(request)
     }
 
@@ -283,12 +317,17 @@ impl Admitter {
         began: Instant,
     ) -> Result<Admitted<'_>, Refused> {
         let roster = self.engines.of_pool(pool);
-        let parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        let mut parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        target::choose_target(&*self.supply, pool, &route, &mut parsed);
         let is_short = parsed.bytes / BYTES_PER_TOKEN < self.prefill_tokens_min as usize;
 
         Ok(Admitted {
             is_objective_waived: false,
-            objective: self.objectives.objective_of(&route),
+            objective: self
+                .objectives
+                .load()
+                .objective_of(&route)
+                .filter(|_| parsed.is_scored()),
             skips_prefill: !roster.prefill.is_empty() && (is_short || !parsed.is_scored()),
             requirements: Requirements::of(pool, &route, &parsed),
             route,
@@ -312,7 +351,7 @@ impl Admitter {
         }
         request.may_fetch = self.is_fetch_enabled && request.parsed.may_fetch().await;
         request.has_kv_transfer = request.parsed.has_kv_transfer().await;
-        request.has_capacity = self.queue.settings.enabled && request.ticket.is_some();
+        request.has_capacity = self.flow_control().enabled && request.ticket.is_some();
     }
 
     async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
@@ -329,7 +368,7 @@ impl Admitter {
     /// `None` if the request passes the queue by, as one does that has no body or computes nothing.
     fn enter(&self, request: &Admitted<'_>) -> Result<Option<Ticket<'_>>, Refused> {
         let route = &request.route;
-        let is_limited = self.queue.settings.enabled || route.key_limit().is_some();
+        let is_limited = self.flow_control().enabled || route.key_limit().is_some();
         if !is_limited || route.body.is_none() {
             return Ok(None);
         }
@@ -420,6 +459,7 @@ impl Admitted<'_> {
             &self.parsed,
         );
         entry.requirements.skips_prefill = self.skips_prefill;
+        entry.requirements.has_fallback_model = self.parsed.model.fallback.is_some();
         entry
     }
 

@@ -129,6 +129,10 @@ impl Chooser {
         let prefill = self
             .prefill
             .assign(&comparison, request, eligible, &mut decode)?;
+        if let Some(source) = &decode.source {
+            let source = Arc::clone(&source.engine);
+            decode.keep_fallbacks_for(&source);
+        }
         Ok(Choice { decode, prefill })
     }
 }

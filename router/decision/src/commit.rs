@@ -159,6 +159,7 @@ impl Committer {
         Routed {
             endpoints,
             model: request.model().to_owned(),
+            fallback_model: request.parsed.model.fallback.take(),
             requirements: request.requirements,
             body: changes.body,
             transfers,

@@ -7,6 +7,8 @@ mod route_request;
 mod routed;
 mod subset;
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use router_monitor::PickerLoad;
@@ -32,10 +34,25 @@ pub trait Decide: Send + Sync + 'static {
     /// dropped at any time, as when the client has left.
     async fn decide(&self, request: RouteRequest) -> Result<Routed, Refused>;
 
+    /// How long flow control may queue a request.
+    fn queue_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// With flow control, queues a request while its `model` should have engines and has none. For a front end
     /// that must know the engines before it asks for a decision.
     async fn await_model(&self, _model: &str, _request: RouteRequest) -> Result<(), Refused> {
         Ok(())
+    }
+
+    /// The models that clients may ask for although no engine lists them.
+    fn unlisted_models(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Whether `name` belongs to a configured model that no engine lists, so that a client should try again.
+    fn expects_model(&self, _name: &str) -> bool {
+        false
     }
 
     /// Reports a request that the front end has refused without asking.

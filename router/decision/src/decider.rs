@@ -128,7 +128,12 @@ impl Decider {
 
         let requester = Requester::of_route(&route);
         let mut summary = RequestSummary::new(&route.request_id, requester, route.arrived);
-        summary.has_objective = self.admitter.objectives.objective_of(&route).is_some();
+        summary.has_objective = self
+            .admitter
+            .objectives
+            .load()
+            .objective_of(&route)
+            .is_some();
         let steps = self.run_steps(pool, route, without_room, &mut summary);
         let decision = steps.instrument(span).await;
 
@@ -160,6 +165,7 @@ impl Decider {
         let parts = LiveParts {
             engines: &engines,
             in_flight: &history.in_flight,
+            media: &history.media,
             queues: admitter.topics(),
             backlogs: &backlogs,
             bell: &bell,
@@ -189,6 +195,15 @@ impl Decider {
         }
     }
 
+    /// Takes the settings of flow control, the TTFT objective and the names of models. `flow_control.by_cache`
+    /// must not change.
+    pub fn reload(&self, settings: &PickerSettings) {
+        self.filter
+            .absent_models
+            .set_configured(settings.model_names.clone());
+        self.admitter.reload(settings);
+    }
+
     /// Decides among the engines and by the rules of one of `PoolView::pools`. Where there is only
     /// one pool, that is the same as `self`.
     pub fn for_pool(self: &Arc<Self>, pool: usize) -> Arc<dyn Decide> {
@@ -201,6 +216,7 @@ impl Decider {
         &self.engines
     }
 
+    /// As they were at the start, whatever has been [reloaded](Self::reload).
     #[must_use]
     pub fn settings(&self) -> &PickerSettings {
         &self.settings
@@ -325,7 +341,13 @@ impl Decide for Decider {
     }
 
     async fn await_model(&self, model: &str, route: RouteRequest) -> Result<(), Refused> {
-        if self.settings.flow_control.enabled && self.filter.absent_models.contains(model) {
+        let roster = self.engines.current();
+        let is_absent = |name: &str| self.filter.absent_models.contains(name);
+        let targets = roster.view.targets_of(model);
+        let is_awaited = is_absent(model) || targets.iter().any(|target| is_absent(&target.name));
+
+        let is_enabled = self.admitter.flow_control().enabled;
+        if is_enabled && is_awaited {
             self.admitter
                 .admit(None, route, self.matcher.parsing())
                 .await?;
@@ -334,6 +356,31 @@ impl Decide for Decider {
             let _ = tokio::time::timeout(LISTING_TIMEOUT, self.engines.asked()).await;
         }
         Ok(())
+    }
+
+    fn unlisted_models(&self) -> Vec<String> {
+        let absent = &self.filter.absent_models;
+        let mut names = absent.unlisted();
+
+        // A request for a model whose engines have lately left makes an autoscaler start one.
+        if self.admitter.flow_control().enabled {
+            let away = self.engines.base_models_away();
+            names.extend(away.into_iter().filter(|name| absent.contains(name)));
+        }
+        names.into_iter().collect()
+    }
+
+    fn expects_model(&self, name: &str) -> bool {
+        self.filter.absent_models.is_unlisted(name)
+    }
+
+    fn queue_timeout(&self) -> Duration {
+        let settings = self.admitter.flow_control();
+        if settings.enabled || settings.by_cache {
+            settings.timeout
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn other_pickers(&self) -> Option<&OtherPickers> {
@@ -379,5 +426,9 @@ impl Decide for PoolDecider {
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {
         self.decider.refused(request_id, client, kind);
+    }
+
+    fn queue_timeout(&self) -> Duration {
+        self.decider.queue_timeout()
     }
 }

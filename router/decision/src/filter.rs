@@ -30,13 +30,15 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
-use crate::admit::{Admitted, Caches, Capacity, Supply};
+use crate::admit::{Admitted, Availability, Caches, Capacity, Supply};
 use crate::history::History;
+use crate::history::media::MediaIds;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
 pub use p2p_sources::EngineUse;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
+pub(crate) use rules::keep_best;
 pub(crate) use shortlist::{Eligible, Shortlist};
 
 pub(crate) struct Filter {
@@ -84,6 +86,7 @@ impl Filter {
         let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
 
         shortlist.add_adapter_users(&request.parsed);
+        shortlist.add_media_holders(&MediaIds::of(&request.route, &request.parsed).omitted);
         shortlist.add_recent_recipients(&request.hashes);
         Ok(shortlist)
     }
@@ -124,20 +127,26 @@ impl Supply for Filter {
         let model = &requirements.model;
         let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
 
+        // A request that leaves the queue chooses its target again.
+        let while_absent = if requirements.has_fallback_model {
+            Capacity::UNLIMITED
+        } else {
+            Capacity::NONE
+        };
+
         let set = self.sets.get(&roster, requirements);
         match Shortlist::new(self, set, requirements, None) {
             Ok(list)
                 if list.destinations.iter().all(lacks_model)
                     && self.absent_models.contains(model) =>
             {
-                Capacity::NONE
+                while_absent
             }
             Ok(shortlist) => counter.count(&shortlist),
             Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
             // The request waits, because an endpoint may still become ready.
-            Err(_) if roster.engines.is_empty() || self.absent_models.contains(model) => {
-                Capacity::NONE
-            }
+            Err(_) if roster.engines.is_empty() => Capacity::NONE,
+            Err(_) if self.absent_models.contains(model) => while_absent,
             // The request need not wait to be refused.
             Err(_) => Capacity::UNLIMITED,
         }
@@ -148,6 +157,29 @@ impl Supply for Filter {
             return Duration::ZERO;
         }
         self.wait_behind(requirements, priority, ahead)
+    }
+
+    fn availability(&self, requirements: &Requirements) -> Availability {
+        let roster = self.engines.of_pool(requirements.pool);
+        let set = self.sets.get(&roster, requirements);
+        let Ok(list) = Shortlist::new(self, set, requirements, None) else {
+            return Availability::Expected;
+        };
+
+        let model = &requirements.model;
+        let has_model =
+            |engine: &Arc<Engine>| engine.models().is_some() && !rules::lacks(engine, model);
+        let serves = |engine: &Arc<Engine>| {
+            has_model(engine) && self.clusters.works(engine, &roster, requirements)
+        };
+
+        if list.destinations.iter().any(serves) {
+            Availability::Served
+        } else if list.destinations.iter().any(has_model) || self.absent_models.contains(model) {
+            Availability::Expected
+        } else {
+            Availability::Unknown
+        }
     }
 
     fn caches(&self, requirements: &Requirements) -> Caches {

@@ -5,6 +5,7 @@
 //! pickers. Where other pickers have sent a prefix is in the index, as routes.
 
 pub(crate) mod in_flight;
+pub(crate) mod media;
 pub(crate) mod memory;
 pub(crate) mod saved_prompts;
 pub(crate) mod tenants;
@@ -18,6 +19,7 @@ use router_cost::AdapterId;
 use router_monitor::EngineId;
 
 use self::in_flight::InFlightTracker;
+use self::media::MediaMemory;
 use self::memory::PrefixMemory;
 use crate::PickerSettings;
 use crate::live::NewsBell;
@@ -32,6 +34,7 @@ pub(crate) struct History {
     pub(crate) in_flight: Arc<InFlightTracker>,
     pub(crate) prefixes: Arc<PrefixMemory>,
     pub(crate) adapter_users: AdapterUsers,
+    pub(crate) media: Arc<MediaMemory>,
     picks: AtomicU64,
 }
 
@@ -41,6 +44,7 @@ impl History {
             in_flight: InFlightTracker::new(settings.policy, Arc::clone(bell)),
             prefixes: PrefixMemory::new(settings.speculation),
             adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
+            media: MediaMemory::new(Arc::clone(bell)),
             picks: AtomicU64::new(0),
         }
     }

@@ -64,6 +64,7 @@ pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
 pub use live::OtherPickers;
 pub use needs::{ModelNeed, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
+pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
 pub use request::{Requirements, reads_header};
 pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};

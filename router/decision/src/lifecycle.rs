@@ -25,7 +25,8 @@ use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Prefill, Scorers};
 
-pub use observer::{End, Explanation, RequestEvent, ResponseObserver};
+pub use observer::{Explanation, RequestEvent, ResponseObserver};
+pub use router_openai::End;
 
 /// What a decision hands over when it has committed a request to an engine.
 pub(crate) struct Committed {

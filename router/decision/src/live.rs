@@ -10,11 +10,15 @@
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
 //! | ages | `admit/cache_room/ages.rs` | for how long refused requests have waited for room |
 //! | evictions | `admit/cache_room/evictions.rs` | which contexts were found evicted |
+//! | media | `live/media.rs` | which engines have received media with a `uuid` |
+//! | adapters | `live/adapters.rs` | which LoRA adapters operators have loaded and unloaded |
 //! | trials | `live/trials.rs` | which unknown KV connectors no other picker should try |
 //!
 //! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
 
+mod adapters;
 mod backlogs;
+mod media;
 mod questions;
 mod requests;
 mod samples;
@@ -33,11 +37,14 @@ use router_monitor::{EngineKeys, Engines, SampleExchange};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use self::adapters::AdaptersTopic;
 use self::backlogs::BacklogTopic;
+use self::media::MediaTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
 use self::trials::TrialsTopic;
 use crate::history::in_flight::InFlightTracker;
+use crate::history::media::MediaMemory;
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
@@ -94,6 +101,7 @@ impl NewsBell {
 pub(crate) struct LiveParts<'a> {
     pub(crate) engines: &'a Arc<Engines>,
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
+    pub(crate) media: &'a Arc<MediaMemory>,
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn Topic>>,
     pub(crate) backlogs: &'a Backlogs,
@@ -125,6 +133,8 @@ pub(crate) fn start(
         scorers.stats().other_pickers_requests.clone(),
     )));
     topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
+    topics.push(Box::new(MediaTopic::new(Arc::clone(parts.media), keys())));
+    topics.push(Box::new(AdaptersTopic::new(Arc::clone(engines))));
     if settings.transfers_kv {
         topics.push(Box::new(TrialsTopic::new(Arc::clone(engines))));
     }

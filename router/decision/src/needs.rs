@@ -169,11 +169,11 @@ impl Needs<'_> {
             let own_names = base_models.map(|model| self.filter.absent_models.own_name(&model.id));
             let mut names: BTreeSet<_> = own_names.collect();
             if names.is_empty() {
-                names.insert("");
+                names.insert(String::new());
             }
 
             for name in names {
-                let group = groups.entry(name.to_owned()).or_default();
+                let group = groups.entry(name).or_default();
                 group.push(Arc::clone(engine));
             }
         }

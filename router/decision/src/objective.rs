@@ -45,7 +45,8 @@ impl ObjectiveRules {
             (None, _) => self.default?,
         };
 
-        let generates = !matches!(ApiPath::of(&route.path), ApiPath::Named | ApiPath::Unknown);
+        let generates = route.path.is_empty()
+            || !matches!(ApiPath::of(&route.path), ApiPath::Named | ApiPath::Unknown);
         (generates && route.body.is_some()).then_some(TtftObjective {
             limit,
             arrived: route.arrived,

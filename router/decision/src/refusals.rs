@@ -16,8 +16,8 @@ pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
 
 #[must_use]
 pub fn no_prefill() -> Refused {
-    let message = "no prefill engine works, and SGLang in decode mode cannot compute a prompt: \
-                   `kvatlas pool` shows their states";
+    let message = "no prefill engine works, or none has a decode engine's weights, and SGLang in decode \
+                   mode cannot compute a prompt: see `kvatlas pool` and `kvatlas doctor`";
     Refused::new(RefusedKind::NoEndpoint, message)
 }
 

@@ -4,8 +4,10 @@ mod checkpoints;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
 mod requirements;
+mod split;
 
 use std::ops::Range;
+use std::sync::Once;
 
 use bytes::Bytes;
 use router_discovery::PoolView;
@@ -112,27 +114,23 @@ impl<'a> ParsedRequest<'a> {
 
         let mut body = None;
         if let Some(sent_body) = sent_body
-            && path != ApiPath::Unknown
+            && (path != ApiPath::Unknown || route.path.is_empty())
         {
             let until = route.scoring_deadline().unwrap_or_else(Instant::now);
             let text = decoder.read(&route.headers, sent_body, until).await;
             body = ParsedBody::parse(text, route, path, view, parsing).await?;
         }
 
+        if route.path.is_empty()
+            && let Some(ParsedBody { text, fields }) = &body
+        {
+            path = ApiPath::of_body(&text.bytes, fields, &route.headers);
+            body = body.filter(|_| path != ApiPath::Unknown);
+        }
         if is_invocation {
             path = body
                 .as_ref()
                 .map_or(ApiPath::Unknown, ParsedBody::invoked_path);
-        }
-
-        // No model rule applies to a body that is not read.
-        let named_model = match &body {
-            Some(body) => body.fields.model.as_deref(),
-            None => Some(""),
-        };
-        let mut model = resolve(view, &route.headers, named_model, &route.request_id);
-        if let Some(priority) = route.client.as_ref().and_then(|client| client.priority) {
-            model.priority = priority;
         }
 
         let bytes = match (&route.tokens, &body) {
@@ -142,12 +140,32 @@ impl<'a> ParsedRequest<'a> {
             (None, None) => sent_body.map_or(0, Bytes::len).min(MEDIA_BYTES),
         };
 
-        Ok(Self {
+        let mut request = Self {
             path,
             body,
-            model,
+            model: ResolvedModel::default(),
             bytes,
-        })
+        };
+        request.model = request.resolve_model(route, view);
+        Ok(request)
+    }
+
+    fn resolve_model(&self, route: &RouteRequest, view: &PoolView) -> ResolvedModel {
+        // No model rule applies to a body that is not read.
+        let named_model = match &self.body {
+            Some(body) => body.fields.model.as_deref(),
+            None => Some(""),
+        };
+        let conversation = || split::conversation_key(route, self);
+
+        let mut model = resolve(view, &route.headers, named_model, conversation);
+        if route.path.is_empty() && (model.renamed || !model.split.is_empty()) {
+            keep_named_model(&mut model, named_model);
+        }
+        if let Some(priority) = route.client.as_ref().and_then(|client| client.priority) {
+            model.priority = priority;
+        }
+        model
     }
 
     /// The body as UTF-8 text; `None` where it was not read.
@@ -333,6 +351,21 @@ impl<'a> ParsedRequest<'a> {
     }
 }
 
+/// The gateway that sends no path also forwards the client's own body, which the target's engines would refuse.
+fn keep_named_model(model: &mut ResolvedModel, named: Option<&str>) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        tracing::warn!(
+            "the gateway sends no :path, like NGINX Gateway Fabric, which ignores changes to the body. \
+             Model rewrites are not applied: use `kvatlas gateway` for them"
+        );
+    });
+
+    named.unwrap_or_default().clone_into(&mut model.target);
+    model.renamed = false;
+    model.split.clear();
+}
+
 impl<'a> ParsedBody<'a> {
     /// The API to which engines pass this body of SageMaker's `/invocations`.
     fn invoked_path(&self) -> ApiPath {
@@ -356,11 +389,11 @@ impl<'a> ParsedBody<'a> {
     ) -> Result<Option<Self>, Refused> {
         // An engine may or may not honour a `content-encoding` that cannot be decoded here.
         let is_undecoded = !text.decoded && is_encoded(&route.headers);
-        if is_undecoded && model_rules_matter(view) {
+        if is_undecoded && !route.path.is_empty() && model_rules_matter(view) {
             return Err(Refused::new(
                 RefusedKind::BadRequest,
                 "the body's content-encoding cannot be read here, and this pool has InferenceModels \
-                 that depend on its model: send it uncompressed, or with gzip or zstd",
+                 or rewrites that depend on its model: send it uncompressed, or with gzip or zstd",
             ));
         }
 
@@ -370,6 +403,8 @@ impl<'a> ParsedBody<'a> {
         match parse_body(&text.bytes, read_fields).await {
             Ok(fields) => Ok(Some(Self { text, fields })),
             Err(_) if is_undecoded => Ok(None),
+            // Without a path, the body may be any upload.
+            Err(_) if route.path.is_empty() => Ok(None),
             // Other servers use the engines' native paths for other bodies.
             Err(_) if path.is_native() && !model_rules_matter(view) => Ok(None),
             Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),

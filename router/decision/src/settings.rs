@@ -16,7 +16,7 @@ use common_server::config::{HumanDuration, ListenAddress, Mistakes, host_port, h
 use common_server::tls::ClientTls;
 use ipnet::IpNet;
 use router_cost::Policy;
-use router_discovery::{EndpointError, NamedEndpoint, PeerSettings, PoolGroup};
+use router_discovery::{EndpointError, NamedEndpoint, PeerSettings, PoolGroup, Rewrites};
 use router_monitor::MonitorSettings;
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +74,9 @@ pub struct PickerSettings {
     /// [Additional InferencePools](../guides/deploy/envoy.md#multiple-pools) to serve, each with its own
     /// ext_proc listen address: `{llama: 9012, gemma: 9013}`.
     pub pools: BTreeMap<String, ListenAddress>,
+    /// [Model rewrites](../guides/operate/change-a-deployment.md#release-a-canary), from the name that clients use to the served models
+    /// and their weights: `{chat: {v1: 80, v2: 20}}`. The name `"*"` matches every name without a rule.
+    pub rewrites: Rewrites,
     /// The cluster name under which the index lists this pool's endpoints. It is needed only if the
     /// scorers follow several clusters with overlapping addresses.
     pub cluster: Option<String>,
@@ -209,6 +212,7 @@ impl Default for PickerSettings {
             strategy: StrategyKind::default(),
             pool: PoolSettings::default(),
             pools: BTreeMap::new(),
+            rewrites: Rewrites::default(),
             cluster: None,
             region: None,
             is_behind_envoy: false,
@@ -312,6 +316,7 @@ impl PickerSettings {
             );
         }
         self.check_pool(mistakes);
+        self.rewrites.validate(mistakes);
         self.check_disaggregated_prefill(mistakes);
         PeerSettings::validate(&self.peers, self.region.as_deref(), mistakes);
 
@@ -410,15 +415,8 @@ impl PickerSettings {
 
     /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
     pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
-        let queue_timeout = if self.flow_control.enabled || self.flow_control.by_cache {
-            self.flow_control.timeout
-        } else {
-            Duration::ZERO
-        };
-
         ServeSettings {
             destinations_max: self.choices,
-            queue_timeout,
             drain_delay: self.serve.drain_delay.min(drain_timeout),
             drain_timeout,
             ..self.serve.clone()

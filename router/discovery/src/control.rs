@@ -7,6 +7,7 @@
 //! ```
 
 mod candidates;
+mod configured;
 mod drain_target;
 mod drains;
 mod list_file;
@@ -30,6 +31,7 @@ pub use self::drains::{SightedDrain, Sighting};
 pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorEntry;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
+use crate::rewrites::Rewrites;
 use crate::source::{Discovery, SourceStatus, replace};
 use crate::view::PoolView;
 
@@ -117,8 +119,13 @@ struct EndpointSources {
     pool: Arc<PoolView>,
     /// The endpoints that operators added, by URL.
     named: BTreeMap<String, OperatorEntry>,
+    /// What the settings name, and the URLs that files of endpoints name. An entry of `named` stays while
+    /// either has it.
+    configured: BTreeMap<String, NamedEndpoint>,
+    in_lists: BTreeSet<String>,
     announced: BTreeMap<SocketAddr, Arc<PoolEndpoint>>,
     drains: Drains,
+    rewrites: Rewrites,
 }
 
 impl PoolControl {
@@ -232,6 +239,12 @@ impl PoolControl {
         self.shared.change(|state| state.remove(wanted))
     }
 
+    /// Replaces the rewrites of the configuration.
+    pub fn set_rewrites(&self, rewrites: &Rewrites) {
+        self.shared
+            .change(|state| state.rewrites = rewrites.clone());
+    }
+
     /// Replaces the set of engines that publish events.
     pub fn announce(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         let engines = addresses.into_iter().take(ENDPOINTS_MAX).map(|address| {
@@ -309,24 +322,33 @@ impl SharedControl {
                 .collect()
         };
 
-        let look_up = |endpoint: NamedEndpoint| async move {
-            let found = endpoint.look_up(&*self.resolver).await;
-            (endpoint.url().to_string(), found)
-        };
-        let results: Vec<_> = futures::stream::iter(named)
-            .map(look_up)
-            .buffer_unordered(CONCURRENT_LOOKUPS)
-            .collect()
-            .await;
+        let lookups = self.look_up(named).await;
 
         self.change(|state| {
             state.end_leases();
-            for (url, found) in results {
-                if let Some(named) = state.named.get_mut(&url) {
+            for (endpoint, found) in lookups {
+                if let Some(named) = state.named.get_mut(&endpoint.url().to_string())
+                    && named.endpoint == endpoint
+                {
                     named.record_lookup(found);
                 }
             }
         });
+    }
+
+    async fn look_up(
+        &self,
+        named: Vec<NamedEndpoint>,
+    ) -> Vec<(NamedEndpoint, io::Result<Vec<Arc<PoolEndpoint>>>)> {
+        let look_up = |endpoint: NamedEndpoint| async move {
+            let found = endpoint.look_up(&*self.resolver).await;
+            (endpoint, found)
+        };
+        futures::stream::iter(named)
+            .map(look_up)
+            .buffer_unordered(CONCURRENT_LOOKUPS)
+            .collect()
+            .await
     }
 }
 
@@ -374,11 +396,12 @@ impl EndpointSources {
         self.forget_drains(&all);
 
         let (drained, open): (Vec<_>, _) = all.into_iter().partition(|listed| listed.drained);
-        let view = PoolView {
+        let mut view = PoolView {
             drained: drained.into_iter().map(|listed| listed.endpoint).collect(),
             unready: Vec::new(),
             ..PoolView::clone(&self.pool)
         };
+        self.rewrites.apply_to(&mut view);
         view.with_endpoints(open.into_iter().map(|listed| listed.endpoint))
     }
 

@@ -17,6 +17,7 @@ mod files;
 mod kubernetes;
 mod manifest;
 mod peer;
+mod rewrites;
 mod several_pools;
 mod source;
 mod view;
@@ -37,6 +38,7 @@ pub use manifest::{
     ManifestMistake, ManifestMistakes, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,
 };
 pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_client};
+pub use rewrites::Rewrites;
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceStatus, Trouble};
 pub use view::{

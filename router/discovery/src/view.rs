@@ -46,8 +46,12 @@ pub struct PoolView {
     /// have not left, so they keep their drains. The view of a `PoolControl` has none.
     pub unready: Vec<Arc<PoolEndpoint>>,
     pub strategy: Strategy,
-    /// InferenceModels and InferenceModelRewrites of the pool, by model name.
+    /// The pool's InferenceModels, InferenceModelRewrites and `epp.rewrites`, by model name.
     pub models: BTreeMap<String, ModelRule>,
+    /// `models` comes from `epp.rewrites` alone, and so says nothing about the pool's other models.
+    pub has_only_configured_rules: bool,
+    /// The targets of every name that is not in `models`. Empty: as named.
+    pub default_targets: Vec<TargetModel>,
     /// Priorities by InferenceObjective name.
     pub objectives: BTreeMap<String, i32>,
     /// Where several pools are served: each of them. This view then has the endpoints of all.
@@ -99,6 +103,15 @@ impl PoolView {
             );
         }
         view
+    }
+
+    /// The models that requests for `name` are rewritten to. Empty if they keep the name.
+    #[must_use]
+    pub fn targets_of(&self, name: &str) -> &[TargetModel] {
+        match self.models.get(name) {
+            Some(rule) => &rule.targets,
+            None => &self.default_targets,
+        }
     }
 
     /// The endpoints of all roles. An endpoint with both roles appears twice.

@@ -5,18 +5,23 @@
 //! turns what Envoy does show into the events that every front end reports.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::{Engine, Outcome};
 use router_openai::Usage;
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Dropping it means that Envoy has closed the stream before the response's end.
 pub(crate) struct EnvoyObserver {
     observer: Box<dyn ResponseObserver>,
-    /// The first choice and its fallbacks.
+    /// The first choice and its fallbacks, until Envoy says which endpoint serves the request.
     endpoints: Vec<Arc<Engine>>,
     progress: Progress,
+    output_at: Instant,
+    /// Kept across the parts of a response, so that a token sets no timer.
+    silence_check: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,6 +37,8 @@ impl EnvoyObserver {
             observer,
             endpoints,
             progress: Progress::NoResponse,
+            output_at: Instant::now(),
+            silence_check: None,
         }
     }
 
@@ -40,8 +47,11 @@ impl EnvoyObserver {
         if let Some(address) = served {
             let engine = self.engine_at(address);
             self.observer.on(RequestEvent::Forwarded(&engine));
+            self.endpoints.clear();
+            self.endpoints.push(engine);
         }
 
+        self.output_at = Instant::now();
         self.progress = Progress::Responded(status);
         self.observer.on(RequestEvent::Responded(status));
 
@@ -54,7 +64,34 @@ impl EnvoyObserver {
     }
 
     pub(crate) fn progressed(&mut self) {
+        self.output_at = Instant::now();
         self.observer.on(RequestEvent::Progressed);
+    }
+
+    /// Completes when every engine that may have the response has lost it. The future may be dropped
+    /// at any time.
+    pub(crate) async fn engine_lost(&mut self) {
+        let first_check = || Box::pin(sleep(Engine::SILENCE_CHECKED_AFTER));
+        let check = self.silence_check.get_or_insert_with(first_check);
+
+        loop {
+            check.as_mut().await;
+
+            // Envoy may reach engines that the picker has never reached.
+            let silence = self.output_at.elapsed();
+            let is_lost = |engine: &Arc<Engine>| {
+                let was_reached = engine.models().is_some() || engine.last_load().is_some();
+                was_reached && engine.has_lost_response(silence)
+            };
+            if silence >= Engine::SILENCE_CHECKED_AFTER && self.endpoints.iter().all(is_lost) {
+                return;
+            }
+
+            let pause = Engine::SILENCE_CHECKED_AFTER
+                .saturating_sub(silence)
+                .max(Engine::SILENCE_CHECK_INTERVAL);
+            check.as_mut().reset(Instant::now() + pause);
+        }
     }
 
     pub(crate) fn finished(mut self, end: End, usage: Option<Usage>) {

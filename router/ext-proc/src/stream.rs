@@ -136,6 +136,7 @@ impl Stream {
                 self.refuse(refused, &mut out);
             }
             Event::Overrun(violation) => self.fail(violation, &mut out),
+            Event::EngineLost => self.engine_lost(&mut out),
             Event::HalfClosed => self.half_closed(&mut out),
             Event::Reset => self.reset(&mut out),
             Event::Stopped => self.stopped(&mut out),
@@ -204,8 +205,8 @@ impl Stream {
 
     /// Notifies the observer, if any. Must precede the answer after which the gateway closes the
     /// stream.
-    fn finish(&mut self, end: End, out: &mut Vec<Action>) {
-        let usage = self.response.usage();
+    fn finish(&mut self, seen: End, out: &mut Vec<Action>) {
+        let (end, usage) = self.response.finish(seen);
         if std::mem::take(&mut self.observed) {
             out.push(Action::Finished(end, usage));
         }

@@ -6,34 +6,13 @@ use std::time::Duration;
 
 use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_openai::{RefusedKind, Usage, truncated};
+use router_openai::{ApiPath, End, ResponseFault, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::admit::api_keys::{KeyOwner, UsedKey};
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
-/// How a request ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ending {
-    Complete,
-    ClientLeft,
-    /// The engine's response broke off.
-    BrokenOff,
-    Refused(RefusedKind),
-}
-
-impl Ending {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Complete => "complete",
-            Self::ClientLeft => "client left",
-            Self::BrokenOff => "engine broke off",
-            Self::Refused(kind) => kind.label(),
-        }
-    }
-}
 
 #[derive(Debug)]
 pub struct GatewayStats {
@@ -62,7 +41,7 @@ impl Default for GatewayStats {
             ),
             broken_off: all.declare(
                 "kvatlas_gateway_broken_off",
-                "Responses that an engine broke off, or ended with silence",
+                "Responses that an engine broke off, or ended with an error event or silence",
             ),
             sent_elsewhere: all.declare(
                 "kvatlas_gateway_sent_elsewhere",
@@ -82,7 +61,7 @@ impl Default for GatewayStats {
 #[derive(Debug, Default)]
 pub struct KeyStats {
     pub requests: Counter,
-    /// Requests with a status from 400 on.
+    /// Requests with a status from 400 on, or whose response has failed midway.
     pub errors: Counter,
     /// Tokens are counted only for responses with `usage`.
     pub prompt_tokens: Counter,
@@ -104,7 +83,7 @@ pub(crate) struct AccessLine {
     status: Option<StatusCode>,
     time_to_head: Option<Duration>,
     pub(crate) bytes: u64,
-    pub(crate) end: Ending,
+    pub(crate) end: End,
     /// Another router's query about this cluster. It is logged and counted only if it fails.
     pub(crate) is_poll: bool,
     /// Lasts until the end of the response.
@@ -136,7 +115,7 @@ impl AccessLine {
             status: None,
             time_to_head: None,
             bytes: 0,
-            end: Ending::ClientLeft,
+            end: End::Cancelled,
             is_poll: false,
             span: Span::none(),
             stats: Arc::clone(stats),
@@ -153,6 +132,10 @@ impl AccessLine {
 
     pub(crate) fn request_id(&self) -> &str {
         self.request_id.to_str().unwrap_or_default()
+    }
+
+    pub(crate) fn api(&self) -> ApiPath {
+        ApiPath::of(&self.path)
     }
 
     pub(crate) fn is_key_revoked(&self) -> bool {
@@ -172,7 +155,9 @@ impl AccessLine {
     }
 
     fn count(&self) {
-        let status = self.status.map(|status| status.as_u16());
+        let status = self
+            .status
+            .map(|status| self.end.counted_status(status.as_u16()));
 
         // A status has three digits, and the first counter is for 1xx.
         if let Some(status) = status
@@ -188,11 +173,13 @@ impl AccessLine {
             }
         }
 
-        if self.end == Ending::ClientLeft {
-            self.stats.clients_left.inc();
-        } else if self.end == Ending::BrokenOff {
-            self.stats.broken_off.inc();
-        }
+        let counter = match self.end {
+            End::Complete
+            | End::Failed(ResponseFault::Refused(_) | ResponseFault::Error(..500)) => return,
+            End::Failed(_) => &self.stats.broken_off,
+            End::Cancelled => &self.stats.clients_left,
+        };
+        counter.inc();
     }
 }
 
@@ -215,9 +202,19 @@ impl Drop for AccessLine {
             head_ms = self.time_to_head.map(millis),
             total_ms = millis(self.began.elapsed()),
             bytes = self.bytes,
-            end = self.end.as_str(),
+            end = end_label(self.end),
             "request"
         );
+    }
+}
+
+fn end_label(end: End) -> &'static str {
+    match end {
+        End::Complete => "complete",
+        End::Cancelled => "client left",
+        End::Failed(ResponseFault::Error(_)) => "error event",
+        End::Failed(ResponseFault::BrokenOff | ResponseFault::Silent) => "engine broke off",
+        End::Failed(ResponseFault::Refused(kind)) => kind.label(),
     }
 }
 

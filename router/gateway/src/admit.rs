@@ -6,4 +6,5 @@ pub(crate) mod body;
 pub(crate) mod circles;
 pub(crate) mod key_line;
 pub(crate) mod path;
+pub(crate) mod permits;
 mod unloading;

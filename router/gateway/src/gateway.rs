@@ -15,17 +15,18 @@ use hyper::body::{Body, Incoming};
 use router_decision::{Decide, Routed};
 use router_discovery::HOP_HEADER;
 use router_monitor::Engines;
-use router_openai::{BodyDecoder, Refused, RefusedKind};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use router_openai::{BodyDecoder, End, Refused, RefusedKind};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
+use crate::access_log::{AccessLine, GatewayStats, REQUEST_ID};
 use crate::admit::api_keys::{Keys, UsedKey};
 use crate::admit::body::BodyMemory;
 use crate::admit::circles::CircleGuard;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
+use crate::admit::permits::PermitLimit;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::SamplePermits;
 use crate::own_answers::{self, refusal};
@@ -50,7 +51,7 @@ pub struct Gateway {
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: Origins,
     circles: CircleGuard,
-    requests: Arc<Semaphore>,
+    pub(crate) requests: PermitLimit,
     pub(crate) samples: SamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) stats: Arc<GatewayStats>,
@@ -58,6 +59,7 @@ pub struct Gateway {
     pub(crate) searches: SearchQueue,
     /// Connections that no longer speak HTTP.
     pub(crate) upgraded: TaskTracker,
+    /// As they were at the start. `requests` and `bodies` have the current limits.
     pub(crate) settings: GatewaySettings,
 }
 
@@ -93,7 +95,7 @@ impl Gateway {
             upstreams: Upstreams::default(),
             keys,
             bodies: BodyMemory::new(settings.body_bytes_max, settings.buffered_bytes_max),
-            requests: Arc::new(Semaphore::new(settings.requests_max)),
+            requests: PermitLimit::new(settings.requests_max),
             circles: CircleGuard::default(),
             samples: SamplePermits::default(),
             ready: Box::new(ready),
@@ -104,6 +106,13 @@ impl Gateway {
             upgraded: TaskTracker::new(),
             settings,
         }
+    }
+
+    /// Takes the limits on requests and bodies. Open requests go on.
+    pub fn reload(&self, settings: &GatewaySettings) {
+        self.requests.set(settings.requests_max);
+        self.bodies
+            .set_limits(settings.body_bytes_max, settings.buffered_bytes_max);
     }
 
     #[must_use]
@@ -186,17 +195,14 @@ impl Gateway {
                 let settings = &self.settings;
                 return PassingBody::response(answer, *routed, id_tap, line, permit, settings);
             }
-            Ok(Responder::Own(response)) => (response, Ending::Complete),
-            Err(refused) => (
-                refusal(&refused, path.path()),
-                Ending::Refused(refused.kind),
-            ),
+            Ok(Responder::Own(response)) => (response, End::Complete),
+            Err(refused) => (refusal(&refused, path.path()), End::refused(refused.kind)),
         };
 
         if let Some(origin) = &origin {
             Box::pin(self.allow_origin(origin, response.headers_mut())).await;
         }
-        if ending == Ending::Refused(RefusedKind::Crowded) {
+        if ending == End::refused(RefusedKind::Crowded) {
             let client = line.owner.as_ref().map(|owner| &owner.attributes.client);
             self.decide
                 .refused(line.request_id(), client, RefusedKind::Crowded);
@@ -334,7 +340,7 @@ impl Gateway {
 
     /// A permit for one of the concurrent requests.
     fn request_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
+        self.requests.try_acquire(1).ok_or_else(|| {
             let message = "too many requests are open (`gateway.requests`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })

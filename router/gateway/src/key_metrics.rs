@@ -25,7 +25,7 @@ const KEY_METRICS: [KeyMetric; 5] = [
     },
     KeyMetric {
         name: "kvatlas_gateway_key_errors",
-        help: "Responses with status 400 or higher, by API key name.",
+        help: "Responses with status 400 or higher, or that failed midway, by API key name.",
         counter: |stats| &stats.errors,
     },
     KeyMetric {

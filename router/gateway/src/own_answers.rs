@@ -3,22 +3,17 @@
 
 pub(crate) mod administration;
 pub(crate) mod cluster;
-
-use std::sync::Arc;
+mod models;
 
 use bytes::Bytes;
-use hashbrown::HashSet;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
-use router_decision::unknown_model;
-use router_monitor::{AllowedClusters, Cause, Engine, GATEWAYS_HEADER};
+use router_monitor::GATEWAYS_HEADER;
 use router_openai::{Immediate, Refused};
 use serde_json::Value;
 
 use crate::access_log::AccessLine;
-use crate::admit::key_line::AllowedModels;
-use crate::admit::path::Route;
 use crate::gateway::Gateway;
 use crate::respond::body::ResponseBody;
 
@@ -38,46 +33,6 @@ impl Gateway {
             response.headers_mut().insert(GATEWAYS_HEADER, chain);
         }
         response
-    }
-
-    /// The union of what engines list, or for [`Route::Model`] one model of it.
-    pub(crate) async fn models(
-        &self,
-        route: &Route,
-        headers: &HeaderMap,
-        allowed: Option<&AllowedModels>,
-        clusters: &AllowedClusters,
-    ) -> Result<Response<Bytes>, Refused> {
-        let roster = self.engines.current();
-        let key = headers.get(AUTHORIZATION);
-        let is_new = |engine: &Arc<Engine>| engine.cause() == Some(Cause::NotAsked);
-        if roster.engines.iter().any(is_new) || (key.is_some() && self.engines.lacks_key(false)) {
-            self.engines.relist(key).await;
-        }
-
-        let lists: Vec<_> = roster
-            .destinations()
-            .filter(|engine| engine.answers() && clusters.allows(engine))
-            .filter_map(|engine| engine.models())
-            .collect();
-        let mut models = lists.iter().flat_map(|list| list.iter());
-        let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));
-
-        if let Route::Model(name) = route {
-            // An exact name comes before one that an engine only accepts.
-            let exact = models.find(|model| model.id == *name);
-            return match exact.or_else(|| lists.iter().find_map(|list| list.find(name))) {
-                Some(model) if is_allowed(name) => Ok(json(&model.listed)),
-                _ => Err(unknown_model(name)),
-            };
-        }
-
-        let mut names = HashSet::new();
-        let listed: Vec<_> = models
-            .filter(|model| is_allowed(&model.id) && names.insert(model.id.as_str()))
-            .map(|model| &model.listed)
-            .collect();
-        Ok(json(&serde_json::json!({"object": "list", "data": listed})))
     }
 }
 

@@ -2,4 +2,5 @@
 
 pub(crate) mod body;
 pub(crate) mod browsers;
+mod silence;
 pub(crate) mod upgrade;

@@ -16,20 +16,22 @@ pub(crate) mod upstream;
 use std::mem::take;
 use std::sync::Arc;
 
-use router_decision::{RANK_HEADER, RequestEvent, Routed, Transfers, model_away, no_prefill};
-use router_monitor::{Attempt, Engine, EngineId};
+use router_decision::{
+    RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, Transfers, model_away, no_prefill,
+};
+use router_monitor::{Attempt, Engine, EngineId, HealthTier};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::subset::allows;
+use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
 use request::{Changes, EngineRequest};
 use suspects::Suspects;
 use tries::{
-    Destination, Failure, Next, Refusal, Reply, Report, RequestFacts, Side, Tries, Try, TryPath,
-    Verdict,
+    Destination, Failure, Next, REACHED_MAX, Refusal, Reply, Report, RequestFacts, Side, Tries,
+    Try, TryPath, Verdict,
 };
 use upstream::EngineAnswer;
 
@@ -91,8 +93,42 @@ impl Gateway {
         reached: &mut usize,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
+        let arrived = route.arrived;
         let mut routed = self.decide.decide(route).await?;
+        let fallback_model = routed
+            .fallback_model
+            .take()
+            .filter(|_| !routed.is_single_use);
 
+        let result = self.send_routed(request, subset, routed, reached).await;
+        let has_tries = request.reached_elsewhere().saturating_add(*reached) < REACHED_MAX;
+        let Some(model) = fallback_model.filter(|_| has_tries && has_lost_model(&result)) else {
+            return result;
+        };
+
+        // The first decision must give up its tenant's permit, which the second may need.
+        if let Ok((_answer, mut failed)) = result {
+            failed
+                .observer
+                .on(RequestEvent::Failed(RefusedKind::EngineFailed));
+        }
+
+        let mut route =
+            request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
+        route.arrived = arrived;
+        route.headers.set(REWRITE_HEADER, model);
+        let routed = self.decide.decide(route).await?;
+        Box::pin(self.send_routed(request, subset, routed, reached)).await
+    }
+
+    /// Tries the engines of one decision, and adds those that have received the request to `reached`.
+    async fn send_routed(
+        &self,
+        request: &EngineRequest,
+        subset: &[EngineId],
+        mut routed: Routed,
+        reached: &mut usize,
+    ) -> Result<(EngineAnswer, Routed), Refused> {
         // The decision may have decompressed the body.
         let added_bytes = routed.body_bytes().saturating_sub(request.body.len());
         let _memory = match self.bodies.take(added_bytes) {
@@ -103,21 +139,35 @@ impl Gateway {
         // The decision knows the subset only by addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(subset, engine));
 
-        let mut sender = Sender::new(self, request, subset, routed);
+        let mut sender = Sender::new(self, request, subset, routed, *reached);
         let result = sender.run().await;
-        *reached = sender.tries.reached_from_here();
+        *reached += sender.tries.reached_from_here();
 
         let mut routed = sender.routed;
+        let refused_model = match result {
+            Ok((_, 404)) if routed.model.is_empty() => Box::pin(unread_model(request)).await,
+            Ok((_, 404)) => Some(routed.model.clone()),
+            _ => None,
+        };
+        if let (Some(model), Ok((answer, _))) = (refused_model, &result)
+            && self.is_model_away(&model, &answer.upstream.engine)
+        {
+            return Err(reported(model_away(&model), &mut routed));
+        }
+
         match result {
-            Ok((_, 404)) if self.engines.away(&routed.model).is_some() => {
-                Err(reported(model_away(&routed.model), &mut routed))
-            }
             Ok((answer, _)) => match answer.prefill_half.as_ref().and_then(|half| half.refusal()) {
                 Some(refused) => Err(reported(refused, &mut routed)),
                 None => Ok((answer, routed)),
             },
             Err(refused) => Err(reported(refused, &mut routed)),
         }
+    }
+
+    /// Whether a 404 of `engine` means that the model's own engines have left or not started.
+    fn is_model_away(&self, model: &str, engine: &Engine) -> bool {
+        self.engines.away(model).is_some()
+            || (engine.lists(model) == Some(false) && self.decide.expects_model(model))
     }
 }
 
@@ -127,6 +177,7 @@ impl<'a> Sender<'a> {
         request: &'a EngineRequest,
         subset: &'a [EngineId],
         mut routed: Routed,
+        reached_before: usize,
     ) -> Self {
         let changes = Changes {
             body: routed.body.take(),
@@ -137,7 +188,7 @@ impl<'a> Sender<'a> {
             names_model: !routed.model.is_empty(),
             names_rank: changes.header(RANK_HEADER).is_some(),
             is_single_use: routed.is_single_use,
-            reached_elsewhere: request.reached_elsewhere(),
+            reached_elsewhere: request.reached_elsewhere() + reached_before,
         };
 
         Self {
@@ -333,6 +384,21 @@ impl Tried {
 impl Destination for Arc<Engine> {
     fn cluster(&self) -> Option<&str> {
         self.peer().map(|peer| peer.settings.name.as_str())
+    }
+}
+
+/// Whether a request has found no working engine of its model. An error of a working engine is no reason to
+/// give a conversation another model.
+fn has_lost_model(result: &Result<(EngineAnswer, Routed), Refused>) -> bool {
+    match result {
+        Ok((answer, _)) => {
+            answer.response.status().is_server_error()
+                && answer.upstream.engine.health_tier() >= HealthTier::LastResort
+        }
+        Err(refused) => matches!(
+            refused.kind,
+            RefusedKind::NoEndpoint | RefusedKind::EngineFailed
+        ),
     }
 }
 

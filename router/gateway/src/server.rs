@@ -76,7 +76,6 @@ pub async fn serve_connections<Accepted, Connection>(
     let _searches = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&gateway).run_searches()));
 
     let server = Arc::new(Server {
-        http: http_builder(gateway.settings.requests_max),
         gateway,
         stop: CancellationToken::new(),
     });
@@ -124,7 +123,6 @@ fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
 
 /// What all connections share.
 struct Server {
-    http: auto::Builder<TokioExecutor>,
     gateway: Arc<Gateway>,
     /// Closes each connection after its current requests.
     stop: CancellationToken,
@@ -143,7 +141,8 @@ impl Server {
             Box::pin(async move { Ok::<_, Infallible>(gateway.answer(client, request).await) })
         });
         let stream = TokioIo::new(connection);
-        let connection = self.http.serve_connection_with_upgrades(stream, service);
+        let http = http_builder(self.gateway.requests.get());
+        let connection = http.serve_connection_with_upgrades(stream, service);
         let mut connection = pin!(connection);
 
         // Without a child token, every chunk of a response would take a lock that all connections

@@ -58,9 +58,10 @@ pub struct GatewaySettings {
     /// `cluster`.
     #[serde(skip)]
     pub cluster: String,
-    /// An event stream gets a keep-alive comment after this much silence. Users cannot set it.
-    #[serde(skip)]
-    pub comment_interval: Duration,
+    /// The silence after which a stream gets a [keep-alive
+    /// comment](api/gateway.md#connections-and-streaming). `0s` turns the comments off.
+    #[serde(with = "human_duration")]
+    pub keep_alive_interval: Duration,
     /// How long the gateway keeps accepting requests at shutdown after `/health` starts to fail.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
@@ -87,7 +88,7 @@ impl Default for GatewaySettings {
             silence_timeout: Duration::from_secs(30 * 60),
             decision_timeout: router_decision::ServeSettings::default().decision_timeout,
             cluster: String::new(),
-            comment_interval: Duration::from_secs(15),
+            keep_alive_interval: Duration::from_secs(15),
             drain_delay: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(10 * 60),
         }

@@ -7,13 +7,14 @@ pub(crate) mod stored;
 
 use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, Roster};
-use router_openai::{Refused, RefusedKind, Steering, names_model, parse_body, truncated};
+use router_openai::{Refused, RefusedKind, Steering, names_model, truncated};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::send::request::EngineRequest;
-use named_model::{model_in_json, models_beside_json};
+use named_model::models_beside_json;
+pub(crate) use named_model::unread_model;
 
 impl Gateway {
     /// The engines that may serve the request. The list is empty if all may. `object_engine` has the
@@ -67,11 +68,7 @@ impl Gateway {
         &self,
         request: &EngineRequest,
     ) -> Result<Vec<EngineId>, Refused> {
-        let mut model = models_beside_json(request).await.into_iter().next();
-        if model.is_none() {
-            model = parse_body(&request.body, model_in_json).await;
-        }
-        let Some(model) = model else {
+        let Some(model) = unread_model(request).await else {
             return Ok(Vec::new());
         };
 
@@ -156,8 +153,14 @@ impl Gateway {
     /// The engines that list one of `names`, or a model to which such a name is rewritten.
     fn engines_serving(&self, names: &[String], roster: &Roster) -> Vec<EngineId> {
         let mut served = Vec::from_iter(names);
-        for rule in names.iter().filter_map(|name| roster.view.models.get(name)) {
-            served.extend(rule.targets.iter().map(|target| &target.name));
+        for name in names {
+            served.extend(
+                roster
+                    .view
+                    .targets_of(name)
+                    .iter()
+                    .map(|target| &target.name),
+            );
         }
 
         // The monitor keeps the engines of a single name, so the usual request searches none.
@@ -183,8 +186,15 @@ impl Gateway {
             return Refused::new(RefusedKind::NoEndpoint, message);
         }
 
+        let is_expected =
+            |name: &str| self.engines.away(name).is_some() || self.decide.expects_model(name);
+        let has_expected_target = |name: &str| {
+            let targets = roster.view.targets_of(name);
+            targets.iter().any(|target| is_expected(&target.name))
+        };
+
         match model {
-            Some(model) if self.engines.away(model).is_some() => model_away(model),
+            Some(model) if is_expected(model) || has_expected_target(model) => model_away(model),
             Some(model) => unknown_model(model),
             None => {
                 let message = "this API key may use only some models: name one";

@@ -5,13 +5,15 @@ mod alternation;
 mod drain;
 mod named_prefill;
 mod ranks;
+mod responses;
+mod weights;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
     EngineClient, EngineDescription, EngineKind, EngineRevision, Identity, KvConnector, ModelList,
     WeightsRevision,
@@ -25,10 +27,12 @@ use self::alternation::Alternation;
 pub use self::drain::Drain;
 use self::named_prefill::NamedPrefill;
 use self::ranks::RankNumbering;
+pub use self::responses::PollingGuard;
+use self::weights::ReportedWeights;
 use crate::engines::Shared;
 use crate::health::{Activity, Health};
 use crate::poll::{EarlyPoll, P2pPorts, Sharing};
-use crate::{Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeTrouble};
+use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeTrouble};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -59,15 +63,21 @@ pub struct Engine {
     pub(crate) check_now: Notify,
     /// Has the engine asked whether it can generate.
     pub(crate) check_generation: Notify,
+    /// Wakes the task that gives the engine its adapters.
+    pub(crate) restarts: Notify,
     pub(crate) early_check: EarlyPoll,
     pub(crate) early_scrape: EarlyPoll,
     pub(crate) sharing: Mutex<Sharing>,
+    /// Each request in flight has a clone.
+    polling: PollingGuard,
     is_drained: AtomicBool,
     /// When the engine last left another state than `up`.
     recovered_at: Mutex<Option<Instant>>,
     drain: Mutex<Option<Drain>>,
     named_prefill: Mutex<NamedPrefill>,
     load: ArcSwapOption<EngineLoad>,
+    weights: ArcSwap<WeightsRevision>,
+    has_known_weights: AtomicBool,
     /// The observations, and the cause that the last verdict found in them.
     health: Mutex<(Health, Option<Cause>)>,
     /// This field and the next three repeat the last verdict, so that requests need no lock.
@@ -87,6 +97,8 @@ pub(crate) struct ProcessInfo {
     pub(crate) identified_at: Option<Instant>,
     /// `None` if the engine does not show its configuration.
     pub(crate) configured_connector: Option<KvConnector>,
+    pub(crate) reported_weights: Option<ReportedWeights>,
+    revision_label: Option<String>,
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
     pub(crate) alternation: Alternation,
@@ -98,6 +110,10 @@ pub(crate) struct ProcessInfo {
     pub(crate) was_refused: bool,
     /// The engine has answered `GET /v1/models` with 401.
     pub(crate) wants_key: bool,
+    /// The kept adapters that an operator has unloaded from this engine, while others have them.
+    pub(crate) unloaded_adapters: Vec<Arc<AdapterRecord>>,
+    /// A kept adapter that the engine has failed to load, with the reason.
+    pub(crate) adapter_failure: Option<String>,
 }
 
 impl Engine {
@@ -113,12 +129,15 @@ impl Engine {
             joined_at: Instant::now(),
             client,
             peer,
+            weights: ArcSwap::default(),
+            has_known_weights: AtomicBool::new(false),
             endpoint,
             shared,
             models: ArcSwapOption::empty(),
             process: Mutex::default(),
             scrape_failures: AtomicU32::new(0),
             has_worked: AtomicBool::new(false),
+            polling: PollingGuard::default(),
             is_drained: AtomicBool::new(false),
             recovered_at: Mutex::default(),
             drain: Mutex::default(),
@@ -127,6 +146,7 @@ impl Engine {
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
             check_generation: Notify::new(),
+            restarts: Notify::new(),
             early_check: EarlyPoll::default(),
             early_scrape: EarlyPoll::default(),
             sharing: Mutex::default(),
@@ -216,6 +236,7 @@ impl Engine {
     pub fn listed(&self, models: ModelList) {
         if self.models().as_deref() != Some(&models) {
             self.models.store(Some(Arc::new(models)));
+            self.update_weights(&self.process.lock());
             self.shared.description_changed();
         }
     }
@@ -273,8 +294,10 @@ impl Engine {
         let identity = process.identity.clone()?;
         let ranks = self.last_load().map(|load| load.rank_numbers().collect());
 
+        // Weights that are replaced in place keep their tokenizer. So the reported weights are left out, or
+        // scorers would probe every engine again after each step of a training.
         let models = self.models();
-        let label = self.endpoint.labels.get(WeightsRevision::LABEL).cloned();
+        let label = process.revision_label.clone();
         let revision = EngineRevision {
             kind: identity.kind,
             version: identity.version,
@@ -361,10 +384,13 @@ impl Engine {
     fn restarted(&self) {
         let mut process = self.process.lock();
         process.run += 1;
+        self.has_known_weights.store(false, Relaxed);
+        process.unloaded_adapters.clear();
         process.has_hybrid_cache = false;
         process.identified_at = None;
         drop(process);
         tracing::info!(endpoint = self.endpoint.name, "the engine has restarted");
+        self.restarts.notify_one();
 
         *self.numbering.lock() = RankNumbering::default();
         self.observe(Health::restarted);

@@ -3,6 +3,7 @@
 mod administration;
 mod findings;
 mod keys;
+mod revision_findings;
 mod roster;
 mod shared;
 
@@ -20,6 +21,7 @@ use router_discovery::PoolView;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub(crate) use self::administration::administer_one;
 pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
 pub use self::keys::EngineKeys;
 pub use self::roster::Roster;

@@ -39,7 +39,7 @@ use crate::probes::HalfOpenProbe;
 /// An engine that has answered nothing for this long is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A request leaves an engine that has been silent for this long.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
 /// Failures in a row, or unanswered requests, that count as several.
 const SEVERAL: u32 = 3;
 /// Failures in a row of requests that other engines then served.
@@ -152,6 +152,8 @@ pub(crate) struct Health {
     /// When the first query was sent that no answer has followed.
     unanswered_since: Option<Instant>,
     is_unreachable: bool,
+    /// When the first query failed to connect that no answer has followed.
+    port_closed_at: Option<Instant>,
     failures: Failures,
     waiting: BTreeSet<Waiting>,
     /// Numbers the waiting requests.
@@ -203,6 +205,7 @@ impl Health {
         self.heard_at = Some(now);
         self.unanswered_since = None;
         self.is_unreachable = false;
+        self.port_closed_at = None;
     }
 
     /// A query has got no answer. It was put off by `delay`, which counts as silence too.
@@ -219,6 +222,12 @@ impl Health {
 
     pub(crate) fn unreachable(&mut self) {
         self.is_unreachable = true;
+    }
+
+    /// After SIGTERM, vLLM 0.32 closes its port and leaves its requests without an answer.
+    pub(crate) fn port_closed(&mut self, now: Instant) {
+        self.unreachable();
+        self.port_closed_at.get_or_insert(now);
     }
 
     /// `activity` has a new sample. `is_own`: the engine has answered this picker.
@@ -430,22 +439,56 @@ impl Health {
         pool: &PoolEvidence,
         now: Instant,
     ) -> bool {
-        let granted = self.time_for(request.tokens, pool) + TIMED_OUT_AFTER;
+        // A long prompt can keep an engine from answering, but does not close its port.
+        let granted = match self.port_closed_at {
+            Some(_) => TIMED_OUT_AFTER,
+            None => self.time_for(request.tokens, pool) + TIMED_OUT_AFTER,
+        };
         if now.duration_since(request.since) < granted {
             return false;
         }
 
-        let is_long_ago = |since| now.duration_since(since) >= GIVEN_UP_AFTER;
-        if self.unanswered_since.is_some_and(is_long_ago) {
+        if self.unanswered_for(now) >= GIVEN_UP_AFTER {
             return true;
         }
 
+        let is_long_ago = |since| now.duration_since(since) >= GIVEN_UP_AFTER;
         let is_broken = self.is_unhealthy && self.worked_at.is_none_or(is_long_ago);
         let may_prepare_media = request.has_media
             && self.activity.is_none_or(Activity::is_empty)
             && now.duration_since(request.since) < MEDIA_TIME;
         let stands_still = is_broken || (self.is_stalled && !may_prepare_media);
         stands_still && self.would_show_work_on(request)
+    }
+
+    /// Whether the engine has long been silent, or says that it is unhealthy and shows no work.
+    pub(crate) fn is_lost(&self, pool: &PoolEvidence, now: Instant) -> bool {
+        self.unanswered_for(now) >= GIVEN_UP_AFTER
+            || (self.is_unhealthy && self.lacks_work_for(GIVEN_UP_AFTER, pool, now))
+    }
+
+    /// Whether metrics that count tokens have stood still for `time` with running requests.
+    pub(crate) fn has_hung_for(&self, time: Duration, pool: &PoolEvidence, now: Instant) -> bool {
+        let should_count = |activity: Activity| activity.counts_tokens && activity.running > 0;
+        self.activity.is_some_and(should_count) && self.lacks_work_for(time, pool, now)
+    }
+
+    /// For how long all queries have failed, and no token has come.
+    pub(crate) fn unanswered_for(&self, now: Instant) -> Duration {
+        let since = self
+            .unanswered_since
+            .into_iter()
+            .chain(self.port_closed_at)
+            .min();
+        since.map_or(Duration::ZERO, |since| now - since)
+    }
+
+    /// `time` runs beyond what the longest waiting prompt may take.
+    fn lacks_work_for(&self, time: Duration, pool: &PoolEvidence, now: Instant) -> bool {
+        let longest_prompt = self.waiting.last().map_or(0, |request| request.tokens);
+        let granted = time + self.time_for(longest_prompt, pool);
+        self.worked_at
+            .is_none_or(|worked_at| now - worked_at >= granted)
     }
 
     /// Whether the engine should be asked now if it can generate.

@@ -16,12 +16,14 @@
 //! | `health` | whether an engine works, from the answers to queries and requests |
 //! | `paths` | whether a pair of engines, or one model of a peer, works |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
+//! | `kept_adapters` | the LoRA adapters that engines get when they join or restart |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
 mod clusters;
 mod engine;
 mod engines;
 mod health;
+mod kept_adapters;
 mod metrics;
 mod on_demand;
 mod paths;
@@ -36,12 +38,13 @@ pub use clusters::{
     AllowedClusters, CircleError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
     Peer, PickerLoad,
 };
-pub use engine::{Drain, Engine, EngineId};
+pub use engine::{Drain, Engine, EngineId, PollingGuard};
 pub use engines::{
     Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,
     NoSuchEngine, Roster,
 };
 pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
+pub use kept_adapters::AdapterRecord;
 pub use metrics::{EngineLoad, ScrapeTrouble, Served};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{KnownRequests, SampleExchange, SleepCounts};

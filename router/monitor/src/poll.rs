@@ -45,12 +45,22 @@ pub use self::sharing::SampleExchange;
 pub(crate) use self::sharing::Sharing;
 pub use self::waking::SleepCounts;
 pub(crate) use self::waking::{EarlyPoll, WakeRounds};
+use crate::health::Health;
 use crate::{Engine, Engines};
 
 /// How often engines are judged without a new observation.
 const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
 /// Changes within this time are published together.
 const PUBLISH_GAP: Duration = Duration::from_millis(20);
+
+/// Other failures to connect, such as a lack of file descriptors, say nothing about open connections.
+const REMOTE_ERRORS: [ErrorKind; 5] = [
+    ErrorKind::ConnectionRefused,
+    ErrorKind::ConnectionReset,
+    ErrorKind::TimedOut,
+    ErrorKind::HostUnreachable,
+    ErrorKind::NetworkUnreachable,
+];
 
 impl Engines {
     /// Queries the engines until the future is dropped. Continues with the last view if the pool's
@@ -64,18 +74,24 @@ impl Engines {
                 self.serve_relists(),
                 self.serve_wake_rounds(),
                 self.keep_verifying_reach(),
+                self.keep_confirming_adapters(),
                 self.report_findings(),
             );
         })
     }
 
-    /// Keeps one task running for each engine of the pool.
+    /// Keeps one task running for each engine of the pool. The task of an engine that has left runs
+    /// until its last request ends.
     async fn poll_each_engine(&self) {
         let mut pool = self.pool.clone();
         let mut tasks = HashMap::<_, (Arc<Engine>, _)>::new();
+        let mut departed = Vec::new();
         loop {
             let roster = self.current();
-            tasks.retain(|_, (engine, _)| !engine.is_removed.load(Relaxed));
+            let removed = tasks.extract_if(|_, (engine, _)| engine.is_removed.load(Relaxed));
+            departed.extend(removed.map(|(_, polled)| polled));
+            departed.retain(|(engine, _)| engine.needs_polling());
+
             for engine in roster.all() {
                 tasks.entry(engine.id).or_insert_with(|| {
                     let task = tokio::spawn(Arc::clone(engine).poll());
@@ -83,8 +99,10 @@ impl Engines {
                 });
             }
 
-            if pool.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            tokio::select! {
+                Ok(()) = pool.changed() => {}
+                () = sleep(JUDGE_INTERVAL), if !departed.is_empty() => {}
+                else => std::future::pending::<()>().await,
             }
         }
     }
@@ -124,6 +142,7 @@ impl Engine {
             scraper.run(),
             self.keep_checking(),
             self.check_generation_when_asked(),
+            self.keep_adapters_loaded(),
             self.watch_p2p_ports(),
             self.watch_connector()
         );
@@ -151,7 +170,13 @@ impl Engine {
                 process.was_refused |= error.kind() == ErrorKind::ConnectionRefused;
                 process.identified_at = None;
                 drop(process);
-                self.observe(|health, _| health.unreachable());
+
+                // A peer that has closed its port still finishes its requests.
+                if self.peer().is_none() && REMOTE_ERRORS.contains(&error.kind()) {
+                    self.observe(Health::port_closed);
+                } else {
+                    self.observe(|health, _| health.unreachable());
+                }
             }
             Err(CallError::TimedOut { .. } | CallError::Head(_)) => {
                 self.observe(|health, _| health.unanswered(sent_at, delay));

@@ -12,7 +12,8 @@
 //! | refuse the request | [`Refused`], [`Immediate`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodies`] | `transfer_bodies` |
 //! | add the prefill engine's part to the response | [`PrefillHalf`], [`AnswerJoiner`] | `response` |
-//! | follow the response | [`UsageTap`], [`Progress`], [`ModelNameRestorer`] | `response` |
+//! | follow the response | [`ResponseTap`], [`Progress`], [`ModelNameRestorer`] | `response` |
+//! | judge its end | [`End`] | `response` |
 
 mod encoding;
 mod refusal;
@@ -25,12 +26,14 @@ pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
 pub use refusal::{Immediate, RESERVE, Refused, RefusedKind};
 pub use request::body::{BodyError, BodyFields, Member, Turn};
 pub use request::headers::{CLIENT_HEADER, Headers};
-pub use request::multimodal::{MEDIA_BYTES, text_bytes, with_hashed_media};
+pub use request::multimodal::{MEDIA_BYTES, NamedMedia, text_bytes, with_hashed_media};
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
+pub use response::end::{End, ResponseFault};
 pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::Progress;
-pub use response::usage::{Usage, UsageTap};
+pub use response::tap::ResponseTap;
+pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};
 pub use transfer_bodies::{Bootstrap, TransferBodies, TransferId, sglang_refusal_of_path};

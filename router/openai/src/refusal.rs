@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use proto_api::{Failure, FailureKind};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The response header that says why a request was dropped.
 const DROP_REASON: &str = "x-llm-d-request-dropped-reason";
@@ -36,6 +36,24 @@ impl Refused {
     pub fn new(kind: RefusedKind, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { kind, message }
+    }
+
+    /// For a response that has begun.
+    #[must_use]
+    pub fn engine_stopped(kind: RefusedKind) -> Self {
+        let message =
+            "the engine has stopped before the end of its response: send the request again";
+        Self::new(kind, message)
+    }
+
+    pub(crate) fn openai_body(&self) -> Value {
+        let (_, label, error_type, _) = self.kind.codes();
+        json!({"error": {"message": self.message, "type": error_type, "code": label}})
+    }
+
+    pub(crate) fn anthropic_body(&self) -> Value {
+        let error = json!({"type": anthropic_type(self.kind.status()), "message": self.message});
+        json!({"type": "error", "error": error})
     }
 }
 
@@ -179,7 +197,7 @@ impl From<&Refused> for Immediate {
 impl Immediate {
     /// In the form of the API that the path belongs to.
     pub fn new(refused: &Refused, path: &str) -> Self {
-        let (status, label, error_type, drop_reason) = refused.kind.codes();
+        let (status, label, _, drop_reason) = refused.kind.codes();
         let details = format!("kvatlas_{label}");
         if refused.kind == RefusedKind::Reserved {
             let endpoint = ("x-llm-d-reserved-host-port", refused.message.clone());
@@ -197,13 +215,11 @@ impl Immediate {
         }
         headers.extend(drop_reason.map(|reason| (DROP_REASON, reason.to_owned())));
 
-        let message = &refused.message;
         let is_anthropic = path.ends_with("/messages") || path.contains("/messages/");
         let error = if is_anthropic {
-            let error = json!({"type": anthropic_type(status), "message": message});
-            json!({"type": "error", "error": error})
+            refused.anthropic_body()
         } else {
-            json!({"error": {"message": message, "type": error_type, "code": label}})
+            refused.openai_body()
         };
 
         Self {
@@ -268,7 +284,7 @@ mod tests {
     #[test]
     fn the_body_is_an_openai_error() {
         let sent = immediate(RefusedKind::NoEndpoint);
-        let body: serde_json::Value = serde_json::from_slice(&sent.body).unwrap();
+        let body: Value = serde_json::from_slice(&sent.body).unwrap();
         assert_eq!(body["error"]["message"], "say \"why\"");
         assert_eq!(body["error"]["type"], "service_unavailable");
         assert_eq!(body["error"]["code"], "no_endpoint");
@@ -283,7 +299,7 @@ mod tests {
     fn anthropics_clients_find_the_message_too() {
         let refused = Refused::new(RefusedKind::UnknownModel, "no engine has it");
         let sent = Immediate::new(&refused, "/v1/messages/count_tokens");
-        let body: serde_json::Value = serde_json::from_slice(&sent.body).unwrap();
+        let body: Value = serde_json::from_slice(&sent.body).unwrap();
         let error = json!({"type": "not_found_error", "message": "no engine has it"});
         assert_eq!(body, json!({"type": "error", "error": error}));
     }

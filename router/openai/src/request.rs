@@ -5,4 +5,5 @@ pub(crate) mod headers;
 mod keep_alive;
 pub(crate) mod multimodal;
 pub(crate) mod path;
+mod pathless;
 pub(crate) mod steering;

@@ -1,9 +1,12 @@
 //! What an engine answers. Responses are read while they stream through, in bounded memory.
 
+pub(crate) mod end;
 mod first_events;
 pub(crate) mod halves;
+mod last_events;
 pub(crate) mod model_name;
 pub(crate) mod sse;
+pub(crate) mod tap;
 pub(crate) mod usage;
 
 /// The body of a real engine's answer.

@@ -9,13 +9,15 @@ use common_server::guard::RequestTimeout;
 use ipnet::IpNet;
 use proto_api::v1::picker_server::{self, PickerServer};
 use proto_api::{Failure, FailureKind, limits, v1};
-use router_decision::{PickerSettings, REGIONS_HEADER};
+use router_decision::{Decide, PickerSettings, REGIONS_HEADER};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
+use tonic::codegen::http::{Request as HttpRequest, Response as HttpResponse};
 use tonic::service::{LayerExt, Routes};
 use tonic::{Request, Response, Status};
-use tower::ServiceBuilder;
-use tower::limit::GlobalConcurrencyLimitLayer;
+use tower::limit::{ConcurrencyLimit, GlobalConcurrencyLimitLayer};
+use tower::{Layer, Service, ServiceBuilder, service_fn};
 
 use crate::{PickRights, Picks};
 
@@ -28,7 +30,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct PickService {
     picks: Arc<Picks>,
     operators: Arc<[IpNet]>,
-    timeout: Duration,
     /// Only half of the gRPC calls may be picks, so that reports never wait behind flow control.
     grpc_picks: Arc<Semaphore>,
 }
@@ -43,7 +44,6 @@ impl PickService {
         Self {
             picks,
             operators: settings.operator_networks.as_slice().into(),
-            timeout: CALL_TIMEOUT.saturating_add(settings.flow_control.timeout),
             grpc_picks: Arc::new(Semaphore::new(Self::CALLS_MAX)),
         }
     }
@@ -56,15 +56,19 @@ impl PickService {
     /// The gRPC service, with its limits on time, size and concurrent calls.
     #[must_use]
     pub fn grpc_routes(&self) -> Routes {
-        let timeout = RequestTimeout {
-            limit: self.timeout,
-            refusal: |limit| {
-                let message = format!("the request was not there, and answered, within {limit:?}");
-                Status::deadline_exceeded(message).into_http()
-            },
+        // Each call gets its own timeout, because that of flow control can be reloaded.
+        let with_timeout = |inner: ConcurrencyLimit<PickerServer<Self>>| {
+            let decider = Arc::clone(&self.picks.decider);
+            service_fn(move |request: HttpRequest<Body>| {
+                let timeout = RequestTimeout {
+                    limit: CALL_TIMEOUT.saturating_add(decider.queue_timeout()),
+                    refusal: too_late,
+                };
+                timeout.layer(inner.clone()).call(request)
+            })
         };
         let layers = ServiceBuilder::new()
-            .layer(timeout)
+            .layer_fn(with_timeout)
             .layer(GlobalConcurrencyLimitLayer::new(2 * Self::CALLS_MAX));
 
         let server = PickerServer::new(self.clone())
@@ -140,4 +144,9 @@ impl picker_server::Picker for PickService {
         let response = self.picks.report(request.into_inner(), rights).await?;
         Ok(response.into())
     }
+}
+
+fn too_late(limit: Duration) -> HttpResponse<Body> {
+    let message = format!("the request was not there, and answered, within {limit:?}");
+    Status::deadline_exceeded(message).into_http()
 }

@@ -11,7 +11,7 @@ use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{End, Prefill, RequestEvent, ResponseObserver};
 use router_monitor::{Cause, Engine};
-use router_openai::Usage;
+use router_openai::{ResponseFault, Usage};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -291,7 +291,10 @@ impl Ticket {
                 }
 
                 self.respond(status, is_trusted);
-                End::Cancelled
+                if !is_trusted {
+                    self.judge_engine(false);
+                }
+                End::Failed(ResponseFault::Error(status))
             }
             _ => End::Cancelled,
         };

@@ -27,7 +27,7 @@ pub use hub::{HubError, HubModel, HubSettings, Proxies};
 pub use json::JsonError;
 pub use library::{
     LOAD_MAX, LibraryError, LibrarySettings, LoadStall, LoadedModel, ModelLibrary, ModelLocation,
-    ModelSource, Unlisted,
+    ModelSource, SourceChanges, Unlisted,
 };
 pub use limits::{RenderLimits, RequestLimits};
 pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText, ServingSettings};

@@ -3,6 +3,7 @@
 mod layers;
 mod location;
 mod progress;
+mod reload;
 mod slot;
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
@@ -23,6 +24,7 @@ use crate::with_causes;
 use layers::LayersByModel;
 use location::Described;
 pub use progress::{LOAD_MAX, LoadStall};
+pub use reload::SourceChanges;
 use slot::ModelSlot;
 
 #[derive(Clone)]
@@ -121,7 +123,9 @@ pub enum LibraryError {
 /// Loads models on first use. Shared between threads.
 #[derive(Debug)]
 pub struct ModelLibrary {
+    /// Without its models, which are in `sources`.
     config: LibrarySettings,
+    sources: RwLock<BTreeMap<String, ModelSource>>,
     slots: Mutex<Slots>,
     layers: LayersByModel,
     token_cache: Arc<TokenCache>,
@@ -142,9 +146,10 @@ struct LibraryEntry {
 }
 
 impl ModelLibrary {
-    pub fn new(config: LibrarySettings) -> Self {
+    pub fn new(mut config: LibrarySettings) -> Self {
         let token_cache = TokenCache::new(config.token_cache_bytes.unwrap_or(MODEL_BYTES));
         Self {
+            sources: RwLock::new(std::mem::take(&mut config.models)),
             config,
             token_cache: Arc::new(token_cache),
             slots: Mutex::default(),
@@ -209,7 +214,8 @@ impl ModelLibrary {
 
     /// Starts loading the configured models in the background, up to the capacity.
     pub fn preload(self: &Arc<Self>) {
-        for name in self.config.models.keys().take(self.config.capacity) {
+        let names: Vec<_> = self.sources.read().keys().cloned().collect();
+        for name in names.iter().take(self.config.capacity) {
             if let Err(error) = self.start_loading(name) {
                 tracing::warn!(
                     model = name,

@@ -279,6 +279,7 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
     }
 
     let served = scoring.engines().served();
+    let catalog = scoring.catalog();
     let mut names = directories.models();
     // Before a model's first event, probes can differ and its files can be unusable.
     let has_finding = |name: &&str| {
@@ -287,7 +288,7 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
             || scoring.engines().agreement.failure(name).is_some()
     };
     names.extend(served.bases().map(|(name, _)| name).filter(has_finding));
-    names.extend(scoring.catalog().models().map(|model| model.name.as_str()));
+    names.extend(catalog.models().map(|model| model.name.as_str()));
 
     let info = |name| {
         let publishers = publishers.get(name).copied().unwrap_or(0);
@@ -304,7 +305,8 @@ fn model_info(
 ) -> ModelInfo {
     let engines = scoring.engines();
     let loaded = scoring.library().known(name);
-    let configured = scoring.catalog().find(name);
+    let catalog = scoring.catalog();
+    let configured = catalog.find(name);
     let has_source = configured.is_some_and(|(model, _)| model.source.is_some());
 
     let stall = scoring.library().stall(name);

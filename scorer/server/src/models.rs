@@ -2,6 +2,7 @@
 //! a request may use.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use proto_model::engine::EngineHasher;
 use proto_model::{Lora, Profile};
@@ -52,7 +53,7 @@ impl ModelsSettings {
 
 #[derive(Debug, Default)]
 pub struct ModelCatalog {
-    models: Vec<ModelSettings>,
+    models: Vec<Arc<ModelSettings>>,
     names: BTreeMap<String, usize>,
     /// For each adapter name, the models that have such an adapter.
     adapters: BTreeMap<String, Vec<usize>>,
@@ -71,13 +72,13 @@ impl ModelCatalog {
                 models.or_default().push(index);
             }
         }
-        catalog.models = settings.models;
+        catalog.models = settings.models.into_iter().map(Arc::new).collect();
         catalog
     }
 
     /// Resolves a request's model name to the model, and to the adapter if the name is an
     /// adapter's. An adapter name that several models have is ambiguous and gives `None`.
-    pub fn find(&self, name: &str) -> Option<(&ModelSettings, Option<&Lora>)> {
+    pub fn find(&self, name: &str) -> Option<(&Arc<ModelSettings>, Option<&Lora>)> {
         if let Some(model) = self.names.get(name) {
             return Some((self.models.get(*model)?, None));
         }
@@ -89,7 +90,7 @@ impl ModelCatalog {
     }
 
     pub fn models(&self) -> impl Iterator<Item = &ModelSettings> {
-        self.models.iter()
+        self.models.iter().map(Arc::as_ref)
     }
 }
 

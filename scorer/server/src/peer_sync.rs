@@ -146,9 +146,10 @@ pub struct PeerSampleCollector(pub Arc<Scorer>);
 
 impl Collector for PeerSampleCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let peers = self.0.scoring().peers.all();
         let mut keys = Vec::new();
         let mut ages = Vec::new();
-        for peer in self.0.scoring().peers.iter() {
+        for peer in peers.iter() {
             if let Some((size, age)) = peer.size_and_age() {
                 keys.push((peer.name.as_str(), size as f64));
                 ages.push((peer.name.as_str(), age.as_secs_f64()));

@@ -29,17 +29,18 @@ pub(crate) use view::{Directories, View, Warnings};
 
 use std::sync::Arc;
 
+use arc_swap::{ArcSwap, Guard};
 use prometheus_client::registry::Registry;
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Holder, PromptExtras};
-use scorer_prompt::{Engine, ModelLibrary};
+use scorer_prompt::{Engine, LibraryError, LibrarySettings, ModelLibrary};
 
 use crate::EngineSettings;
 use crate::engines::{Engines, Rendering, RenderingId};
 use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
 use crate::metrics::{CacheCollector, TokenCacheCollector};
-use crate::models::ModelCatalog;
+use crate::models::{ModelCatalog, ModelsSettings};
 use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
 use crate::trust::TrustBasis;
@@ -57,7 +58,7 @@ const NEXT_TOKENS: usize = 1024;
 #[derive(Debug)]
 pub struct Scoring {
     replicas: Replicas,
-    catalog: Arc<ModelCatalog>,
+    catalog: ArcSwap<ModelCatalog>,
     prompts: Prompts,
     key_cache: Arc<KeyCache>,
     weights: Weights,
@@ -76,7 +77,7 @@ impl Scoring {
     ) -> Self {
         Self {
             replicas: replicas.into(),
-            catalog,
+            catalog: ArcSwap::new(catalog),
             prompts,
             key_cache: Arc::new(KeyCache::new(0)),
             weights,
@@ -126,8 +127,19 @@ impl Scoring {
         &self.replicas
     }
 
-    pub fn catalog(&self) -> &ModelCatalog {
-        &self.catalog
+    pub fn catalog(&self) -> Guard<Arc<ModelCatalog>> {
+        self.catalog.load()
+    }
+
+    /// Replaces the configured models. Blocks while changed tokenizers load. Returns the models that keep
+    /// their tokenizer because the new one cannot be loaded.
+    pub fn set_models(&self, models: ModelsSettings) -> Vec<(String, LibraryError)> {
+        let sources = models.with_sources(LibrarySettings::default()).models;
+        self.catalog.store(Arc::new(ModelCatalog::new(models)));
+
+        let changes = self.library().set_sources(&sources);
+        self.compare_again(&changes.applied);
+        changes.failed
     }
 
     pub fn library(&self) -> &Arc<ModelLibrary> {
@@ -136,7 +148,8 @@ impl Scoring {
 
     /// Whether the tokenizer of this model, alias or adapter is loaded.
     pub(crate) fn is_loaded(&self, name: &str) -> bool {
-        let found = self.catalog.find(name);
+        let catalog = self.catalog();
+        let found = catalog.find(name);
         let model = found.map_or(name, |(model, _)| &model.name);
         self.library().loaded(model).is_some()
     }
@@ -207,7 +220,10 @@ impl Scoring {
         let is_doubted = self.engines.agreement.is_doubted(&prompt.model, id, api);
 
         let target = Target {
-            configured: self.catalog.find(&prompt.model).map(|(model, _)| model),
+            configured: self
+                .catalog()
+                .find(&prompt.model)
+                .map(|(model, _)| Arc::clone(model)),
             model: prompt.model,
             lora: prompt.lora,
         };
@@ -219,7 +235,7 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
-        target: Target<'_>,
+        target: Target,
         mut prepared: Prepared,
         is_doubted: bool,
     ) -> Result<Outcome, ScoreError> {
@@ -250,7 +266,7 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         unread: &mut Option<Input>,
-    ) -> Result<(Target<'_>, Engine, Prepared), ScoreError> {
+    ) -> Result<(Target, Engine, Prepared), ScoreError> {
         *unread = input.is_body().then(|| input.clone());
         if query.fallback.is_some() && input.is_body() {
             self.fail_early_without_tokenizer(&input, &query.model, rendering)?;
@@ -325,7 +341,7 @@ impl Scoring {
         rendering: Option<&Rendering>,
         parsed: &Parsed,
         selects_adapter: bool,
-    ) -> Result<Target<'_>, ScoreError> {
+    ) -> Result<Target, ScoreError> {
         let model = match query.model.as_str() {
             "" => parsed.model().unwrap_or_default(),
             model => model,
@@ -348,7 +364,7 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
-        target: &Target<'_>,
+        target: &Target,
         prepared: &mut Prepared,
         has_other_tokens: bool,
     ) -> Result<Outcome, ScoreError> {
@@ -439,7 +455,7 @@ impl Scoring {
         Ok(outcome)
     }
 
-    fn key_source<'a>(&'a self, target: &'a Target<'a>, prepared: &'a Prepared) -> KeySource<'a> {
+    fn key_source<'a>(&'a self, target: &'a Target, prepared: &'a Prepared) -> KeySource<'a> {
         KeySource {
             target,
             prepared,
@@ -452,7 +468,7 @@ impl Scoring {
     /// to any match.
     fn tokenize_held_prefix(
         &self,
-        target: &Target<'_>,
+        target: &Target,
         queries: &[IndexQuery<'_>],
         plans: &[KeyPlan],
         peer_plans: &[KeyPlan],
@@ -511,7 +527,7 @@ fn holders_of_model(known: &KnownPublisher, model: &str) -> [Option<Holder>; 2] 
 /// The ways in which this cluster's endpoints may have keyed the prompt.
 fn key_plans(
     view: &View,
-    target: &Target<'_>,
+    target: &Target,
     prepared: &Prepared,
     warnings: &mut Warnings,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -582,7 +598,7 @@ impl StoreRows<'_> {
 /// Sets the answer's fields about the model and the prompt.
 fn describe_prompt(
     answer: &mut ScoreResponse,
-    target: &Target<'_>,
+    target: &Target,
     prepared: &Prepared,
     include_token_ids: bool,
 ) {

@@ -97,9 +97,9 @@ fn check_endpoint_count(section: &PickerSettings, no_files: bool) -> Result<(), 
     let mut setting = "epp.endpoints";
     if named.len() <= ENDPOINTS_MAX
         && !no_files
-        && let Ok((mut lists, _)) = EndpointLists::among(&section.manifests)
+        && let Ok((lists, _)) = EndpointLists::among(&section.manifests)
     {
-        lists.add_to(&mut named);
+        named.extend(lists.endpoints());
         setting = "epp.manifests";
     }
 

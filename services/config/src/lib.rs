@@ -5,6 +5,7 @@ mod config;
 mod models;
 mod notes;
 mod paths;
+mod reload;
 mod role;
 mod store;
 mod wiring;
@@ -12,10 +13,11 @@ mod wiring;
 pub use access::AccessSection;
 pub use config::{Config, ConfigArgs, load};
 pub use models::{EngineSection, HubSection, ModelSection};
+pub use reload::ConfigFile;
 pub use role::Role;
 pub use store::StoreSection;
 pub use wiring::policy_model::{PolicyConflict, add_policy_model, follow_policy_model};
-pub use wiring::pools::{kubernetes_pools, manifest_pools, pool_strategy};
+pub use wiring::pools::{configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy};
 pub use wiring::stores::{
     history_settings, raft_settings, redis_settings, remote_settings, store_client_tls,
     store_server_tls,

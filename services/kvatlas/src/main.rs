@@ -54,7 +54,7 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
         Command::Scorer(args) => roles::run(Role::Scorer, &args, flags, roles::scorer::start).await,
         Command::Epp(args) => roles::run(Role::Epp, &args, flags, roles::epp::start).await,
         Command::Store(StoreArgs { action, source }) => match action {
-            None => roles::store::run(&source, flags).await,
+            None => roles::run(Role::Store, &source, flags, roles::store::start).await,
             Some(action) => run_store_action(action, flags.settings).await,
         },
         Command::Demo(args) => {

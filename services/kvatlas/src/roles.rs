@@ -22,4 +22,4 @@ pub(crate) mod standalone;
 pub(crate) mod store;
 mod warm_up;
 
-pub(crate) use process::{Process, run, tune_system};
+pub(crate) use process::{Process, Reloads, run, tune_system};

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
@@ -11,8 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::config::{entries, read_text};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
-
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+use crate::reload::RELOAD_INTERVAL;
 
 /// The longest file of keys. It is enough for a million keys.
 const FILE_BYTES_MAX: u64 = 64 << 20;

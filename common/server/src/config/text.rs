@@ -74,7 +74,8 @@ fn without_comment(line: &str) -> &str {
 }
 
 /// Replaces a leading `~/` with the home folder, unless the path exists as it is written.
-pub(super) fn from_home(path: &Path) -> PathBuf {
+#[must_use]
+pub fn from_home(path: &Path) -> PathBuf {
     if let Ok(below_home) = path.strip_prefix("~")
         && !path.exists()
         && let Some(home) = std::env::home_dir()

@@ -15,7 +15,7 @@ fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<
     };
     let payloads = PayloadSettings {
         limits: crate::decode::Limits::default(),
-        keep_originals: false,
+        keep_originals: Default::default(),
     };
     Replayer::new(
         &settings,

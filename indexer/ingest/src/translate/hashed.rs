@@ -4,6 +4,9 @@
 //! over the cores. Only the events that the second half must hash keep their tokens. Consecutive events
 //! that differ only in their blocks are joined, because vLLM sends an event for each evicted block.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use proto_model::engine::hash_of_tokens;
 use proto_model::{
     EngineHash, Extras, LocalHash, Medium, MediumSet, StoredBlock, StreamId, Timestamp, TokenId,
@@ -131,8 +134,8 @@ impl StoredBlocks {
 #[derive(Debug, Clone)]
 pub(crate) struct PayloadSettings {
     pub(crate) limits: Limits,
-    /// Whether to keep stores as they came, for the hash check.
-    pub(crate) keep_originals: bool,
+    /// Whether to keep stores as they came, for the hash check. It changes with the models.
+    pub(crate) keep_originals: Arc<AtomicBool>,
 }
 
 /// Reads the payloads of one connection.
@@ -162,7 +165,8 @@ impl PayloadReader {
             keep_originals,
         } = &self.settings;
 
-        let visit = |visit: Visit<'_>| message.visit(visit, *keep_originals);
+        let keep_originals = keep_originals.load(Ordering::Relaxed);
+        let visit = |visit: Visit<'_>| message.visit(visit, keep_originals);
         let (timestamp, content) = match decode_batch(payload, limits, &mut self.spare, visit) {
             Ok(summary) => {
                 message.rank = summary.data_parallel_rank;

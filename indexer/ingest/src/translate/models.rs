@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use proto_model::engine::EngineHasher;
+use proto_model::engine::{EngineHasher, HashRules};
 use proto_model::{Lora, Profile};
 
 use crate::settings::{EngineKind, ModelSettings};
@@ -41,6 +41,20 @@ impl ModelRules {
             hasher: hasher.map(Arc::new),
             adapters: adapters.collect(),
         }
+    }
+
+    /// Whether the entries that were indexed by `other` are right under these rules too.
+    pub(crate) fn indexes_like(&self, other: &Self) -> bool {
+        self.name == other.name
+            && self.profile == other.profile
+            && self.gpu_only == other.gpu_only
+            && self.reports_reuse == other.reports_reuse
+    }
+
+    pub(crate) fn hashes_like(&self, other: &Self) -> bool {
+        let own_rules = self.hasher.as_deref().map(EngineHasher::rules);
+        let other_rules = other.hasher.as_deref().map(EngineHasher::rules);
+        own_rules == other_rules && self.adapters == other.adapters
     }
 
     /// An event's adapter: the configured one, or else one built from the event's name and id.
@@ -92,6 +106,14 @@ impl Models {
             None => Arc::new(ModelRules::new(&ModelSettings::new(name))),
         }
     }
+}
+
+/// The hash rules of all models; empty if no hashes are checked.
+pub(crate) fn hash_rules(models: &[ModelSettings]) -> Vec<HashRules> {
+    models
+        .iter()
+        .filter_map(|model| model.hash.clone())
+        .collect()
 }
 
 #[cfg(test)]

@@ -390,3 +390,23 @@ fn a_full_clear_means_what_the_engine_means_by_it() {
     let entry = run(&mut vllm, &context(), 3, &clear);
     assert_eq!(entry.message.changes, [Change::Cleared { medium: None }]);
 }
+
+#[test]
+fn a_reload_starts_an_incarnation_only_if_blocks_get_other_keys() {
+    let context = context();
+    let mut translator = translator_from_start(&context);
+
+    for (profile, is_new) in [
+        (Profile::Content, false),
+        (Profile::Engine, true),
+        (Profile::Engine, false),
+    ] {
+        let settings = ModelSettings {
+            profile,
+            block_size: Some(4),
+            ..ModelSettings::new("m")
+        };
+        translator.set_model(Models::new(&[settings]).resolve("m"), &context);
+        assert_eq!(run(&mut translator, &context, 1, &[]).other_engine, is_new);
+    }
+}

@@ -111,6 +111,12 @@ impl Dispatcher {
         }
     }
 
+    pub(super) fn reload(&mut self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
+        self.supply = settings.enabled.then(|| Arc::clone(supply));
+        self.queue.set_limits(settings.requests, settings.bytes);
+        self.tenants.set_limits(settings);
+    }
+
     /// For a request whose first try came at `since`.
     pub(super) fn position(&mut self, since: Instant) -> Position {
         Position {

@@ -14,6 +14,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use router_cost::Newcomer;
 use router_monitor::Engines;
@@ -43,7 +44,7 @@ const PAUSE_PER_REQUEST: Duration = Duration::from_micros(2);
 const AFTER_SAMPLE: Duration = Duration::from_millis(1);
 
 pub(super) struct Queue {
-    pub(super) settings: FlowControlSettings,
+    pub(super) settings: ArcSwap<FlowControlSettings>,
     pub(super) dispatcher: Mutex<Dispatcher>,
     pub(super) tenants: Arc<Tenants>,
     pub(super) ages: Ages,
@@ -99,7 +100,7 @@ impl Queue {
         let picker = scorers.member().id();
 
         Self {
-            settings: settings.clone(),
+            settings: ArcSwap::from_pointee(settings.clone()),
             dispatcher: Mutex::new(Dispatcher::new(settings, picker, supply, &tenants)),
             tenants,
             ages: Ages::default(),
@@ -110,6 +111,12 @@ impl Queue {
             bell: Arc::clone(bell),
             stats: Arc::clone(stats),
         }
+    }
+
+    pub(super) fn reload(&self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
+        self.dispatcher.lock().reload(settings, supply);
+        self.settings.store(Arc::new(settings.clone()));
+        self.changes.notify_one();
     }
 
     /// Makes a pass over the queue after every event that may let a request go on.
@@ -298,7 +305,7 @@ impl Ticket<'_> {
             return Ok(Duration::ZERO);
         };
 
-        let limit = self.queue.settings.timeout;
+        let limit = self.queue.settings.load().timeout;
         let until_timeout = limit.saturating_sub(queued);
         let objective = objective.filter(|objective| objective.time_left() < until_timeout);
         let longest = objective.map_or(until_timeout, TtftObjective::time_left);

@@ -56,6 +56,12 @@ impl<T> RequestQueue<T> {
         }
     }
 
+    /// The requests that wait stay, even beyond the new limits.
+    pub(super) fn set_limits(&mut self, requests_max: usize, bytes_max: usize) {
+        self.requests_max = requests_max;
+        self.bytes_max = bytes_max;
+    }
+
     pub(super) fn requests(&self) -> usize {
         self.requests
     }
@@ -150,7 +156,7 @@ impl<T> RequestQueue<T> {
         own_position: Position,
         bytes: usize,
     ) -> Option<(Vec<Victim>, usize)> {
-        let missing_bytes = (self.bytes + bytes).saturating_sub(self.bytes_max);
+        let missing_bytes = (self.bytes + bytes).saturating_sub(self.bytes_max.max(self.bytes));
         let size_of =
             |requests: usize, bytes: usize| if missing_bytes > 0 { bytes } else { requests };
         let missing = size_of(1, missing_bytes);

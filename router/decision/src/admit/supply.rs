@@ -1,4 +1,4 @@
-//! What the queue needs to know of the engines. The next step finds them.
+//! What the admission needs to know of the engines. The next step finds them.
 
 use std::time::Duration;
 
@@ -20,10 +20,22 @@ pub(crate) trait Supply: Send + Sync {
     /// one, and the client should learn the difference.
     fn absence(&self, requirements: &Requirements) -> Option<Refused>;
 
+    fn availability(&self, requirements: &Requirements) -> Availability;
+
     fn caches(&self, requirements: &Requirements) -> Caches;
 
     /// Whether a peer would take a request for which this cluster has no room.
     fn has_peer(&self, requirements: &Requirements) -> bool;
+}
+
+/// Whether a request's model has an engine, however busy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Availability {
+    /// A working engine or peer has the model.
+    Served,
+    /// The model's engines do not work, have lately left, or are yet to start.
+    Expected,
+    Unknown,
 }
 
 /// The free capacity of the endpoints that meet some requirements.

@@ -74,6 +74,16 @@ impl Assignment {
         }
     }
 
+    /// Drops the fallbacks whose weights match those of `helper` worse than the engine's do. Envoy names
+    /// the same helper to every fallback.
+    pub(super) fn keep_fallbacks_for(&mut self, helper: &Engine) {
+        let chosen = self.engine().id;
+        let accepted = self.engine().compare_weights(helper);
+        self.predicted.retain(|(engine, _)| {
+            engine.id == chosen || engine.compare_weights(helper) <= accepted
+        });
+    }
+
     /// A prefill engine computes the prompt, so this engine neither computes nor fetches it.
     pub(super) fn leave_prompt_to_prefill_engine(&mut self) {
         self.in_flight.prefilled_elsewhere();

@@ -20,6 +20,7 @@ use super::{Chooser, peers};
 use crate::admit::Admitted;
 use crate::history::Placement;
 use crate::history::in_flight::LockedRecords;
+use crate::history::media::MediaIds;
 use crate::objective::TtftObjective;
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::{Mode, stable_hash};
@@ -95,6 +96,7 @@ impl<'a> Comparison<'a> {
     ) -> Result<Assignment, Refused> {
         let history = &self.chooser.history;
         let route = ranks::route_of(self.request.parsed.path);
+        let media = MediaIds::of(&self.request.route, &self.request.parsed);
         let targets = self.targets(engines);
 
         // The lock is held until the request is recorded, so that a burst does not follow its first
@@ -122,10 +124,12 @@ impl<'a> Comparison<'a> {
 
         let hashes = self.request.hashes.to_remember();
         let keys = self.cached.keys_to_remember(target.placement());
-        let pending_prefix =
+        let mut pending_prefix =
             history
                 .prefixes
                 .add_pending(target.engine, rank.map(|rank| rank.id), hashes, keys);
+        pending_prefix.media = history.media.pending(media.with_data);
+
         let hash_of = |tokens| {
             let share = f64::from(tokens) / f64::from(self.prompt.prompt_tokens.max(1));
             self.request.hashes.hash_within(share)

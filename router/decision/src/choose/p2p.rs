@@ -3,17 +3,19 @@
 //! A source that does not answer costs its request 30 s. So no port is named that refuses connections,
 //! or at which the fetching engine itself may listen.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use common_engine::WeightsMatch;
 use router_cost::{Candidate, Policy};
 use router_monitor::{Engine, Path, Roster};
 
 use super::ranks::Target;
 use crate::admit::Admitted;
 use crate::decide::host_of;
-use crate::filter::{can_fetch, can_serve};
+use crate::filter::{Eligible, can_fetch, can_serve};
 use crate::history::in_flight::LockedRecords;
 use crate::prefix::{Holdings, Matched};
 use crate::{FetchSettings, P2pSource};
@@ -22,6 +24,7 @@ use crate::{FetchSettings, P2pSource};
 pub(super) struct P2pSources<'a> {
     settings: &'a FetchSettings,
     holdings: &'a Holdings,
+    eligible: &'a Eligible,
     /// Best first.
     offers: Vec<Offer<'a>>,
 }
@@ -45,6 +48,7 @@ impl<'a> P2pSources<'a> {
         let mut sources = Self {
             settings,
             holdings: &prompt.holdings,
+            eligible,
             offers: Vec::new(),
         };
         if !settings.enabled {
@@ -132,8 +136,20 @@ impl<'a> P2pSources<'a> {
         if !can_fetch(reader) {
             return None;
         }
+
+        // In a rollout the old engines have all prefixes, so a matching engine counts even without this one.
+        let accepts_unsure = LazyCell::new(|| {
+            reader.has_known_weights() && !self.eligible.has_other_with_weights_of(reader)
+        });
         self.offers.iter().find(|offer| {
-            self.can_read(reader, offer) && Path::fetch(offer.engine, reader).is_usable()
+            let has_fitting_weights = match offer.engine.compare_weights(reader) {
+                WeightsMatch::Same => true,
+                WeightsMatch::Unsure => *accepts_unsure,
+                WeightsMatch::Different => false,
+            };
+            has_fitting_weights
+                && self.can_read(reader, offer)
+                && Path::fetch(offer.engine, reader).is_usable()
         })
     }
 

@@ -11,7 +11,7 @@ use super::Assignment;
 use super::comparison::Comparison;
 use crate::admit::Admitted;
 use crate::decide::{is_sglang, prefill_attempt};
-use crate::filter::Eligible;
+use crate::filter::{Eligible, keep_best};
 use crate::{PickerSettings, can_transfer, needs_prefill, no_prefill};
 
 /// The preference by which llm-d's coordinator wants a request served only from the cache.
@@ -97,6 +97,9 @@ impl PrefillRules {
             engines = self.partners_of(decode.engine(), &last_resort);
         }
 
+        keep_best(&mut engines, |engine| {
+            engine.compare_weights(decode.engine())
+        });
         prefer_same_version(&mut engines, decode.engine());
         if self.transfers_kv {
             Engine::keep_one_for_each_trial(&mut engines);
@@ -118,6 +121,7 @@ impl PrefillRules {
         if !self.transfers_kv {
             decode.omit_rank();
             prefill.omit_rank();
+            decode.keep_fallbacks_for(prefill.engine());
         }
         decode.leave_prompt_to_prefill_engine();
         Ok(Some(prefill))
@@ -149,7 +153,7 @@ impl PrefillRules {
             if self.transfers_kv {
                 can_transfer(engine, decode)
             } else {
-                *engine != decode
+                *engine != decode && engine.may_share_cache_with(decode)
             }
         };
         engines.iter().filter(is_partner).cloned().collect()

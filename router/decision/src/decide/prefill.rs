@@ -152,6 +152,7 @@ pub fn needs_prefill(engine: &Engine) -> bool {
 #[must_use]
 pub fn can_transfer(prefill: &Engine, decode: &Engine) -> bool {
     prefill != decode
+        && prefill.may_share_cache_with(decode)
         && is_sglang(prefill) == is_sglang(decode)
         && !prefill.has_unlisted_role()
         && !matches!(decode.connector(), KvConnector::Incompatible(_))

@@ -23,7 +23,7 @@ const MARGIN: Duration = Duration::from_millis(20);
 pub struct RouteRequest {
     /// `x-request-id`, or a generated id.
     pub request_id: String,
-    /// Without the query.
+    /// Without the query. Empty if the gateway sends none, and the body must tell the API.
     pub path: String,
     pub headers: Headers,
     /// The whole body; `None` where the request has none.

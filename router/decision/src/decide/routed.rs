@@ -29,6 +29,9 @@ pub struct Routed {
     pub endpoints: Vec<Arc<Engine>>,
     /// The model that the engine is asked for; empty where none was read.
     pub model: String,
+    /// Another target of the traffic split. If no engine of `model` answers, a front end may ask for a second
+    /// decision with this name in [`REWRITE_HEADER`](crate::REWRITE_HEADER).
+    pub fallback_model: Option<String>,
     /// A front end that tries further engines than `endpoints` must keep to those that these permit.
     pub requirements: Requirements,
     /// Replaces the request's body.

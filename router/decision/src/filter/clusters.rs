@@ -92,6 +92,21 @@ impl ClusterFilter {
         Ok(destinations)
     }
 
+    /// Whether an engine or a peer that has the request's model can serve it, however busy it is.
+    pub(super) fn works(
+        &self,
+        engine: &Arc<Engine>,
+        roster: &Roster,
+        requirements: &Requirements,
+    ) -> bool {
+        if engine.peer().is_some() {
+            return fitness_of_peer(engine, requirements, &self.limits) < Fitness::Failing;
+        }
+
+        let lacks_partner = self.chooses_prefill && lacks_prefill(&[engine], roster, requirements);
+        engine.health_tier() < HealthTier::LastResort && !lacks_partner
+    }
+
     /// Whether this cluster is in one of the request's regions. Refuses a request whose regions cannot
     /// be read, or cannot be enforced.
     fn may_stay(&self, roster: &Roster, clusters: &AllowedClusters) -> Result<bool, Refused> {
@@ -139,10 +154,11 @@ impl ClusterFilter {
     }
 }
 
-/// Whether all of `engines` need a prefill engine, and those of the pool are down.
+/// Whether all of `engines` need a prefill engine, and those of their revision are down.
 fn lacks_prefill(engines: &[&Arc<Engine>], roster: &Roster, requirements: &Requirements) -> bool {
-    let may_prefill = |engine: &Arc<Engine>| rules::may_prefill(engine, requirements);
-    engines.iter().all(|engine| needs_prefill(engine)) && !roster.prefill.iter().any(may_prefill)
+    engines
+        .iter()
+        .all(|engine| needs_prefill(engine) && !rules::has_partner(engine, roster, requirements))
 }
 
 fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {

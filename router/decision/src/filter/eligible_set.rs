@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use common_engine::WeightsRevision;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -103,6 +104,7 @@ pub(super) struct Group {
     pub(super) demand: Mutex<Option<Box<DemandSnapshot>>>,
     /// Positions in `engines`. Each is listed with its port and without.
     by_address: OnceLock<HashMap<SubsetEntry, SmallVec<[u32; 2]>>>,
+    by_weights: OnceLock<HashMap<Arc<WeightsRevision>, Vec<EngineId>>>,
     /// When a draw last found every engine saturated.
     saturated_at: Mutex<Option<Instant>>,
     /// The recent counts that found no capacity or no known load, by their asker.
@@ -160,6 +162,28 @@ impl Group {
         drawn.into_iter().map(|position| self.engines[position].id)
     }
 
+    pub(super) fn with_weights(&self, weights: &WeightsRevision) -> &[EngineId] {
+        let by_weights = self.by_weights.get_or_init(|| self.index_by_weights());
+        by_weights.get(weights).map_or(&[], Vec::as_slice)
+    }
+
+    /// Some of the engines that match `weights` best, by chance. None if all engines have the same weights.
+    pub(super) fn draw_closest(&self, weights: &WeightsRevision) -> Vec<EngineId> {
+        let by_weights = self.by_weights.get_or_init(|| self.index_by_weights());
+        let closest = by_weights
+            .iter()
+            .min_by_key(|(own, _)| own.compare(weights));
+        let Some((_, engines)) = closest.filter(|_| by_weights.len() > 1) else {
+            return Vec::new();
+        };
+
+        let drawn = draw(engines.len(), rand::random(), |_| true);
+        drawn
+            .into_iter()
+            .map(|position| engines[position])
+            .collect()
+    }
+
     /// Adds up the capacity of a few engines at a time, from a random start, until it is `enough`.
     /// `None` stands for engines of which no load is known. Requests with the same `asker` find the same capacity.
     pub(super) fn count_capacity(
@@ -209,6 +233,17 @@ impl Group {
         let shortest = self.engines.iter().map(length_of).min()?;
         let longest = self.engines.iter().map(length_of).max()?;
         (shortest < longest).then_some(shortest)
+    }
+
+    fn index_by_weights(&self) -> HashMap<Arc<WeightsRevision>, Vec<EngineId>> {
+        let mut by_weights = HashMap::<_, Vec<_>>::new();
+        for engine in &self.engines {
+            by_weights
+                .entry(engine.weights())
+                .or_default()
+                .push(engine.id);
+        }
+        by_weights
     }
 
     fn index_by_address(&self) -> HashMap<SubsetEntry, SmallVec<[u32; 2]>> {

@@ -8,13 +8,16 @@
 //!   Lists of models are such hints: they may cost a cache hit, but never a request.
 //!
 //! A rule learns about the request from [`Requirements`] only. It must not read an engine's load, which
-//! is a cost: large pools cache the result, and notice only changes of members, health tiers and models.
+//! is a cost: large pools cache the result, and notice only changes of members, health tiers, models
+//! and weights.
 
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster, SleepCounts};
 use router_openai::{Refused, RefusedKind};
 
+use crate::needs_prefill;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::{Purpose, Requirements};
 
@@ -43,7 +46,9 @@ pub(super) fn decode_engines<'a>(
 
     keep_serving_model(&mut eligible, monitor, &requirements.model)?;
     keep_best(&mut eligible, Engine::has_unlisted_role);
+    keep_paired(&mut eligible, roster, requirements);
     keep_healthiest(&mut eligible, requirements.purpose)?;
+    keep_known_weights(&mut eligible, roster);
     Ok(eligible)
 }
 
@@ -68,6 +73,8 @@ pub(super) fn prefill_engines<'a>(
     if all_lack_model && roster.engines.iter().any(lists_model) {
         eligible.clear();
     }
+
+    keep_known_weights(&mut eligible, roster);
     eligible
 }
 
@@ -85,6 +92,38 @@ pub(super) fn last_resort_prefill_engines<'a>(
 
 pub(super) fn may_prefill(engine: &Engine, requirements: &Requirements) -> bool {
     requirements.permits(engine) && !engine.is_down() && !lacks(engine, &requirements.model)
+}
+
+/// Whether a prefill engine works that may have the weights of `decode`.
+pub(super) fn has_partner(decode: &Engine, roster: &Roster, requirements: &Requirements) -> bool {
+    let mut engines = roster.prefill.iter();
+    engines
+        .any(|prefill| prefill.may_share_cache_with(decode) && may_prefill(prefill, requirements))
+}
+
+/// Drops the engines that need a prefill engine, and whose revision has none.
+fn keep_paired(engines: &mut Vec<&Arc<Engine>>, roster: &Roster, requirements: &Requirements) {
+    if roster.prefill.is_empty() || requirements.purpose != Purpose::Inference {
+        return;
+    }
+
+    let mut is_unpaired = HashMap::new();
+    keep_best(engines, |decode| {
+        let weights = decode.weights();
+        if !weights.has_name() || !needs_prefill(decode) {
+            return false;
+        }
+        *is_unpaired
+            .entry((weights, decode.has_known_weights()))
+            .or_insert_with(|| !has_partner(decode, roster, requirements))
+    });
+}
+
+/// An engine that has just started would be paired blindly, so it waits for its first check.
+fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, roster: &Roster) {
+    if !roster.prefill.is_empty() {
+        keep_best(engines, |engine| !engine.has_known_weights());
+    }
 }
 
 /// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.
@@ -209,7 +248,10 @@ pub(super) fn may_be_new_adapter(roster: &Roster, model: &str, eligible: &[Arc<E
 
 /// Keeps the engines with the least key, and returns that key. Each key is read once, because the
 /// monitor may change it at any time.
-fn keep_best<E, K>(engines: &mut Vec<E>, key_of: impl Fn(&Engine) -> K) -> Option<K>
+pub(crate) fn keep_best<E, K>(
+    engines: &mut Vec<E>,
+    mut key_of: impl FnMut(&Engine) -> K,
+) -> Option<K>
 where
     E: AsRef<Engine>,
     K: Ord + Copy,

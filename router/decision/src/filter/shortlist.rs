@@ -6,13 +6,17 @@
 //! ```text
 //!  drawn by chance ─────────┐
 //!  were sent the prefix ────┼─▶ named to the scorer ─▶ with its best holders ─▶ Eligible
+//!  were sent the media ─────┤
 //!  were sent the adapter ───┘
 //! ```
+//!
+//! During a rollout, prefill engines with the weights of each listed decode engine are added.
 //!
 //! A request still costs a pass over every engine in these cases:
 //!
 //! - Its subset of engines has not been used since the pool last changed.
 //! - Its API key has `models`, and it names no model or several.
+//! - A target of its traffic split is configured or has lately had engines, and has none.
 //! - Its prompt may not fit the shortest context length in the pool.
 //! - The engines with the longest prefixes belong to other pools.
 //! - Flow control is on, and the pool barely has room for the waiting requests.
@@ -27,6 +31,7 @@ use router_openai::Refused;
 use super::eligible_set::{EligibleSet, Group};
 use super::{Filter, rules};
 use crate::SubsetEntry;
+use crate::history::media::MediaHolders;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
 
@@ -47,6 +52,7 @@ pub(crate) struct Shortlist<'a> {
     /// The hash of a conversation that this picker does not remember. It seeds the draw, so that all
     /// pickers draw the same engines and break their ties alike.
     new_conversation: Option<u64>,
+    media_holders: MediaHolders,
 }
 
 /// The engines among which a request's choice is made.
@@ -62,6 +68,7 @@ pub(crate) struct Eligible {
     /// The LoRA adapter that the request names, by these engines' lists of models.
     pub(crate) adapter: Option<AdapterId>,
     pub(crate) roster: Arc<Roster>,
+    set: Arc<EligibleSet>,
 }
 
 impl<'a> Shortlist<'a> {
@@ -79,6 +86,7 @@ impl<'a> Shortlist<'a> {
             listed: Vec::new(),
             is_whole: false,
             new_conversation: conversation,
+            media_holders: MediaHolders::default(),
         };
 
         shortlist.draw();
@@ -150,6 +158,15 @@ impl<'a> Shortlist<'a> {
         }
     }
 
+    /// Lists the engines that have received the media which the request names without their data.
+    pub(super) fn add_media_holders(&mut self, ids: &[u64]) {
+        self.media_holders = self.filter.history.media.holders(ids);
+        add_new(
+            &mut self.listed,
+            self.media_holders.engines().take(RECIPIENTS_MAX),
+        );
+    }
+
     /// Lists the engines to which this picker has sent the prompt's prefix.
     pub(super) fn add_recent_recipients(&mut self, prompt: &PromptHashes) {
         if !self.is_partial() {
@@ -192,6 +209,10 @@ impl<'a> Shortlist<'a> {
             rules::keep_fitting(&mut decode, &self.requirements.model, prompt_tokens);
         }
 
+        self.add_partners(&decode);
+        let mut prefill = owned(self.listed_of(&self.set.prefill));
+        self.keep_media_holders(&mut decode, &mut prefill);
+
         let set = &self.set;
         let drained = self
             .filter
@@ -200,12 +221,42 @@ impl<'a> Shortlist<'a> {
         Ok(Eligible {
             adapter: adapter_of(request, &decode),
             decode,
-            prefill: owned(self.listed_of(&set.prefill)),
+            prefill,
             drained: owned(drained),
             unlisted: set.decode.engines.len() - self.listed_of(&set.decode).len(),
             is_large_pool: set.is_large(),
             roster: Arc::clone(&set.roster),
+            set: Arc::clone(set),
         })
+    }
+
+    /// The few prefill engines of a revision need not have been drawn.
+    fn add_partners(&mut self, decode: &[Arc<Engine>]) {
+        if !self.set.prefill.is_large() || self.is_whole {
+            return;
+        }
+
+        let mut seen = Vec::new();
+        for weights in decode.iter().map(|engine| engine.weights()) {
+            if !seen.contains(&weights) {
+                add_new(&mut self.listed, self.set.prefill.draw_closest(&weights));
+                seen.push(weights);
+            }
+        }
+    }
+
+    /// Both engines of a pair refuse a request whose media they lack.
+    fn keep_media_holders(&self, decode: &mut Vec<Arc<Engine>>, prefill: &mut Vec<Arc<Engine>>) {
+        let holders = &self.media_holders;
+        if holders.engines().next().is_none() {
+            return;
+        }
+
+        let distance = |engine: &Engine| holders.distance(engine.candidate_id());
+        if let Some(best) = rules::keep_best(decode, distance) {
+            prefill.retain(|engine| distance(engine).missing <= best.missing);
+            rules::keep_best(prefill, distance);
+        }
     }
 
     /// Filters again, because engines may have left the pool or got their half-open probe.
@@ -275,6 +326,15 @@ impl<'a> Shortlist<'a> {
 }
 
 impl Eligible {
+    /// Counts the eligible engines that are not on the shortlist too.
+    pub(crate) fn has_other_with_weights_of(&self, engine: &Engine) -> bool {
+        let weights = engine.weights();
+        let groups = self.set.groups().into_iter();
+        groups
+            .flat_map(|group| group.with_weights(&weights))
+            .any(|other| *other != engine.id)
+    }
+
     /// The prefill engines to try if none of [`Self::prefill`] suits a decode engine that needs one.
     pub(crate) fn last_resort_prefill(&self, requirements: &Requirements) -> Vec<Arc<Engine>> {
         owned(rules::last_resort_prefill_engines(

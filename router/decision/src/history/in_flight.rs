@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use router_cost::{
     AdapterId, Candidate, InFlight, Ledger, Load, Policy, Precedence, PrefillEnd, SentRequest,
 };
-use router_monitor::{Engine, EngineId, KnownRequests};
+use router_monitor::{Engine, EngineId, KnownRequests, PollingGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -51,6 +51,7 @@ pub(crate) struct InFlightGuard {
     is_prefilling: bool,
     /// The request was tried elsewhere first, so its time says nothing about this engine.
     has_moved: bool,
+    _polling: PollingGuard,
 }
 
 impl InFlightTracker {
@@ -224,6 +225,7 @@ impl LockedRecords<'_> {
             request,
             is_prefilling: true,
             has_moved: false,
+            _polling: engine.keep_polled(),
         }
     }
 }

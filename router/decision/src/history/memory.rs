@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use self::recipients::{Recipient, Recipients};
 use self::sent_keys::RecentPrompts;
 use super::Placement;
+use super::media::PendingMedia;
 use crate::Scorers;
 use crate::request::prompt_hashes::PromptHashes;
 
@@ -120,6 +121,7 @@ impl PrefixMemory {
             placement,
             recent_number: self.add_recent(placement, &hashes, keys),
             hashes,
+            media: None,
             route: None,
             route_needless_at: None,
         }
@@ -244,6 +246,7 @@ pub(crate) struct PendingPrefix {
     hashes: Vec<u64>,
     /// Its number among the [`RecentPrompts`], until it is confirmed.
     recent_number: Option<u64>,
+    pub(crate) media: Option<Box<PendingMedia>>,
     /// The estimated route, which is recorded with the confirmation.
     route: Option<v1::RecordRouteRequest>,
     /// The route is not recorded if this engine answers.
@@ -306,6 +309,9 @@ impl PendingPrefix {
 
     /// The engine has computed the prompt.
     pub(crate) fn confirm(mut self, scorers: &Scorers) {
+        if let Some(media) = &self.media {
+            media.received_by(self.placement.engine);
+        }
         if let Some(route) = self.route.take()
             && self.route_needless_at != Some(self.placement.engine)
         {

@@ -23,8 +23,6 @@ const MEAN_REQUESTS: u32 = 8;
 const GUESSED_REPLY_TOKENS: u32 = 256;
 
 pub(crate) struct Tenants {
-    picker_limit: Option<NonZeroU32>,
-    cluster_limit: Option<NonZeroU32>,
     counts: Mutex<Counts>,
     /// By tenant and engines: the mean tokens of recent replies, and the number of those.
     means: Mutex<Cache<(u64, u64), (f64, u32)>>,
@@ -40,9 +38,11 @@ pub(crate) enum Account {
     Key(KeyLimit),
 }
 
-/// By the hash of a tenant or a key. One without requests has no entry.
+/// The tenants' limits, and the requests by the hash of a tenant or a key. One without requests has no entry.
 #[derive(Default)]
 struct Counts {
+    picker_limit: Option<NonZeroU32>,
+    cluster_limit: Option<NonZeroU32>,
     own: HashMap<u64, u32>,
     /// Tenants whose own count the other pickers have yet to learn.
     changed: HashSet<u64>,
@@ -71,23 +71,29 @@ impl Tenants {
         bell: Arc<NewsBell>,
         ends: Arc<Notify>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            picker_limit: settings.tenant_requests,
-            cluster_limit: settings.cluster_tenant_requests,
+        let tenants = Self {
             counts: Mutex::default(),
             means: Mutex::new(Cache::new(MEANS_MAX)),
             bell,
             ends,
-        })
+        };
+        tenants.set_limits(settings);
+        Arc::new(tenants)
+    }
+
+    /// Requests in flight go on, and count against the new limits.
+    pub(crate) fn set_limits(&self, settings: &FlowControlSettings) {
+        let mut counts = self.counts.lock();
+        counts.picker_limit = settings.tenant_requests;
+        counts.cluster_limit = settings.cluster_tenant_requests;
     }
 
     pub(crate) fn allowance(&self, account: Account) -> Allowance {
+        let counts = self.counts.lock();
         let (tenant, picker_limit, cluster_limit) = match account {
-            Account::Tenant(tenant) => (tenant, self.picker_limit, self.cluster_limit),
+            Account::Tenant(tenant) => (tenant, counts.picker_limit, counts.cluster_limit),
             Account::Key(limit) => (limit.key, None, Some(limit.requests)),
         };
-
-        let counts = self.counts.lock();
         let own = counts.own.get(&tenant).copied().unwrap_or(0);
 
         let mut allowance = Allowance {
@@ -164,12 +170,12 @@ impl Tenants {
     }
 
     fn change(&self, account: Account, new_count: impl FnOnce(u32) -> u32) {
+        let mut counts = self.counts.lock();
         let (tenant, is_limited_in_cluster) = match account {
-            Account::Tenant(tenant) => (tenant, self.cluster_limit.is_some()),
+            Account::Tenant(tenant) => (tenant, counts.cluster_limit.is_some()),
             Account::Key(limit) => (limit.key, true),
         };
 
-        let mut counts = self.counts.lock();
         let count = counts.own.get(&tenant).copied().unwrap_or(0);
         set_count(&mut counts.own, tenant, new_count(count));
         counts.changed.insert(tenant);
@@ -208,11 +214,11 @@ impl Account {
 
 impl TenantPermit {
     pub(crate) fn is_limited(&self) -> bool {
-        let Tenants {
+        let Counts {
             picker_limit,
             cluster_limit,
             ..
-        } = *self.tenants;
+        } = *self.tenants.counts.lock();
         matches!(self.account, Account::Key(_)) || picker_limit.or(cluster_limit).is_some()
     }
 

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use router_monitor::{
     Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptSize, TransferKind,
 };
+use router_openai::End;
 
 use super::Committed;
 use super::machine::{Effect, Ending, Machine};
-use super::observer::{End, Explanation, RequestEvent, ResponseObserver};
+use super::observer::{Explanation, RequestEvent, ResponseObserver};
 use super::prediction::{FetchTokens, Prediction, PrefillTokens};
 use super::summary::Summary;
 use crate::history::in_flight::InFlightGuard;
@@ -186,6 +187,12 @@ impl Request {
             Effect::AttemptProgressed => self.attempt_progressed(),
             Effect::AnswerEnded { is_whole } => {
                 self.with_attempt(|attempt| attempt.answer_ended(is_whole));
+            }
+            Effect::AnswerHadError => {
+                let engine = &self.engine;
+                if engine.peer().is_none() && !engine.is_secondary_model(&self.summary.model) {
+                    self.with_attempt(|attempt| attempt.answer_ended(false));
+                }
             }
             Effect::EndAttempt(outcome) => self.with_attempt(|attempt| attempt.end(outcome)),
             Effect::FailAttempt(status) => self.fail_attempt(status),

@@ -13,9 +13,9 @@ use std::mem;
 use std::sync::Arc;
 
 use router_monitor::{Engine, EngineId, Outcome, PromptSize};
-use router_openai::{RefusedKind, Usage};
+use router_openai::{End, RefusedKind, ResponseFault, Usage};
 
-use super::observer::{End, RequestEvent};
+use super::observer::RequestEvent;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -68,6 +68,8 @@ pub(super) enum Effect<'a> {
     AnswerEnded {
         is_whole: bool,
     },
+    /// Counts as an answer that is not whole, unless only one of the engine's models may be at fault.
+    AnswerHadError,
     /// Only an attempt's first outcome counts.
     EndAttempt(Outcome),
     /// Ends the attempt as failed, unless the status means busy or only one of its models has failed.
@@ -155,7 +157,6 @@ impl Machine {
 
             RequestEvent::Responded(status) => self.responded(status, emit),
             RequestEvent::Progressed => self.progressed(emit),
-            RequestEvent::BrokeOff => emit(Effect::AnswerEnded { is_whole: false }),
             RequestEvent::Failed(kind) => emit(Effect::NoteFailure(kind)),
 
             RequestEvent::ModelDoubted => emit(Effect::CheckEngine),
@@ -279,6 +280,14 @@ impl Machine {
                 emit(Effect::AnswerEnded { is_whole: true });
             }
         }
+
+        if let Some(fault) = self
+            .state
+            .status()
+            .and_then(|status| end.fault_behind(status))
+        {
+            failed_midway(fault, emit);
+        }
         emit(Effect::EndAttempt(Outcome::Abandoned));
 
         let ending = self.end(end, usage);
@@ -291,6 +300,20 @@ impl Machine {
         self.state = State::Ended;
         Ending { end, status, usage }
     }
+}
+
+fn failed_midway<'a>(fault: ResponseFault, emit: &mut impl FnMut(Effect<'a>)) {
+    emit(Effect::NoteFailure(fault.kind()));
+
+    match fault {
+        // Status 503 means that the engine has shed the request. The monitor's queries judge silence.
+        ResponseFault::Error(..500 | 503) | ResponseFault::Silent | ResponseFault::Refused(_) => {
+            return;
+        }
+        ResponseFault::Error(_) => emit(Effect::AnswerHadError),
+        ResponseFault::BrokenOff => emit(Effect::AnswerEnded { is_whole: false }),
+    }
+    emit(Effect::CheckEngine);
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use router_monitor::{Attempt, Engine, Outcome, PromptSize};
-use router_openai::{RefusedKind, Usage};
+use router_openai::{End, RefusedKind, Usage};
 
 /// Observes a routed request to its end. Dropping it before the end is
 /// [`RequestEvent::Abandoned`].
@@ -73,9 +73,7 @@ pub enum RequestEvent<'a> {
     Responded(u16),
     /// A part of the response's body has passed. The first part marks the first token.
     Progressed,
-    /// The engine has broken its response off.
-    BrokeOff,
-    /// The front end ends the request with an error of its own.
+    /// The front end answers with an error of its own.
     Failed(RefusedKind),
 
     /// The engine may have lost the model.
@@ -106,13 +104,4 @@ pub struct Explanation {
     pub prompt_tokens: u32,
     /// At each of [`Routed::endpoints`](crate::Routed::endpoints).
     pub reusable_tokens: Vec<u32>,
-}
-
-/// How a request ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// The response has passed to its last byte.
-    Complete,
-    /// The client or the engine left before that.
-    Cancelled,
 }

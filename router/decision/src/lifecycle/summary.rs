@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use proto_api::v1;
 use router_monitor::Engine;
-use router_openai::RefusedKind;
+use router_openai::{End, RefusedKind};
 use tokio::time::Instant;
 
 use super::machine::Ending;
-use super::observer::End;
 use super::prediction::Prediction;
 use crate::LOG_TARGET;
 use crate::objective::TtftObjective;
@@ -29,7 +28,7 @@ pub(super) struct Summary {
     /// The response is a stream whose body the front end sees.
     pub(super) shows_first_token: bool,
     pub(super) first_token: Option<Duration>,
-    /// Why the front end has ended the request.
+    /// Why the front end has refused the request, or why its response has failed midway.
     pub(super) failure: Option<RefusedKind>,
     pub(super) stats: Arc<DecisionStats>,
     pub(super) report: Arc<DecisionReport>,
@@ -72,6 +71,7 @@ impl Summary {
                 completion_tokens = usage.map(|usage| usage.completion_tokens),
                 end = match end {
                     End::Complete => "complete",
+                    End::Failed(_) => "failed",
                     End::Cancelled => "cancelled",
                 },
             },
@@ -89,17 +89,25 @@ impl Summary {
     ) {
         let Ending { end, status, usage } = ending;
         let status = status.or_else(|| self.failure.map(RefusedKind::status));
-        if let Some(status) = status {
+        let counted_status = status.map(|status| end.counted_status(status));
+        if let Some(status) = counted_status {
             self.stats.responded(status);
         }
 
+        // A failure after the first token does not change the TTFT.
+        let ttft_status = match self.first_token {
+            Some(_) => status,
+            None => counted_status,
+        };
         let outcome = self
             .objective
-            .map(|objective| self.outcome(objective, status));
+            .map(|objective| self.outcome(objective, ttft_status));
         if let Some(outcome) = outcome {
             self.stats.objectives[outcome as usize].inc();
         }
 
+        // Scorers count a refusal after a good status as a failure, which a client's own error is not.
+        let status = counted_status.filter(|status| *status < 500).or(status);
         let result = v1::DecisionResult {
             served_by: engine.to_string(),
             status: status.map(u32::from),

@@ -301,7 +301,7 @@ impl<'a, 's> Query<'a, 's> {
             .request
             .parsed
             .text()
-            .filter(|_| route.tokens.is_none());
+            .filter(|_| route.tokens.is_none() && self.request.parsed.path.is_scored_as_sent());
         ScorerRequest {
             request,
             candidates: Vec::new(),

@@ -1,12 +1,15 @@
-//! Resolves a request's model and priority from the pool's manifests.
+//! Resolves a request's model and priority from the pool's rules.
 
-use router_discovery::{Criticality, ModelRule, PoolView};
+use router_discovery::{Criticality, HOP_HEADER, PoolView, TargetModel};
 
-use crate::stable_hash;
+use super::split::ranked;
 use router_openai::Headers;
 
-/// Names the target instead of an InferenceModel; the newer name first.
-const REWRITE: [&str; 2] = ["x-llm-d-model-name-rewrite", "x-gateway-model-name-rewrite"];
+/// Names the target model instead of the pool's rules.
+pub const REWRITE_HEADER: &str = "x-llm-d-model-name-rewrite";
+
+/// The newer name first.
+const REWRITE: [&str; 2] = [REWRITE_HEADER, "x-gateway-model-name-rewrite"];
 
 /// Names an InferenceObjective, which sets the priority.
 const OBJECTIVE: [&str; 2] = [
@@ -17,13 +20,17 @@ const OBJECTIVE: [&str; 2] = [
 /// The longest target that a header may name, in bytes.
 const TARGET_BYTES_MAX: usize = 512;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResolvedModel {
     /// The name that the engine serves. Empty if neither the request nor the pool names one: the
     /// engine then uses its default.
     pub(crate) target: String,
     /// The target differs from the name in the request.
     pub(crate) renamed: bool,
+    /// If the rule has several targets: all of them, in the order that the conversation prefers.
+    pub(crate) split: Vec<TargetModel>,
+    /// The next target of the split that has a working engine.
+    pub(crate) fallback: Option<String>,
     /// As the InferenceModel says; Standard where there is none.
     pub(crate) criticality: Criticality,
     /// Below 0 the request may be shed.
@@ -37,7 +44,7 @@ pub(crate) fn resolve(
     view: &PoolView,
     headers: &Headers,
     model: Option<&str>,
-    request_id: &str,
+    conversation: impl FnOnce() -> u64,
 ) -> ResolvedModel {
     let name = model.or_else(|| only_model(view));
     let rule = name.and_then(|name| view.models.get(name));
@@ -57,19 +64,45 @@ pub(crate) fn resolve(
     };
     let criticality = criticality.unwrap_or_default();
 
-    // The request's id is the seed, so that a retry at any picker gets the same target.
-    let target = rewrite.or_else(|| weighted_target(rule?, stable_hash(&(request_id, 0_u64))));
+    let targets = match rewrite {
+        Some(_) => &[][..],
+        None => targets_for(view, headers, name),
+    };
+    let split = match targets {
+        [] | [_] => Vec::new(),
+        several => ranked(several, conversation()),
+    };
+    let drawn = split.iter().chain(targets).find(|target| target.weight > 0);
+    let target = rewrite.or_else(|| Some(drawn?.name.as_str()));
 
     ResolvedModel {
         target: target.or(name).unwrap_or_default().to_owned(),
         renamed: target.is_some_and(|target| Some(target) != name),
+        split,
+        fallback: None,
         criticality,
         priority: priority(view, headers, criticality),
     }
 }
 
+fn targets_for<'v>(view: &'v PoolView, headers: &Headers, name: Option<&str>) -> &'v [TargetModel] {
+    let Some(name) = name else {
+        return &view.default_targets;
+    };
+    if let Some(rule) = view.models.get(name) {
+        return &rule.targets;
+    }
+
+    // The rule for every name applies neither to an unread body, nor to a target that a peer has chosen.
+    let is_chosen = headers.get(HOP_HEADER).is_some() && is_target(view, name);
+    if name.is_empty() || is_chosen {
+        return &[];
+    }
+    &view.default_targets
+}
+
 fn only_model(view: &PoolView) -> Option<&str> {
-    if view.models.len() != 1 {
+    if view.models.len() != 1 || view.has_only_configured_rules {
         return None;
     }
     view.models.keys().next().map(String::as_str)
@@ -92,6 +125,10 @@ fn priority(view: &PoolView, headers: &Headers, criticality: Criticality) -> i32
 
 /// Whether any request's criticality or target depends on the model it names.
 pub(crate) fn model_rules_matter(view: &PoolView) -> bool {
+    if !view.default_targets.is_empty() {
+        return true;
+    }
+
     view.models.iter().any(|(name, rule)| {
         let mut targets = rule.targets.iter();
         rule.criticality != Criticality::default() || targets.any(|target| target.name != *name)
@@ -105,36 +142,24 @@ fn is_allowed_rewrite(view: &PoolView, target: &str) -> bool {
         return false;
     }
 
-    let mut targets = view.models.values().flat_map(|rule| &rule.targets);
-    view.models.is_empty()
-        || view.models.contains_key(target)
-        || targets.any(|known| known.name == target)
+    let is_open = view.default_targets.is_empty()
+        && (view.models.is_empty() || view.has_only_configured_rules);
+    is_open || view.models.contains_key(target) || is_target(view, target)
 }
 
-/// Chooses a target with a probability in proportion to its weight.
-fn weighted_target(rule: &ModelRule, seed: u64) -> Option<&str> {
-    let total: u64 = rule
-        .targets
-        .iter()
-        .map(|target| u64::from(target.weight))
-        .sum();
-    let mut left = seed.checked_rem(total)?;
-
-    for target in &rule.targets {
-        let weight = u64::from(target.weight);
-        if left < weight {
-            return Some(&target.name);
-        }
-        left -= weight;
-    }
-    None
+fn is_target(view: &PoolView, name: &str) -> bool {
+    let of_rules = view.models.values().flat_map(|rule| &rule.targets);
+    of_rules
+        .chain(&view.default_targets)
+        .any(|target| target.name == name)
 }
 
 #[cfg(test)]
 mod tests {
-    use router_discovery::TargetModel;
+    use router_discovery::ModelRule;
 
     use super::*;
+    use crate::stable_hash;
 
     fn view(targets: &[(&str, u32)]) -> PoolView {
         let rule = ModelRule {
@@ -163,9 +188,9 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_chosen_by_weight_and_the_same_for_the_same_request() {
+    fn targets_are_chosen_by_weight_and_the_same_for_the_same_conversation() {
         let view = view(&[("a", 90), ("none", 0), ("b", 10)]);
-        let chosen = |id: usize| resolve(&view, &headers(&[]), Some("m"), &format!("request {id}"));
+        let chosen = |id: usize| resolve(&view, &headers(&[]), Some("m"), || stable_hash(&id));
         let b = (0..10_000).filter(|id| chosen(*id).target == "b").count();
         assert!((850..1150).contains(&b), "{b}");
         assert!((0..10_000).all(|id| chosen(id).target != "none"));
@@ -174,22 +199,22 @@ mod tests {
 
     #[test]
     fn a_model_without_a_rule_or_without_targets_keeps_its_name() {
-        let plain = resolve(&view(&[]), &headers(&[]), Some("other"), "1");
+        let plain = resolve(&view(&[]), &headers(&[]), Some("other"), || 1);
         assert_eq!(plain.target, "other");
         assert_eq!(
             (plain.criticality, plain.priority),
             (Criticality::Standard, 0)
         );
-        let named = resolve(&view(&[]), &headers(&[]), Some("m"), "1");
+        let named = resolve(&view(&[]), &headers(&[]), Some("m"), || 1);
         assert_eq!((named.target.as_str(), named.priority), ("m", -1));
-        let weightless = resolve(&view(&[("a", 0)]), &headers(&[]), Some("m"), "1");
+        let weightless = resolve(&view(&[("a", 0)]), &headers(&[]), Some("m"), || 1);
         assert_eq!(weightless.target, "m");
     }
 
     #[test]
     fn a_request_without_a_model_means_the_pools() {
         let mut view = view(&[("a", 1)]);
-        let resolved = |view: &PoolView| resolve(view, &headers(&[]), None, "1");
+        let resolved = |view: &PoolView| resolve(view, &headers(&[]), None, || 1);
         let only = resolved(&view);
         assert_eq!((only.target.as_str(), only.renamed), ("a", true));
         assert_eq!(only.criticality, Criticality::Sheddable);
@@ -211,15 +236,31 @@ mod tests {
     fn a_header_is_no_way_past_the_inference_models() {
         let view = view(&[("a", 1)]);
         let stranger = headers(&[("x-gateway-model-name-rewrite", "z")]);
-        assert_eq!(resolve(&view, &stranger, Some("m"), "1").target, "a");
+        assert_eq!(resolve(&view, &stranger, Some("m"), || 1).target, "a");
         assert_eq!(
-            resolve(&view, &stranger, Some("other"), "1").target,
+            resolve(&view, &stranger, Some("other"), || 1).target,
             "other"
         );
         // Under another name a sheddable model stays sheddable.
         let sheddable = headers(&[("x-llm-d-model-name-rewrite", "m")]);
-        let renamed = resolve(&view, &sheddable, Some("other"), "1");
+        let renamed = resolve(&view, &sheddable, Some("other"), || 1);
         assert_eq!((renamed.target.as_str(), renamed.priority), ("m", -1));
+    }
+
+    #[test]
+    fn a_rule_for_every_name_leaves_a_target_that_another_cluster_has_chosen() {
+        let view = PoolView {
+            default_targets: view(&[("default", 1)]).targets_of("m").to_vec(),
+            ..view(&[("a", 1)])
+        };
+        let target =
+            |pairs: &[(&str, &str)], model| resolve(&view, &headers(pairs), model, || 1).target;
+
+        assert_eq!(target(&[], Some("m")), "a");
+        assert_eq!(target(&[], Some("a")), "default");
+        assert_eq!(target(&[(HOP_HEADER, "0")], Some("a")), "a");
+        assert_eq!(target(&[(HOP_HEADER, "0")], Some("other")), "default");
+        assert_eq!(target(&[], Some("")), "");
     }
 
     #[test]
@@ -241,13 +282,13 @@ mod tests {
     fn headers_name_target_and_objective() {
         let view = view(&[("a", 1), ("z", 0)]);
         let rewritten = headers(&[("x-gateway-model-name-rewrite", "z")]);
-        assert_eq!(resolve(&view, &rewritten, Some("m"), "1").target, "z");
+        assert_eq!(resolve(&view, &rewritten, Some("m"), || 1).target, "z");
         let pool = PoolView::default();
-        assert_eq!(resolve(&pool, &rewritten, Some("m"), "1").target, "z");
+        assert_eq!(resolve(&pool, &rewritten, Some("m"), || 1).target, "z");
         for name in OBJECTIVE {
-            let batch = resolve(&view, &headers(&[(name, "batch")]), Some("other"), "1");
+            let batch = resolve(&view, &headers(&[(name, "batch")]), Some("other"), || 1);
             assert_eq!(batch.priority, -5);
-            let unknown = resolve(&view, &headers(&[(name, "x")]), Some("other"), "1");
+            let unknown = resolve(&view, &headers(&[(name, "x")]), Some("other"), || 1);
             assert_eq!(unknown.priority, 0);
         }
     }

@@ -326,7 +326,11 @@ impl PrefixHasher {
 }
 
 /// A range of a body, without the `ignored` ranges that begin in it.
-fn without<'a>(body: &'a [u8], range: Range<usize>, ignored: &[Range<usize>]) -> Cow<'a, [u8]> {
+pub(super) fn without<'a>(
+    body: &'a [u8],
+    range: Range<usize>,
+    ignored: &[Range<usize>],
+) -> Cow<'a, [u8]> {
     let gaps_before = |offset| ignored.partition_point(|gap| gap.start < offset);
     let gaps = ignored
         .get(gaps_before(range.start)..gaps_before(range.end))

@@ -42,6 +42,8 @@ pub struct Requirements {
     pub(crate) purpose: Purpose,
     /// Only in the queue: the pool has prefill engines, but the request is too short for them.
     pub(crate) skips_prefill: bool,
+    /// Only in the queue: another target of a traffic split takes the request if this model loses its engines.
+    pub(crate) has_fallback_model: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -68,7 +70,16 @@ impl Requirements {
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
             skips_prefill: false,
+            has_fallback_model: false,
         }
+    }
+
+    /// `None` if the request is not limited to a subset of the engines.
+    pub(crate) fn without_subset(&self) -> Option<Self> {
+        (self.subset != AddressSet::default()).then(|| Self {
+            subset: AddressSet::default(),
+            ..self.clone()
+        })
     }
 
     /// Whether the request may touch an engine at all: to answer it, to compute its prompt, or as a
@@ -88,6 +99,7 @@ impl Requirements {
             clusters,
             purpose: _,
             skips_prefill: _,
+            has_fallback_model: _,
         } = self;
 
         let regions = clusters.regions().unwrap_or_default();

@@ -51,9 +51,6 @@ pub struct ServeSettings {
     /// gateway`. A timeout results in status 503.
     #[serde(with = "human_duration")]
     pub decision_timeout: Duration,
-    /// How much longer that may take while requests wait for saturated endpoints.
-    #[serde(skip)]
-    pub queue_timeout: Duration,
     /// The maximum pause between two chunks of a request body. A timeout results in status 503.
     #[serde(with = "human_duration")]
     pub body_idle_timeout: Duration,
@@ -87,7 +84,6 @@ impl Default for ServeSettings {
             streams_max: 16_384,
             destinations_max: 1,
             decision_timeout: secs(1),
-            queue_timeout: Duration::ZERO,
             body_idle_timeout: secs(60),
             body_timeout: secs(300),
             drain_delay: secs(5),

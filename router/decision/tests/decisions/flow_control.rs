@@ -214,6 +214,39 @@ async fn a_tenant_at_its_limit_waits_for_its_own_answers_only() {
     assert_eq!(join_all(ends).await, [1, 1, 2, 2, 3, 1]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_reloaded_limit_applies_to_waiting_requests_and_spares_those_in_flight() {
+    let limited = |requests| PickerSettings {
+        flow_control: FlowControlSettings {
+            tenant_requests: std::num::NonZeroU32::new(requests),
+            ..enabled()
+        },
+        ..PickerSettings::default()
+    };
+
+    for (reloaded, expected) in [
+        (limited(1), [10, 10, 20, 30]),
+        (limited(3), [10, 10, 15, 20]),
+        (PickerSettings::default(), [10, 10, 15, 15]),
+    ] {
+        let fleet = Fleet::new(&[A], 100);
+        let picker = picker(&fleet, FlowControlSettings::default());
+        picker.decider.reload(&limited(2));
+
+        let began = tokio::time::Instant::now();
+        let ends = ["a"; 4].map(|tenant| async {
+            let served = serve(&picker, &fleet, of(tenant), Duration::from_secs(10));
+            served.await.expect("it waits");
+            began.elapsed().as_secs()
+        });
+        let reload = async {
+            sleep(Duration::from_secs(5)).await;
+            picker.decider.reload(&reloaded);
+        };
+        assert_eq!(join(join_all(ends), reload).await.0, expected);
+    }
+}
+
 /// One engine that is busy for a long time, with as many urgent requests as it takes.
 async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
     let fleet = Fleet::new(&[A], 1);

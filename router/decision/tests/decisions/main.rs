@@ -2,14 +2,17 @@
 //! sockets as they are told to.
 
 mod by_cache;
+mod canary;
 mod estimated;
 mod flow_control;
 mod in_process;
 mod incomplete;
 mod large_pools;
 mod live_view;
+mod media;
 mod objective;
 mod outcomes;
+mod pathless;
 mod paths;
 mod pool;
 mod pools;
@@ -19,6 +22,7 @@ mod remembered;
 mod renderings;
 mod requesters;
 mod requests;
+mod revisions;
 mod scorer_double;
 mod scorers;
 mod sources;

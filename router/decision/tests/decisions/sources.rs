@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::{EngineKind, Identity};
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
@@ -15,6 +16,7 @@ use serde_json::Value;
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, post, row, rows};
 use crate::renderings::rendering;
+use crate::revisions::{HERE, NEW, OLD, THERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const HOLDER: &str = "10.0.0.1:8000";
@@ -117,6 +119,29 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
         (result.predicted_tokens, result.fetched_tokens),
         (Some(800), Some(704))
     );
+}
+
+#[tokio::test]
+async fn an_engine_fetches_only_from_the_closest_weights() {
+    // The holder comes first.
+    for (weights, is_named) in [
+        (&[OLD, OLD][..], true),
+        (&[OLD, NEW][..], false),
+        (&[HERE, THERE][..], true),
+        (&[HERE, THERE, THERE][..], false),
+    ] {
+        let mut view = view(&[], &[]);
+        view.endpoints = endpoints(0, "", weights);
+        view.drained = vec![view.endpoints.remove(0)];
+        let (picker, _scorer) = fetching(view, vec![holding(HOLDER, 0)], |_| {}).await;
+        list_roots(&picker, EngineKind::Vllm);
+        for engine in picker.engines.current().all() {
+            engine.identified(Identity::default());
+        }
+
+        let (_, source) = way(&picker, chat()).await;
+        assert_eq!(source.is_some(), is_named, "{weights:?}");
+    }
 }
 
 #[tokio::test]

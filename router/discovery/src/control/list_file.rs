@@ -16,8 +16,6 @@ const READ_INTERVAL: Duration = Duration::from_millis(500);
 pub struct EndpointLists {
     paths: Vec<PathBuf>,
     listed: BTreeSet<String>,
-    /// The URLs that flags name, which stay whatever the files say.
-    fixed: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,26 +27,23 @@ impl EndpointLists {
     pub fn among(paths: &[PathBuf]) -> Result<(Self, Vec<PathBuf>), ListError> {
         let (paths, others): (Vec<_>, _) = paths.iter().cloned().partition(|path| is_list(path));
         let listed = read(&paths)?;
-        let lists = Self {
-            paths,
-            listed,
-            fixed: BTreeSet::new(),
-        };
-        Ok((lists, others))
+        Ok((Self { paths, listed }, others))
     }
 
-    /// Adds the files' endpoints to those of flags.
-    pub fn add_to(&mut self, named: &mut Vec<NamedEndpoint>) {
-        self.fixed = named
-            .iter()
+    pub fn endpoints(&self) -> impl Iterator<Item = NamedEndpoint> {
+        self.listed.iter().filter_map(|text| text.parse().ok())
+    }
+
+    fn urls(&self) -> BTreeSet<String> {
+        self.endpoints()
             .map(|endpoint| endpoint.url().to_string())
-            .collect();
-        named.extend(self.listed.iter().filter_map(|text| text.parse().ok()));
+            .collect()
     }
 
     /// Applies the files' changes for as long as `pool` exists.
     pub fn follow(self, control: PoolControl, pool: &mut Discovery) {
         if !self.paths.is_empty() {
+            control.shared.state().in_lists = self.urls();
             pool.tasks.spawn(self.run(control));
         }
     }
@@ -78,10 +73,15 @@ impl EndpointLists {
 
     /// Returns the errors of endpoints that could not be added. The next read tries them again.
     async fn apply(&mut self, mut listed: BTreeSet<String>, control: &PoolControl) -> Vec<String> {
+        if listed == self.listed {
+            return Vec::new();
+        }
+
         let url = |text: &String| Some(text.parse::<NamedEndpoint>().ok()?.url().to_string());
         let staying: BTreeSet<_> = self.listed.intersection(&listed).filter_map(url).collect();
         for gone in self.listed.difference(&listed).filter_map(url) {
-            if !staying.contains(&gone) && !self.fixed.contains(&gone) {
+            let is_configured = control.shared.state().configured.contains_key(&gone);
+            if !staying.contains(&gone) && !is_configured {
                 // An operator may have removed it already.
                 control.remove(&gone).ok();
             }
@@ -95,6 +95,7 @@ impl EndpointLists {
             }
         }
         self.listed = listed;
+        control.shared.state().in_lists = self.urls();
         errors
     }
 }

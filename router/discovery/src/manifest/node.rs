@@ -76,7 +76,7 @@ impl<'v> ManifestNode<'v> {
 
     /// Reports an unknown field or value: a mistake in a file, only logged for an API server's
     /// object.
-    pub(super) fn unknown(&self, reason: impl Into<String>) {
+    fn unknown(&self, reason: impl Into<String>) {
         if matches!(self.report.origin, ManifestOrigin::Object { .. }) {
             let ignored = self.mistake(reason.into());
             self.report.ignored.borrow_mut().push(ignored);

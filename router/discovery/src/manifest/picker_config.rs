@@ -36,6 +36,8 @@ const DETECTOR: &str = "utilization-detector";
 const PREFILL_DECIDER: &str = "prefix-based-pd-decider";
 /// Sends all prompts there.
 const ALWAYS_DECIDER: &str = "always-disagg-pd-decider";
+/// Pairs only pods of one revision, as this picker always does. Its shares of traffic have no counterpart.
+const ROLLOUT_SCREENER: &str = "disaggregatedset-rollout-screener";
 /// The feature that lets requests wait while all endpoints are saturated.
 const FLOW_CONTROL: &str = "flowControl";
 /// Sections that are read. Of `dataLayer` only what lists endpoints matters.
@@ -142,6 +144,11 @@ impl PickerConfig {
                 self.prefill_threshold = Some(u32::try_from(tokens).unwrap_or(u32::MAX));
             }
             ALWAYS_DECIDER => self.always_prefill = true,
+            ROLLOUT_SCREENER => {
+                if !parameters["revisionGating"].is_null() {
+                    self.ignored.insert("revisionGating".to_owned());
+                }
+            }
             kind if HAVE_COUNTERPARTS.contains(&kind) => {}
             kind => {
                 self.ignored.insert(kind.to_owned());
@@ -318,6 +325,17 @@ plugins:
         let listed = "kind: EndpointPickerConfig\ndataLayer: {discovery: {pluginRef: file}}";
         let refused = PickerConfig::read(listed).unwrap_err();
         assert!(refused.to_string().contains("discovery"), "{refused}");
+    }
+
+    #[test]
+    fn of_the_rollout_screener_only_the_gating_is_ignored() {
+        let text = "kind: EndpointPickerConfig
+plugins:
+- type: disaggregatedset-rollout-screener
+  parameters: {revisionGating: {mode: max-role}}
+";
+        let read = PickerConfig::read(text).unwrap();
+        assert_eq!(ignored(&read), ["revisionGating"]);
     }
 
     #[test]

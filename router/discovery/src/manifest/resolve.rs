@@ -10,7 +10,7 @@ use super::pool::{InferencePool, PoolChoice};
 use super::resource::{Kind, Resource, RouterGroup, Spec};
 use super::routing::RewriteRule;
 use crate::endpoint::PoolEndpoint;
-use crate::view::{ModelRule, PoolView, Strategy};
+use crate::view::{ModelRule, PoolView, Strategy, TargetModel};
 
 /// The most endpoints in one pool.
 const ENDPOINTS_MAX: usize = 10_000;
@@ -21,6 +21,7 @@ pub(crate) struct PoolRules {
     /// `None` if neither a policy nor an annotation sets it.
     strategy: Option<Strategy>,
     models: BTreeMap<String, ModelRule>,
+    default_targets: Vec<TargetModel>,
     objectives: BTreeMap<String, i32>,
 }
 
@@ -61,6 +62,7 @@ impl Resolved {
             synced,
             strategy: self.rules.strategy.as_ref().unwrap_or(strategy).clone(),
             models: self.rules.models.clone(),
+            default_targets: self.rules.default_targets.clone(),
             objectives: self.rules.objectives.clone(),
             drained: with(Readiness::Terminating).collect(),
             unready: with(Readiness::Unready).collect(),
@@ -139,6 +141,9 @@ pub(crate) fn rules_of<'r>(
     // The rewrites of llm-d's group come first, and within a group the older ones.
     rewrites.sort_by_key(|(kind, created, _)| (*kind, *created));
     let rewrite_rules = rewrites.iter().flat_map(|(.., rules)| *rules);
+    if let Some(rule) = rewrite_rules.clone().find(|rule| rule.models.is_empty()) {
+        rules.default_targets.clone_from(&rule.targets);
+    }
     rewrite(&mut rules.models, rewrite_rules);
     Ok(rules)
 }

@@ -24,7 +24,7 @@ const REWRITES_MAX: usize = 1_000;
 /// One rule of an InferenceModelRewrite.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct RewriteRule {
-    /// The model names that the rule matches.
+    /// The model names that the rule matches. Empty if it matches every name.
     pub(crate) models: Vec<String>,
     /// Empty if requests keep their model name.
     pub(crate) targets: Vec<TargetModel>,
@@ -123,13 +123,6 @@ pub(super) fn rewrite_rules(spec: &mut ManifestFields<'_>) -> Vec<RewriteRule> {
 fn rewrite_rule(rule: &ManifestNode<'_>) -> RewriteRule {
     rule.fields(|fields| {
         let matches = fields.optional("matches").items(REWRITES_MAX);
-        if matches.is_empty() {
-            rule.unknown(
-                "a rule for every model is not supported, and requests keep their names; \
-                 accepted: matches that name models",
-            );
-        }
-
         RewriteRule {
             models: matches.iter().map(matched_model).collect(),
             targets: targets_of(&fields.optional("targets"), "modelRewrite", REWRITES_MAX),

@@ -220,3 +220,24 @@ async fn announced_engines_come_and_go() {
     control.announce([]);
     assert_eq!(addresses(&discovery), ["10.0.0.1:80"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn changed_settings_keep_what_operators_have_done() {
+    let (discovery, control) = pool(&Hosts::default(), &[]).await;
+    let configure = |hosts: &[u8]| {
+        let endpoint = |host| format!("10.0.0.{host}:80").parse().expect("an endpoint");
+        control.configure(hosts.iter().map(endpoint).collect())
+    };
+
+    configure(&[2, 3, 4]).await;
+    control.drain("10.0.0.2:80").expect("listed");
+    control.remove("10.0.0.3:80").expect("listed");
+    control.add("10.0.0.5:80").await.expect("an address");
+
+    configure(&[2, 3, 6]).await;
+    assert_eq!(
+        addresses(&discovery),
+        ["10.0.0.1:80", "10.0.0.5:80", "10.0.0.6:80"]
+    );
+    assert!(control.matching("10.0.0.2:80")[0].drained);
+}

@@ -99,6 +99,31 @@ async fn the_stable_group_with_pods_and_objectives() {
 }
 
 #[tokio::test]
+async fn the_first_rewrite_without_matches_is_for_every_name_without_a_rule() {
+    let rewrite = "apiVersion: llm-d.ai/v1alpha2
+kind: InferenceModelRewrite
+metadata: {name: r}
+spec:
+  poolRef: {name: p}
+  rules:
+  - targets: [{modelRewrite: first}]
+  - targets: [{modelRewrite: second}]
+  - {matches: [{model: {value: m}}], targets: [{modelRewrite: exact}]}
+---
+apiVersion: inference.networking.x-k8s.io/v1alpha2
+kind: InferencePool
+metadata: {name: p}
+spec: {targetPortNumber: 8000, selector: {app: a}}
+";
+    let folder = Folder::new();
+    folder.write("pool.yaml", rewrite);
+
+    let view = view_of(folder.settings()).await;
+    assert_eq!(view.targets_of("other")[0].name, "first");
+    assert_eq!(view.targets_of("m")[0].name, "exact");
+}
+
+#[tokio::test]
 async fn objectives_rewrites_roles_and_active_ports_of_llm_d() {
     let folder = Folder::new();
     folder.write("llm-d.yaml", &manifest("llm-d.yaml"));

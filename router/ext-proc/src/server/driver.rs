@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use router_decision::{End, RouteRequest, Routed};
-use router_openai::{Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -112,6 +112,9 @@ impl StreamDriver {
             message = incoming.next(), if self.listening => self.received(message),
             () = self.answers.closed() => StreamInput::Other(Event::Reset),
             () = sleep_until(wake_at), if deadline.is_some() => StreamInput::TimedOut,
+            () = engine_lost(&mut self.observer), if self.stream.awaits_response_body() => {
+                StreamInput::Other(Event::EngineLost)
+            }
         }
     }
 
@@ -138,7 +141,9 @@ impl StreamDriver {
                 let idle = self.last_message_at + settings.body_idle_timeout;
                 Some(idle.min(self.arrived + settings.body_timeout))
             }
-            WaitsFor::Decision => Some(self.decide_by + settings.queue_timeout + DECISION_GRACE),
+            WaitsFor::Decision => {
+                Some(self.decide_by + self.context.decide.queue_timeout() + DECISION_GRACE)
+            }
             WaitsFor::Response => None,
         }
     }
@@ -291,8 +296,8 @@ impl StreamDriver {
         match action {
             Action::Finished(end, usage) => {
                 match end {
-                    End::Complete => stats.completed.inc(),
-                    End::Cancelled => stats.cancelled.inc(),
+                    End::Complete | End::Failed(ResponseFault::Error(_)) => stats.completed.inc(),
+                    End::Cancelled | End::Failed(_) => stats.cancelled.inc(),
                 };
                 if usage.is_some() {
                     stats.usages.inc();
@@ -404,6 +409,13 @@ async fn decide(context: Arc<StreamContext>, route: RouteRequest) -> Result<Rout
         context.stats.panics.inc();
         Err(Refused::new(RefusedKind::Internal, "the decision failed"))
     })
+}
+
+async fn engine_lost(observer: &mut Option<EnvoyObserver>) {
+    match observer {
+        Some(observer) => observer.engine_lost().await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Stays pending while no decision is in progress.

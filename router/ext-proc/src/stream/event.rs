@@ -24,6 +24,8 @@ pub(crate) enum Event {
     Refused(Refused),
     /// The stream ran into a limit after its request was over.
     Overrun(Violation),
+    /// No more of the response will come from its engine.
+    EngineLost,
     /// The gateway has nothing more to send.
     HalfClosed,
     /// The gateway has reset the stream, or the connection is lost.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use router_decision::End;
-use router_openai::{Progress, Usage, UsageTap};
+use router_openai::{Progress, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
 
 use super::request::Request;
 use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
@@ -11,14 +11,15 @@ use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
 /// How far the response has come. Its end is the stream's end.
 pub(super) enum Response {
     Awaited,
-    Passing(UsageTap),
+    Passing(ResponseTap),
 }
 
 impl Response {
-    pub(super) fn usage(&mut self) -> Option<Usage> {
+    /// See [`ResponseTap::finish`].
+    pub(super) fn finish(&mut self, seen: End) -> (End, Option<Usage>) {
         match self {
-            Self::Passing(tap) => tap.finish(),
-            Self::Awaited => None,
+            Self::Passing(tap) => tap.finish(seen),
+            Self::Awaited => (seen, None),
         }
     }
 }
@@ -26,7 +27,7 @@ impl Response {
 impl Stream {
     pub(super) fn response_headers(&mut self, head: &ResponseHead, out: &mut Vec<Action>) {
         let header = |name: &str| head.headers.get(name);
-        self.response_began(UsageTap::for_response(header));
+        self.response_began(ResponseTap::for_response(header));
         if self.observed {
             let status = header(":status").and_then(|text| text.parse().ok());
             out.push(Action::Responded(status.unwrap_or(0), head.served));
@@ -93,6 +94,37 @@ impl Stream {
         self.pass(PickerMessage::ResponseTrailers, true, out);
     }
 
+    /// Whether the gateway has begun a response whose body it shows.
+    pub(crate) fn awaits_response_body(&self) -> bool {
+        matches!(self.response, Response::Passing(_)) && !self.headers_only
+    }
+
+    /// Ends the response with an error event. Envoy takes a part of the body only after it has sent
+    /// one, so a response without events is cut.
+    pub(super) fn engine_lost(&mut self, out: &mut Vec<Action>) {
+        let Response::Passing(tap) = &self.response else {
+            return;
+        };
+
+        let refused = Refused::engine_stopped(RefusedKind::EngineSilent);
+        let rest = if tap.has_ended() {
+            Some(String::new())
+        } else {
+            tap.error_event(&refused, None)
+        };
+        let answer = match rest {
+            Some(rest) => PickerMessage::ResponseBody {
+                bytes: rest.into(),
+                end_of_stream: true,
+            },
+            None => PickerMessage::Immediate(refused),
+        };
+
+        self.finish(End::Failed(ResponseFault::Silent), out);
+        out.push(Action::Send(answer));
+        self.close(out);
+    }
+
     /// Notifies the observer before the last answer, because the gateway closes the stream as soon
     /// as it has that answer.
     fn pass(&mut self, answer: PickerMessage, last: bool, out: &mut Vec<Action>) {
@@ -109,13 +141,13 @@ impl Stream {
     fn response_began_without_headers(&mut self) {
         if matches!(self.response, Response::Awaited) {
             self.model_name = None;
-            self.response_began(UsageTap::off());
+            self.response_began(ResponseTap::off());
         }
     }
 
     /// A response that begins before the request was forwarded is the gateway's own, so the
     /// decision is abandoned.
-    fn response_began(&mut self, tap: UsageTap) {
+    fn response_began(&mut self, tap: ResponseTap) {
         self.response = Response::Passing(tap);
         self.request = Request::Over;
     }

@@ -121,6 +121,7 @@ pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
         model: String::new(),
         body: None,
         transfers: None,
+        fallback_model: None,
         is_single_use: false,
         requirements: Default::default(),
         set_headers: Vec::new(),

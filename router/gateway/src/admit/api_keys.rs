@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use common_engine::EngineKey;
 use common_server::access::{bearer_token, digest};
 use common_server::config::{entries, read_text};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
 use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
@@ -22,8 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access_log::KeyStats;
 use crate::admit::key_line::{self, KeyAttributes};
-
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest file of keys. It is enough for a million keys.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -231,9 +229,9 @@ impl Keys {
 
     /// Reloads the files until `stop`. The last keys of an unreadable or empty file stay in use.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let pause = || stop.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL));
+        let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
         let mut loaded_text = None;
-        while pause().await.is_some() {
+        while stop.run_until_cancelled(timer.due()).await.is_some() {
             let Some(path) = &self.clients_file else {
                 continue;
             };

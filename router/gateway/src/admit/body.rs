@@ -1,14 +1,16 @@
 //! A request's body, read once and whole, in bounded memory.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use router_openai::{Refused, RefusedKind};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
+
+use super::permits::PermitLimit;
 
 /// How long the next piece of a body may take.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,8 +23,8 @@ const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The memory for all bodies.
 pub(crate) struct BodyMemory {
-    units: Arc<Semaphore>,
-    body_bytes_max: usize,
+    units: PermitLimit,
+    body_bytes_max: AtomicUsize,
 }
 
 /// A body, and its share of the memory.
@@ -33,11 +35,15 @@ pub(crate) struct BufferedBody {
 
 impl BodyMemory {
     pub(crate) fn new(body_bytes_max: usize, buffered_bytes_max: usize) -> Self {
-        let units = buffered_bytes_max.div_ceil(UNIT_BYTES);
         Self {
-            units: Arc::new(Semaphore::new(units.min(Semaphore::MAX_PERMITS))),
-            body_bytes_max,
+            units: PermitLimit::new(buffered_bytes_max.div_ceil(UNIT_BYTES)),
+            body_bytes_max: AtomicUsize::new(body_bytes_max),
         }
+    }
+
+    pub(crate) fn set_limits(&self, body_bytes_max: usize, buffered_bytes_max: usize) {
+        self.units.set(buffered_bytes_max.div_ceil(UNIT_BYTES));
+        self.body_bytes_max.store(body_bytes_max, Ordering::Relaxed);
     }
 
     pub(crate) async fn read(&self, mut body: Incoming) -> Result<BufferedBody, Refused> {
@@ -95,10 +101,10 @@ impl BodyMemory {
     }
 
     fn check_length(&self, bytes: usize) -> Result<(), Refused> {
-        if bytes <= self.body_bytes_max {
+        let most = self.body_bytes_max.load(Ordering::Relaxed);
+        if bytes <= most {
             return Ok(());
         }
-        let most = self.body_bytes_max;
         let message = format!("the body is longer than {most} bytes (`gateway.body_bytes`)");
         Err(Refused::new(RefusedKind::TooLarge, message))
     }
@@ -110,8 +116,7 @@ impl BodyMemory {
         }
 
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
-        let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
-        taken.map(Some).map_err(|_| {
+        self.units.try_acquire(units).map(Some).ok_or_else(|| {
             let message = "the memory for bodies is full (`gateway.buffered_bytes`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })

@@ -6,23 +6,27 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderMap, Response};
+use http::Response;
+use http::header::CONTENT_LENGTH;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{End, RequestEvent, ResponseObserver, Routed};
-use router_openai::{AnswerJoiner, ModelNameRestorer, Progress, RefusedKind, UsageTap};
+use router_openai::{
+    AnswerJoiner, ModelNameRestorer, Progress, Refused, RefusedKind, ResponseFault, ResponseTap,
+};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Sleep, sleep};
 
-use crate::access_log::{AccessLine, Ending};
+use super::silence::SilenceWatch;
+use crate::access_log::AccessLine;
 use crate::send::connection::{EngineConnection, EngineError};
 use crate::send::request::remove_hop_by_hop_headers;
 use crate::send::upstream::{EngineAnswer, Upstream};
 use crate::settings::GatewaySettings;
 use crate::subset::stored::IdTap;
 
-/// Ignored by every reader of event streams.
-const COMMENT: Bytes = Bytes::from_static(b": still there\n\n");
+/// A cut discards what has not been written yet, so it follows the last data after this time.
+const CUT_DELAY: Duration = Duration::from_millis(100);
 
 type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
 
@@ -41,27 +45,16 @@ pub(crate) struct PassingBody {
     observer: Option<Box<dyn ResponseObserver>>,
     /// `None` where no prefill engine has a part in the answer.
     joiner: Option<Box<AnswerJoiner>>,
-    usage: UsageTap,
+    tap: ResponseTap,
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
     /// `None` where no id of a stored object is expected.
     id_tap: Option<IdTap>,
-    /// `None` where no comment may be inserted.
-    events: Option<EventStream>,
-    /// Returned on the next poll, after the earlier data has been flushed.
-    failure: Option<EngineError>,
-    silence_timeout: Duration,
+    silence: SilenceWatch,
+    /// Why the response has failed, and when it is cut. The cut tells clients that ignore error events.
+    cut: Option<(EngineError, Pin<Box<Sleep>>)>,
     line: AccessLine,
     _permit: OwnedSemaphorePermit,
-}
-
-/// State for inserting keep-alive comments into an event stream.
-struct EventStream {
-    interval: Duration,
-    /// The length of silence after which the next comment is due.
-    comment_after: Duration,
-    /// The last bytes that have passed.
-    last: [u8; 4],
 }
 
 impl PassingBody {
@@ -88,7 +81,7 @@ impl PassingBody {
         line.engine = Some(answer.upstream.engine.id.address);
 
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
-        let usage = UsageTap::for_response(header);
+        let tap = ResponseTap::for_response(header);
         let model_name = model_name.and_then(|name| name.for_response(header));
         let joiner = answer
             .prefill_half
@@ -101,17 +94,16 @@ impl PassingBody {
 
         let body = Self {
             joiner,
-            usage,
+            tap,
             model_name,
-            events: EventStream::of(&head.headers, settings.comment_interval),
+            silence: SilenceWatch::new(settings, &answer.connection),
             id_tap,
             incoming,
             connection: Some(answer.connection),
             opening: answer.opening,
             upstream: answer.upstream,
             observer: Some(observer),
-            failure: None,
-            silence_timeout: settings.silence_timeout,
+            cut: None,
             line,
             _permit: permit,
         };
@@ -119,49 +111,34 @@ impl PassingBody {
     }
 
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> PolledFrame {
-        if let Some(failure) = self.failure.take() {
-            if matches!(failure, EngineError::TooLongToJoin(_)) {
-                tracing::warn!(engine = %self.upstream.engine, %failure, "the response is broken off");
-            } else {
-                self.upstream.engine.check_soon();
-                self.report(RequestEvent::BrokeOff);
-            }
-            self.finish(Ending::BrokenOff);
-            return Poll::Ready(Some(Err(failure)));
-        }
         if self.connection.is_none() {
-            return Poll::Ready(None);
+            return self.poll_cut(cx);
         }
 
-        if self.line.is_key_revoked() {
-            self.finish(Ending::Refused(RefusedKind::Unauthorized));
-            return Poll::Ready(Some(Err(EngineError::KeyRevoked)));
-        }
-
-        match self.poll_joined(cx) {
-            Poll::Ready(Some(Ok(mut frame))) => {
-                if let Some(data) = frame.data_ref() {
-                    self.observe(data);
-                }
-                if let Some(name) = &mut self.model_name {
-                    frame = frame.map_data(|data| name.restore(&data, false));
-                }
-                Poll::Ready(Some(Ok(frame)))
+        let polled = if self.line.is_key_revoked() {
+            Some(Err(EngineError::KeyRevoked))
+        } else if let Poll::Ready(polled) = self.poll_joined(cx) {
+            match polled {
+                Some(frame) => Some(frame.map(|frame| frame.map_data(|data| self.pass(data)))),
+                None if self.tap.lacks_last_event() => Some(Err(EngineError::Unfinished)),
+                None => None,
             }
-            Poll::Ready(None) => {
-                self.finish(Ending::Complete);
+        } else {
+            ready!(self.poll_silence(cx))
+        };
+
+        match polled {
+            Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
+            Some(Err(failure)) => match self.fail(failure) {
+                Some(event) => Poll::Ready(Some(Ok(Frame::data(event)))),
+                None => self.poll_cut(cx),
+            },
+            None => {
+                self.finish(End::Complete);
                 // The restorer may still hold bytes that could have begun the model's name.
                 let name = self.model_name.as_mut().filter(|name| name.is_holding());
                 Poll::Ready(name.map(|name| Ok(Frame::data(name.finish()))))
             }
-            Poll::Ready(Some(Err(failure))) => {
-                // An error closes the client's connection at once. Yield first, so that the earlier
-                // data is flushed.
-                self.failure = Some(failure);
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            Poll::Pending => self.poll_silence(cx),
         }
     }
 
@@ -197,56 +174,73 @@ impl PassingBody {
         }
     }
 
-    /// Inserts a keep-alive comment into a silent stream, or ends an answer that was silent too long.
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         let Some(connection) = &mut self.connection else {
             return Poll::Ready(None);
         };
 
-        let limit = match &self.events {
-            Some(events) => events.comment_after.min(self.silence_timeout),
-            None => self.silence_timeout,
-        };
-        if connection.poll_silence(limit, cx).is_pending() {
-            return Poll::Pending;
-        }
-
-        // A stream outlasts a short silence of its link, also one that begins during a long prefill.
         let engine = &self.upstream.engine;
-        if let Some(events) = &mut self.events
-            && limit < self.silence_timeout
-            && !(engine.is_lost() && engine.unheard_for() >= events.interval * 2 / 3)
-        {
-            events.comment_after += events.interval;
-            if events.is_between_events() {
-                return Poll::Ready(Some(Ok(Frame::data(COMMENT))));
-            }
-            // The next poll sets the timer for the new limit.
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-
-        self.finish(Ending::BrokenOff);
-        Poll::Ready(Some(Err(EngineError::Silent(limit))))
+        let may_comment = self.tap.may_insert();
+        let comment = ready!(self.silence.poll(connection, engine, may_comment, cx));
+        Poll::Ready(Some(comment.map(Frame::data)))
     }
 
-    fn observe(&mut self, data: &[u8]) {
-        match self.usage.feed(data) {
+    /// Ends the body of a finished request, regularly unless it is to be cut.
+    fn poll_cut(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        if let Some((_, delay)) = &mut self.cut {
+            ready!(delay.as_mut().poll(cx));
+        }
+        Poll::Ready(self.cut.take().map(|(failure, _)| Err(failure)))
+    }
+
+    /// Observes a piece of the answer, and returns it as the client gets it.
+    fn pass(&mut self, mut data: Bytes) -> Bytes {
+        let progress = self.tap.feed(&data);
+        match progress {
             Progress::None => {}
             Progress::Token => self.report(RequestEvent::Progressed),
             Progress::Error(status) => self.report(RequestEvent::Responded(status)),
         }
+        if let Some(connection) = &self.connection {
+            self.silence.heard(connection, progress != Progress::None);
+        }
         self.line.bytes += data.len() as u64;
 
         if let Some(id_tap) = &mut self.id_tap {
-            let needs_more = id_tap.feed(data, self.upstream.engine.id);
+            let needs_more = id_tap.feed(&data, self.upstream.engine.id);
             if !needs_more {
                 self.id_tap = None;
             }
         }
-        if let Some(events) = &mut self.events {
-            events.passed(data);
+
+        if let Some(name) = &mut self.model_name {
+            data = name.restore(&data, false);
         }
+        self.silence.resumed(data)
+    }
+
+    /// Ends the request, and returns the error event for its client if the response can take one.
+    fn fail(&mut self, failure: EngineError) -> Option<Bytes> {
+        let fault = match failure {
+            EngineError::Lost | EngineError::Silent(_) => ResponseFault::Silent,
+            EngineError::KeyRevoked => ResponseFault::Refused(RefusedKind::Unauthorized),
+            EngineError::TooLongToJoin(_) => {
+                tracing::warn!(engine = %self.upstream.engine, %failure, "the response is broken off");
+                ResponseFault::Refused(RefusedKind::EngineFailed)
+            }
+            _ => ResponseFault::BrokenOff,
+        };
+        let refused = match fault {
+            ResponseFault::Refused(kind) => Refused::new(kind, failure.to_string()),
+            _ => Refused::engine_stopped(fault.kind()),
+        };
+        let event = self.tap.error_event(&refused, Some(self.line.api()));
+
+        self.finish(End::Failed(fault));
+        if self.line.end != End::Complete {
+            self.cut = Some((failure, Box::pin(sleep(CUT_DELAY))));
+        }
+        event.map(|event| self.silence.resumed(event.into()))
     }
 
     fn report(&mut self, event: RequestEvent<'_>) {
@@ -255,24 +249,18 @@ impl PassingBody {
         }
     }
 
-    /// Only the first call counts.
-    fn finish(&mut self, ending: Ending) {
+    /// `seen` is what became of the connections. Only the first call counts.
+    fn finish(&mut self, seen: End) {
         let Some(connection) = self.connection.take() else {
             return;
         };
 
-        let end = if ending == Ending::Complete {
+        if seen == End::Complete {
             self.upstream.keep(connection);
-            End::Complete
-        } else {
-            End::Cancelled
-        };
-        if ending == Ending::BrokenOff {
-            self.report(RequestEvent::Failed(RefusedKind::EngineFailed));
         }
 
-        let usage = self.usage.finish();
-        self.line.end = ending;
+        let (end, usage) = self.tap.finish(seen);
+        self.line.end = end;
         self.line.used(usage);
         if let Some(observer) = self.observer.take() {
             observer.finished(end, usage);
@@ -284,38 +272,10 @@ impl Drop for PassingBody {
     fn drop(&mut self) {
         // hyper does not poll a body of known length past its last byte.
         if self.incoming.is_end_stream() {
-            self.finish(Ending::Complete);
+            self.finish(End::Complete);
         } else {
-            self.finish(Ending::ClientLeft);
+            self.finish(End::Cancelled);
         }
-    }
-}
-
-impl EventStream {
-    fn of(headers: &HeaderMap, interval: Duration) -> Option<Self> {
-        let content_type = headers.get(CONTENT_TYPE)?.to_str().ok()?;
-        let may_insert = content_type.starts_with("text/event-stream")
-            && !headers.contains_key(CONTENT_ENCODING)
-            && !headers.contains_key(CONTENT_LENGTH);
-
-        may_insert.then_some(Self {
-            interval,
-            comment_after: interval,
-            last: *b"\n\n\n\n",
-        })
-    }
-
-    fn passed(&mut self, data: &[u8]) {
-        self.comment_after = self.interval;
-
-        let kept = data.len().min(self.last.len());
-        self.last.rotate_left(kept);
-        let from = self.last.len() - kept;
-        self.last[from..].copy_from_slice(&data[data.len() - kept..]);
-    }
-
-    fn is_between_events(&self) -> bool {
-        self.last.ends_with(b"\n\n") || self.last == *b"\r\n\r\n"
     }
 }
 
@@ -335,7 +295,7 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Own(body) => body.is_end_stream(),
-            Self::Engine(body) if body.joiner.is_some() => false,
+            Self::Engine(body) if body.joiner.is_some() || body.cut.is_some() => false,
             Self::Engine(body) => {
                 let restorer = body.model_name.as_ref();
                 let is_holding = restorer.is_some_and(ModelNameRestorer::is_holding);

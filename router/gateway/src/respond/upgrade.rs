@@ -12,7 +12,7 @@ use router_decision::{End, RequestEvent, ResponseObserver};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::access_log::{AccessLine, Ending};
+use crate::access_log::AccessLine;
 use crate::admit::api_keys::UsedKey;
 use crate::gateway::Gateway;
 use crate::respond::body::ResponseBody;
@@ -85,18 +85,16 @@ impl Gateway {
         self.upgraded.spawn(async move {
             let passed = UsedKey::while_valid(line.key.as_ref(), pin!(joined)).await;
 
-            let mut end = End::Cancelled;
             match passed {
                 Ok(Some(bytes)) => {
-                    end = End::Complete;
-                    line.end = Ending::Complete;
+                    line.end = End::Complete;
                     line.bytes = bytes;
                 }
                 Ok(None) => {}
-                Err(refused) => line.end = Ending::Refused(refused.kind),
+                Err(refused) => line.end = End::refused(refused.kind),
             }
 
-            observer.finished(end, None);
+            observer.finished(line.end, None);
             drop(line);
             drop(permit);
         });

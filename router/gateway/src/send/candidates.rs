@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::iter::once_with;
 use std::sync::Arc;
 
-use common_engine::EngineKind;
+use common_engine::{EngineKind, WeightsMatch};
 use http::header::AUTHORIZATION;
 use router_decision::{Transfers, can_transfer, needs_prefill};
-use router_monitor::{Engine, HealthTier};
+use router_monitor::{Engine, HealthTier, Path};
 
 use super::tries::{Destination, Help, Standing};
 use super::{EnginePath, Sender};
@@ -60,7 +60,7 @@ impl Sender<'_> {
         let is_unsupported = self.unsupported.is_some() && needs_prefill(engine);
 
         engine.takes_requests()
-            && !engine.is_lost()
+            && !engine.is_lost_peer()
             && !is_unsupported
             && (engine.peer().is_none() || may_cross)
             && (engine.peer().is_some() || !self.is_late_everywhere())
@@ -100,14 +100,15 @@ impl Sender<'_> {
         engines
             .filter(|engine| self.can_send_to(engine) && !self.tries.is_ruled_out(engine))
             .flat_map(|engine| self.paths_to(engine))
+            .filter(|path| !self.has_closer_partner(path))
             .map(|path| {
                 let standing = self.standing_of(&path);
                 (path, standing)
             })
     }
 
-    /// SGLang's decode engine takes any prefill engine. A vLLM gets only those that the decision has
-    /// chosen for it, and can do without.
+    /// SGLang's decode engine takes any prefill engine with its weights. A vLLM gets only those that the
+    /// decision has chosen for it, and can do without.
     fn paths_to(&self, engine: Arc<Engine>) -> impl Iterator<Item = EnginePath> {
         let is_needed = self.prefill_choices.is_some() && needs_prefill(&engine);
         let is_planned = self.has_planned_transfer && self.tries.is_first_choice(&engine);
@@ -117,7 +118,8 @@ impl Sender<'_> {
             .prefill_choices
             .as_ref()
             .filter(|_| is_needed || is_planned);
-        let spares = once_with(move || is_needed.then(|| self.spare_prefill_engines()));
+        let decode = Arc::clone(&engine);
+        let spares = once_with(move || is_needed.then(|| self.spare_prefill_engines(&decode)));
         let prefill_engines = chosen
             .into_iter()
             .flatten()
@@ -135,13 +137,44 @@ impl Sender<'_> {
         with_prefill.chain(plain)
     }
 
-    fn spare_prefill_engines(&self) -> Candidates {
+    fn spare_prefill_engines(&self, decode: &Engine) -> Candidates {
         let roster = self.gateway.engines.current();
-        healthiest(roster.prefill.iter().filter(|engine| {
-            self.routed.requirements.permits(engine)
-                && engine.kind() == Some(EngineKind::Sglang)
-                && self.lists_model(engine) != Some(false)
-        }))
+        let (matching, others): (Vec<_>, Vec<_>) = roster
+            .prefill
+            .iter()
+            .filter(|prefill| self.is_spare_for(prefill, decode))
+            .partition(|prefill| prefill.compare_weights(decode) == WeightsMatch::Same);
+
+        let mut spares = healthiest(matching.into_iter());
+        spares.extend(healthiest(others.into_iter()));
+        spares
+    }
+
+    fn is_spare_for(&self, prefill: &Engine, decode: &Engine) -> bool {
+        self.routed.requirements.permits(prefill)
+            && prefill.kind() == Some(EngineKind::Sglang)
+            && self.lists_model(prefill) != Some(false)
+            && prefill.may_share_cache_with(decode)
+    }
+
+    /// Whether the pair's weights may differ, while a healthy prefill engine matches the decode engine better.
+    fn has_closer_partner(&self, path: &EnginePath) -> bool {
+        let Some((Help::NeededPrefill, prefill)) = &path.helper else {
+            return false;
+        };
+        let decode = &path.engine;
+        let weights = prefill.compare_weights(decode);
+        if weights == WeightsMatch::Same {
+            return false;
+        }
+
+        let roster = self.gateway.engines.current();
+        roster.prefill.iter().any(|other| {
+            other.compare_weights(decode) < weights
+                && other.health_tier() == HealthTier::Healthy
+                && self.is_spare_for(other, decode)
+                && Path::prefill(other, decode).is_usable()
+        })
     }
 
     fn standing_of(&self, path: &EnginePath) -> Standing {

@@ -16,6 +16,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use router_monitor::Engine;
 use router_openai::TooLongToJoin;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -30,8 +31,12 @@ pub(crate) enum EngineError {
     Malformed(#[source] hyper::Error),
     #[error("the response broke off")]
     BrokenOff(#[source] hyper::Error),
+    #[error("the stream ended before its last event")]
+    Unfinished,
     #[error("nothing came for {0:?}")]
     Silent(Duration),
+    #[error("the engine is lost")]
+    Lost,
     #[error("the engine or its KV transfer is stalled or silent")]
     TimedOut,
     #[error("no KV transfer: {0}")]
@@ -118,6 +123,11 @@ impl EngineConnection {
         Poll::Ready(Some(frame.map_err(EngineError::BrokenOff)))
     }
 
+    /// When the last frame came, or else when the request was sent.
+    pub(crate) fn silent_since(&self) -> Instant {
+        self.silence.since
+    }
+
     /// Ready when the engine has sent nothing for `limit`.
     pub(crate) fn poll_silence(&mut self, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
         self.silence.poll(limit, cx)
@@ -146,7 +156,7 @@ impl EngineConnection {
 
 /// The longest time that the timer is set for. It can then serve a shorter limit
 /// without being set again.
-const TIMER_MAX: Duration = Duration::from_secs(15);
+const TIMER_MAX: Duration = Engine::SILENCE_CHECKED_AFTER;
 
 /// The time since an engine's last byte. Receiving bytes only updates `since`. The timer is reset
 /// when it fires too early.

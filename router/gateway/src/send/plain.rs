@@ -20,11 +20,14 @@ use super::{Answered, EngineTry, Sender};
 /// How often a waiting request asks whether it has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long the head of a stream waits for the first event of an engine that works.
+const HEAD_HELD_MAX: Duration = Duration::from_secs(15);
+
 /// An engine that has shown no work for this long may be about to be called stalled.
 const STANDS_STILL_AFTER: Duration = Duration::from_secs(2);
 
-/// The silence of a link that a request outlasts if it has nowhere else to go: before it is sent, and
-/// while the peer has it.
+/// The silence that a request outlasts if it has nowhere else to go: before it is sent to a peer, and
+/// while a peer or an engine has it.
 const SILENCE_BEFORE_SENDING_MAX: Duration = Duration::from_secs(15);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -98,9 +101,13 @@ impl Sender<'_> {
     ) -> Result<Option<u16>, EngineError> {
         let settings = &self.gateway.settings;
         let began = Instant::now();
+        let held_for = match settings.keep_alive_interval {
+            Duration::ZERO => HEAD_HELD_MAX,
+            interval => interval.min(HEAD_HELD_MAX),
+        };
 
         loop {
-            if let Ok(opening) = timeout(settings.comment_interval, answer.read_opening()).await {
+            if let Ok(opening) = timeout(held_for, answer.read_opening()).await {
                 return opening;
             }
 
@@ -148,11 +155,19 @@ impl Sender<'_> {
                 cluster_hop.headers(peer, self.tries.reached() + lost_copies + kept_tries);
             added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
-                added.push((MODELS_HEADER, models.clone()));
+                added.push((MODELS_HEADER, self.with_target(models)));
             }
             self.gateway.address_to(peer, added, request.headers_mut());
         }
         request
+    }
+
+    /// A peer sees only the rewritten name, which a key allows if it allows the rewrite's name.
+    fn with_target(&self, key_models: &str) -> String {
+        match self.routed.model_name {
+            Some(_) => format!("{key_models},{}", self.routed.model),
+            None => key_models.to_owned(),
+        }
     }
 
     /// Stops waiting for `answer` when the engine is lost or the request has timed out, if the request
@@ -162,12 +177,14 @@ impl Sender<'_> {
         engine: &Arc<Engine>,
         answer: impl Future<Output = Answered>,
     ) -> Answered {
+        let began = Instant::now();
         let given_up = async {
             loop {
                 sleep(TIMEOUT_CHECK_INTERVAL).await;
 
-                let is_lost_for_good = engine.is_lost() && engine.unheard_for() >= SILENCE_MAX;
-                let is_overdue = engine.is_lost() || self.routed.observer.has_timed_out();
+                let silence = engine.unanswered_for().min(began.elapsed());
+                let is_lost_for_good = silence >= SILENCE_MAX;
+                let is_overdue = engine.is_lost_peer() || self.routed.observer.has_timed_out();
                 if is_lost_for_good || (is_overdue && self.can_leave(engine)) {
                     return;
                 }

@@ -27,7 +27,7 @@ pub(super) use report::{Failure, Origin, Reply, Report, Side};
 
 /// A request that crashes engines must not reach all of them. A peer gets one attempt fewer if the
 /// request could go elsewhere after it.
-const REACHED_MAX: usize = 3;
+pub(super) const REACHED_MAX: usize = 3;
 
 /// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the
 /// failed path. [`Standing`] is on the same scale.
@@ -80,7 +80,7 @@ pub(super) struct RequestFacts {
     pub(super) names_rank: bool,
     /// The body has a client's own KV transfer.
     pub(super) is_single_use: bool,
-    /// The engines that the request has reached, or may still reach, in another cluster.
+    /// The engines that the request has reached, or may still reach, in another cluster or for another model.
     pub(super) reached_elsewhere: usize,
 }
 

@@ -15,11 +15,18 @@ const FIELD_BYTES_MAX: usize = 2048;
 /// Stands for the model of a form that has several, or one that cannot be read.
 const UNREAD: &str = "?";
 
+pub(crate) async fn unread_model(request: &EngineRequest) -> Option<String> {
+    match models_beside_json(request).await.into_iter().next() {
+        Some(model) => Some(model),
+        None => parse_body(&request.body, model_in_json).await,
+    }
+}
+
 /// The model in the body of a route that the decision does not read.
 ///
 /// `BodyFields` is not used here. It limits nesting, numbers and the name's length, which nothing asks
 /// of these routes, and a body that it refuses would go to an engine without its model.
-pub(super) fn model_in_json(body: &[u8]) -> Option<String> {
+fn model_in_json(body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct Named {
         model: Option<String>,

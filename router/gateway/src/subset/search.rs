@@ -249,7 +249,7 @@ impl Gateway {
     }
 
     async fn look_up(&self, engine: &Engine, path: &str, query: &Query) -> Location {
-        if engine.is_lost() {
+        if engine.is_lost_peer() {
             return Location::Unanswered;
         }
 

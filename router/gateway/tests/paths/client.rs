@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use loadtest_scripted_engine::wire;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
@@ -10,7 +11,6 @@ use crate::cluster::Port;
 use crate::invariants::is_exempt;
 use crate::recordings::TOKEN;
 use crate::trace::Trace;
-use crate::wire;
 use crate::world::World;
 
 /// A request without a token after this time hangs.

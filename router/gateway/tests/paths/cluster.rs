@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use loadtest_scripted_engine::wire;
 use router_decision::{Decide, Decider, PickerSettings, Scorers};
 use router_discovery::{Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_gateway::{Gateway, GatewaySettings, Keys, serve_connections};
@@ -17,10 +18,9 @@ use crate::faults::{FaultKind, Part};
 use crate::fleet::{Fleet, HOME, Role, Setup, link_address};
 use crate::scenario::Scenario;
 use crate::scorer::FixedScorer;
-use crate::wire;
 
 /// Ten times the default, because polling takes most of a seed's time.
-const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 /// As in `kvatlas gateway`.
 const CHOICES: usize = 16;
 const BACKLOG: usize = 256;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use loadtest_scripted_engine::wire;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,6 @@ use crate::faults::{FaultKind, Part};
 use crate::fleet::EngineSpec;
 use crate::inference::Inference;
 use crate::recordings::{Readings, metrics_page, server_info};
-use crate::wire;
 use crate::world::World;
 
 /// The requests of other clients that run at a busy or full engine. As many wait at a busy one.

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use loadtest_scripted_engine::wire::{self, STREAM_END, STREAM_HEAD};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,6 @@ use crate::fleet::{Role, Setup};
 use crate::recordings::{self, PROMPT_TOKENS};
 use crate::scorer::HELD_TOKENS;
 use crate::trace::Visit;
-use crate::wire::{self, STREAM_END, STREAM_HEAD};
 use crate::world::World;
 
 /// SGLang's decode engine gives up on a bootstrap port after this time.

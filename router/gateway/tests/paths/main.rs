@@ -7,7 +7,7 @@
 //!               ▲──── peer ──┘
 //! ```
 //! A seed fixes the fleet, the traffic and the faults, but not the router's jitter and tie-breaks.
-//! `queues` has the scenarios of overload.
+//! `queues` has the scenarios of overload, and `streams` those of engines that are lost in mid-response.
 
 mod client;
 mod cluster;
@@ -24,8 +24,8 @@ mod report;
 mod run;
 mod scenario;
 mod scorer;
+mod streams;
 mod trace;
-mod wire;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use loadtest_scripted_engine::wire;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
 use crate::client::ClientRequest;
@@ -12,7 +13,6 @@ use crate::engine::StandIn;
 use crate::faults::{FaultKind, Part};
 use crate::fleet::link_address;
 use crate::trace::Crossing;
-use crate::wire;
 use crate::world::World;
 
 pub(crate) struct Network {

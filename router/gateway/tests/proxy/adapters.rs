@@ -16,7 +16,7 @@ static RESOLVING: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
 static LOADED: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
 
 async fn vllm(mut asked: Asked) {
-    let address = asked.stream.local_addr().unwrap();
+    let address = asked.address;
     let is_in = |engines: &Mutex<Vec<SocketAddr>>| engines.lock().unwrap().contains(&address);
     let close = "connection: close\r\n";
 

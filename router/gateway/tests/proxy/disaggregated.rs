@@ -6,7 +6,6 @@ mod memory;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::Duration;
 
 use common_engine::EngineKind::{self, Sglang, Vllm};
@@ -15,11 +14,11 @@ use router_discovery::{Discovery, PoolEndpoint, PoolView};
 use router_gateway::Keys;
 use router_monitor::{EngineLoad, Engines, MonitorSettings};
 use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::world::{Asked, PATIENCE, TestGateway, read, until};
+use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, until};
 
 const BODY: &str = r#"{"prompt": "Hello", "model": "q", "stream": true}"#;
 const HANDED: &str = r#"{"kv_transfer_params":{"remote_block_ids":[[7]]}}"#;
@@ -29,30 +28,36 @@ const CLOSE: &str = "connection: close\r\n";
 struct Side {
     endpoints: Vec<Arc<PoolEndpoint>>,
     requests: mpsc::Receiver<Asked>,
-    health: Arc<AtomicU16>,
+    engines: Vec<TestEngine>,
 }
 
 impl Side {
     async fn start(role: &str, engines: usize) -> Self {
         let (sender, requests) = mpsc::channel(8);
-        let (health, mut endpoints) = (Arc::new(AtomicU16::new(200)), Vec::new());
-        for _ in 0..engines {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            let mut endpoint = PoolEndpoint::new(address.to_string(), address);
-            endpoint.labels = [("llm-d.ai/role".to_owned(), role.to_owned())].into();
-            endpoints.push(Arc::new(endpoint));
-            let (sender, health) = (sender.clone(), Arc::clone(&health));
-            tokio::spawn(async move {
-                while let Ok((stream, _)) = listener.accept().await {
-                    tokio::spawn(serve(stream, sender.clone(), health.load(Relaxed)));
-                }
-            });
-        }
-        Self {
-            endpoints,
+        let mut side = Self {
+            endpoints: Vec::new(),
+            engines: Vec::new(),
             requests,
-            health,
+        };
+
+        for _ in 0..engines {
+            let sender = sender.clone();
+            let engine = TestEngine::start("q", move |asked| serve(asked, sender.clone())).await;
+            let mut endpoint = PoolEndpoint::new(engine.address.to_string(), engine.address);
+            endpoint.labels = [("llm-d.ai/role".to_owned(), role.to_owned())].into();
+            side.endpoints.push(Arc::new(endpoint));
+            engine.route("/model_info", 200, "{}");
+            side.engines.push(engine);
+        }
+
+        side.set_health(200);
+        side
+    }
+
+    fn set_health(&self, status: u16) {
+        for engine in &self.engines {
+            engine.route("/health", status, "");
+            engine.route("/ready", status, "");
         }
     }
 
@@ -62,13 +67,8 @@ impl Side {
     }
 }
 
-async fn serve(stream: TcpStream, test: mpsc::Sender<Asked>, health: u16) {
-    let Some(mut asked) = read(stream).await else {
-        return;
-    };
-    match asked.head.split(' ').nth(1).unwrap() {
-        "/v1/models" => asked.answer(200, CLOSE, r#"{"data":[{"id":"q"}]}"#).await,
-        "/health" | "/ready" => asked.answer(health, CLOSE, "").await,
+async fn serve(mut asked: Asked, test: mpsc::Sender<Asked>) {
+    match asked.path() {
         "/v1/completions" | "/generate" | "/invocations" | "/vertex_generate" => {
             drop(test.send(asked).await)
         }
@@ -172,7 +172,7 @@ fn transfer_id(asked: &Asked) -> String {
 }
 
 fn address(asked: &Asked) -> SocketAddr {
-    asked.stream.local_addr().unwrap()
+    asked.address
 }
 
 async fn answers(mut asked: Asked, client: &mut TcpStream) {
@@ -274,7 +274,7 @@ async fn a_hand_over_is_withdrawn_when_either_engine_goes_down() {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let (client, mut asked) = apart.handed_over().await;
         let side = [&apart.decode, &apart.prefill][usize::from(is_prefill)];
-        side.health.store(503, Relaxed);
+        side.set_health(503);
         apart.check_engines();
         asked.stream().await;
         // Work on other requests, so that standing still is not the cause.
@@ -307,7 +307,7 @@ async fn an_unstreamed_request_depends_on_its_helper_until_the_engines_queue_was
                 (0.5 - sample.load.kv_usage, Instant::now());
             roster.engines[0].sampled(sample.clone());
             if began.elapsed().as_secs() >= 6 {
-                apart.prefill.health.store(503, Relaxed);
+                apart.prefill.set_health(503);
                 apart.check_engines();
             }
             after_death += u32::from(roster.prefill[0].is_down());

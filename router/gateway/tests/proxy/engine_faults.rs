@@ -7,7 +7,7 @@ use router_gateway::{GatewaySettings, Keys};
 use router_monitor::EngineState;
 
 use crate::good;
-use crate::world::{Asked, TestEngine, TestGateway, read};
+use crate::world::{Asked, TestEngine, TestGateway};
 
 #[tokio::test]
 async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
@@ -15,7 +15,7 @@ async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
     async fn cut_late(mut asked: Asked) {
         while asked.head.starts_with("GET") {
             asked.answer(200, "", "{}").await;
-            let Some(next) = read(asked.stream).await else {
+            let Some(next) = asked.next_request().await else {
                 return;
             };
             asked = next;

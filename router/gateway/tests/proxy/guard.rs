@@ -215,7 +215,7 @@ async fn own_answers_allow_the_origins_that_engines_allow() {
 #[tokio::test]
 async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
     async fn redirects(mut asked: Asked) {
-        let own = asked.stream.local_addr().unwrap();
+        let own = asked.address;
         asked
             .answer(
                 307,

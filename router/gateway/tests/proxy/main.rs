@@ -2,11 +2,13 @@
 
 mod adapters;
 mod administration;
+mod canary;
 mod circles;
 mod disaggregated;
 mod engine_faults;
 mod fleet;
 mod guard;
+mod kept_adapters;
 mod peer_addresses;
 mod peer_faults;
 mod peer_limits;
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use router_decision::End;
 use router_gateway::{GatewaySettings, Keys};
+use router_openai::ResponseFault;
 use tokio::io::AsyncWriteExt;
 
 use world::{Asked, PATIENCE, TestEngine, TestGateway, nobody, until, until_end};
@@ -105,7 +108,7 @@ async fn an_engine_stops_when_its_client_leaves() {
             asked.stream().await;
         }
         asked.closed().await;
-        asked.stream = tokio::net::TcpStream::connect(asked.body.rsplit('"').nth(1).unwrap())
+        tokio::net::TcpStream::connect(asked.body.rsplit('"').nth(1).unwrap())
             .await
             .unwrap();
     }
@@ -143,7 +146,8 @@ async fn a_stream_that_breaks_off_is_not_ended() {
         "{answer}"
     );
     assert_eq!(other.count(), 0);
-    assert_eq!(*gateway.ends.lock().unwrap(), [End::Cancelled]);
+    let broken_off = End::Failed(ResponseFault::BrokenOff);
+    assert_eq!(*gateway.ends.lock().unwrap(), [broken_off]);
 }
 
 #[tokio::test]
@@ -158,7 +162,7 @@ async fn silence_gets_comments_in_a_stream_and_an_end_at_the_limit() {
     let engine = TestEngine::start("q", silent).await;
     let other = TestEngine::start("q", good).await;
     let settings = GatewaySettings {
-        comment_interval: Duration::from_millis(50),
+        keep_alive_interval: Duration::from_millis(50),
         silence_timeout: Duration::from_millis(500),
         ..Default::default()
     };
@@ -258,7 +262,7 @@ async fn other_protocols_pass_and_administration_does_not() {
         assert!(asked.head.contains("upgrade: websocket"), "{}", asked.head);
         let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nwelcome";
         asked.stream.write_all(head.as_bytes()).await.unwrap();
-        let (mut read, mut write) = asked.stream.split();
+        let (mut read, mut write) = tokio::io::split(asked.stream);
         tokio::io::copy(&mut read, &mut write).await.unwrap();
     }
     let engine = TestEngine::start("q", echo).await;
@@ -314,7 +318,7 @@ async fn a_shutdown_lets_answers_finish() {
         asked.event("one").await;
         tokio::time::sleep(Duration::from_millis(300)).await;
         asked.event("two").await;
-        asked.stream.write_all(b"0\r\n\r\n").await.unwrap();
+        asked.end_stream().await;
     }
     let engine = TestEngine::start("q", slow).await;
     let gateway = TestGateway::before(&[engine.address]).await;

@@ -16,7 +16,7 @@ async fn endless(mut asked: Asked) {
         asked.event("begun").await;
     }
 
-    let (mut read, mut write) = asked.stream.split();
+    let (mut read, mut write) = tokio::io::split(asked.stream);
     tokio::io::copy(&mut read, &mut write).await.ok();
 }
 
@@ -26,7 +26,7 @@ async fn only_the_open_requests_of_a_revoked_key_end() {
     std::fs::write(&file, "sk-1\nsk-2\n").unwrap();
     let keys = Keys::read(Some(file.path().to_owned()), None).unwrap();
     let settings = GatewaySettings {
-        comment_interval: Duration::from_millis(500),
+        keep_alive_interval: Duration::from_millis(500),
         ..GatewaySettings::default()
     };
     let engine = TestEngine::start("q", endless).await;

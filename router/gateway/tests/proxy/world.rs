@@ -1,11 +1,10 @@
-//! Small engines, a gateway in front of them, and a client. All of them are in the test.
+//! A gateway in front of scripted engines, and a client. All of them are in the test.
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use async_trait::async_trait;
+pub(crate) use loadtest_scripted_engine::{Asked, PATIENCE, TestEngine};
 use router_decision::{
     Decide, Decider, End, PickerSettings, RequestEvent, ResponseObserver, RouteRequest, Routed,
     Scorers, allowed,
@@ -20,120 +19,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// Longer than anything takes that works.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
-
-/// A request as an engine reads it, and the connection to answer on.
-pub(crate) struct Asked {
-    pub(crate) head: String,
-    pub(crate) body: String,
-    pub(crate) stream: TcpStream,
-}
-
-impl Asked {
-    /// A whole answer; the connection stays open.
-    pub(crate) async fn answer(&mut self, status: u16, headers: &str, body: &str) {
-        let length = body.len();
-        let answer =
-            format!("HTTP/1.1 {status} x\r\ncontent-length: {length}\r\n{headers}\r\n{body}");
-        self.stream.write_all(answer.as_bytes()).await.unwrap();
-    }
-
-    /// The beginning of an event stream.
-    pub(crate) async fn stream(&mut self) {
-        let head = "HTTP/1.1 200 x\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n";
-        self.stream.write_all(head.as_bytes()).await.unwrap();
-    }
-
-    pub(crate) async fn event(&mut self, data: &str) {
-        let event = format!("data: {data}\n\n");
-        let chunk = format!("{:x}\r\n{event}\r\n", event.len());
-        self.stream.write_all(chunk.as_bytes()).await.unwrap();
-    }
-
-    /// Ends when the other side has closed the connection.
-    pub(crate) async fn closed(&mut self) {
-        let mut byte = [0; 1];
-        let read = self.stream.read(&mut byte);
-        let read = tokio::time::timeout(PATIENCE, read)
-            .await
-            .expect("still open");
-        assert!(matches!(read, Ok(0) | Err(_)));
-    }
-}
-
-pub(crate) struct TestEngine {
-    pub(crate) address: SocketAddr,
-    /// First lines and bodies, without the monitor's questions.
-    pub(crate) asked: Arc<Mutex<Vec<(String, String)>>>,
-}
-
-impl TestEngine {
-    /// Serves one model, and answers each request with `respond`. Without a model's name,
-    /// `respond` gets the monitor's questions too.
-    pub(crate) async fn start<F>(model: &'static str, respond: fn(Asked) -> F) -> Self
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let asked = Arc::<Mutex<Vec<_>>>::default();
-        let seen = Arc::clone(&asked);
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let seen = Arc::clone(&seen);
-                tokio::spawn(async move {
-                    let Some(mut asked) = read(stream).await else {
-                        return;
-                    };
-                    if !model.is_empty() && asked.head.starts_with("GET /v1/models ") {
-                        let models = format!(r#"{{"data":[{{"id":"{model}","object":"model"}}]}}"#);
-                        return asked.answer(200, "connection: close\r\n", &models).await;
-                    }
-                    let mut own = ["/metrics", "/health", "/version", "_info"].iter();
-                    let path = asked.head.split(' ').nth(1).unwrap_or_default();
-                    if !model.is_empty() && own.any(|own| path.ends_with(own)) {
-                        return asked.answer(404, "connection: close\r\n", "").await;
-                    }
-                    seen.lock()
-                        .unwrap()
-                        .push((asked.head.clone(), asked.body.clone()));
-                    respond(asked).await;
-                });
-            }
-        });
-        Self { address, asked }
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.asked.lock().unwrap().len()
-    }
-}
-
 /// An engine's address where nobody listens.
 pub(crate) async fn nobody() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
-}
-
-/// One request, with a body of the length that its head says.
-pub(crate) async fn read(mut stream: TcpStream) -> Option<Asked> {
-    let mut bytes = Vec::new();
-    loop {
-        let text = String::from_utf8_lossy(&bytes);
-        if let Some((head, body)) = text.split_once("\r\n\r\n") {
-            let length = head
-                .lines()
-                .find_map(|line| line.strip_prefix("content-length: "));
-            if body.len() >= length.map_or(0, |length| length.parse().unwrap()) {
-                let (head, body) = (head.to_owned(), body.to_owned());
-                return Some(Asked { head, body, stream });
-            }
-        }
-        if stream.read_buf(&mut bytes).await.ok()? == 0 {
-            return None;
-        }
-    }
 }
 
 /// Names engines in the order of the pool.
@@ -156,6 +45,7 @@ impl Decide for InOrder {
         Ok(Routed {
             endpoints,
             model: String::new(),
+            fallback_model: None,
             body: None,
             transfers: None,
             is_single_use: false,

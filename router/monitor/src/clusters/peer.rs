@@ -160,7 +160,7 @@ impl Engine {
 
     /// Whether this is a peer that cannot be reached, so that no answer will come from it.
     #[must_use]
-    pub fn is_lost(&self) -> bool {
+    pub fn is_lost_peer(&self) -> bool {
         self.peer().is_some_and(|peer| peer.is_lost.load(Relaxed))
     }
 

@@ -1,5 +1,7 @@
 //! What an engine can do, as its metrics and its routes report it.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use common_engine::{Identity, KvConnector, RankRoute, Release, TransferRole};
 
 use crate::Engine;
@@ -95,6 +97,7 @@ impl Engine {
     /// Takes the identity of an engine that is not polled.
     pub fn identified(&self, identity: Identity) {
         self.process.lock().identity = Some(identity);
+        self.has_known_weights.store(true, Relaxed);
         self.shared.description_changed();
     }
 

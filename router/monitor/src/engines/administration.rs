@@ -12,6 +12,7 @@ use http::{HeaderValue, Request, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::kept_adapters::AdapterCommand;
 use crate::{Engine, Engines};
 
 /// The outcomes at all engines, sorted by address.
@@ -43,9 +44,10 @@ impl Administered {
 
 /// Engines of the pool, of any role and in any state. Never empty.
 pub struct AdministeredEngines {
-    engines: Vec<Arc<Engine>>,
+    pub(crate) engines: Vec<Arc<Engine>>,
     /// Engines without a list of models are selected too, to be named as failed.
-    is_by_model: bool,
+    pub(crate) is_by_model: bool,
+    pub(crate) is_all: bool,
     admin_key: Option<HeaderValue>,
 }
 
@@ -91,6 +93,7 @@ impl Engines {
         Ok(AdministeredEngines {
             engines,
             is_by_model: model.is_some(),
+            is_all: wanted == "all",
             admin_key: self.shared.settings.admin_key.header(),
         })
     }
@@ -103,23 +106,37 @@ impl Engines {
         request: impl Fn(&Engine) -> Result<Request<Bytes>, String>,
         timeout: Duration,
     ) -> Administered {
+        let selected = &selection.engines;
+        let first_request = selected.iter().find_map(|engine| request(engine).ok());
+        let adapter_command =
+            first_request.and_then(|request| AdapterCommand::begin(self, &selection, &request));
+
         let mut sends = Vec::new();
-        for engine in &selection.engines {
+        for engine in selected {
             let request = if selection.is_by_model && engine.models().is_none() {
                 Err("not sent: the engine has not listed its models".to_owned())
             } else {
                 request(engine)
             };
-            sends.push(send(engine, request, selection.admin_key.as_ref(), timeout));
+            sends.push(administer_one(
+                engine,
+                request,
+                selection.admin_key.as_ref(),
+                timeout,
+            ));
         }
 
         let engines = join_all(sends).await;
+        if let Some(command) = adapter_command {
+            command.finish(self, selected, &engines);
+        }
+
         self.relist(None).await;
         Administered { engines }
     }
 }
 
-async fn send(
+pub(crate) async fn administer_one(
     engine: &Engine,
     request: Result<Request<Bytes>, String>,
     admin_key: Option<&HeaderValue>,

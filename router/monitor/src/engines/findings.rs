@@ -7,7 +7,9 @@ use common_engine::{RankRoute, TransferRole};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::sleep;
 
-use crate::{Engine, Engines};
+use super::revision_findings::unmatched_decode_engines;
+use crate::kept_adapters::missing_adapter;
+use crate::{Engine, Engines, Roster};
 
 const EXAMINE_INTERVAL: Duration = Duration::from_millis(500);
 /// The further engines that a finding names.
@@ -31,6 +33,9 @@ impl Engines {
     pub(crate) fn findings(&self) -> Vec<Diagnosis> {
         let roster = self.current();
         let mut named = self.path_findings(&roster);
+        for pool in roster.each_pool() {
+            named.extend(unmatched_decode_engines(pool));
+        }
         for engine in roster.all() {
             if engine.peer().is_some() || !engine.takes_requests() {
                 continue;
@@ -41,6 +46,7 @@ impl Engines {
                 other_bootstrap_port,
                 ignored_rank,
                 several_engines,
+                missing_adapter,
             ];
             for finding in checks.iter().filter_map(|check| check(engine)) {
                 named.push((engine.endpoint.name.clone(), finding));
@@ -53,7 +59,10 @@ impl Engines {
             by_name.insert(name.as_str(), finding.clone());
         }
         let merged = by_subject.into_values().filter_map(merged);
-        merged.chain(self.circle_finding()).collect()
+        merged
+            .chain(self.circle_finding())
+            .chain(unlisted_target(&roster))
+            .collect()
     }
 }
 
@@ -70,6 +79,41 @@ fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
         more => format!("{}. Likewise {names} and {more} more", finding.seen),
     };
     Some(finding)
+}
+
+/// The other targets of a traffic split take such a target's share, so no client would notice a misspelt name.
+fn unlisted_target(roster: &Roster) -> Option<Diagnosis> {
+    let pools = roster.pools.iter().map(|pool| &**pool);
+    let target = pools.chain([roster]).find_map(|pool| {
+        let is_listed = |name: &str| {
+            pool.destinations()
+                .any(|engine| engine.lists(name) != Some(false))
+        };
+        let of_rules = pool.view.models.values().map(|rule| &rule.targets);
+
+        of_rules
+            .chain([&pool.view.default_targets])
+            .filter(|targets| {
+                targets
+                    .iter()
+                    .any(|target| target.weight > 0 && is_listed(&target.name))
+            })
+            .flatten()
+            .find(|target| target.weight > 0 && !is_listed(&target.name))
+    })?;
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "model rewrites".to_owned(),
+        seen: format!(
+            "no engine lists the target {}, so other targets get its share",
+            target.name
+        ),
+        expected: "an engine for each target with a weight above 0".to_owned(),
+        advice:
+            "start an engine with this served model name, correct the name, or set its weight to 0"
+                .to_owned(),
+    })
 }
 
 fn wrong_role(engine: &Engine) -> Option<Diagnosis> {

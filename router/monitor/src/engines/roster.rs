@@ -75,6 +75,7 @@ impl Roster {
                     .entry(id)
                     .or_insert_with(|| self.kept_or_new(id, endpoint, shared));
                 engine.set_drained(is_drained);
+                engine.follow_revision_label(endpoint);
                 engines.push(Arc::clone(engine));
             }
             engines
@@ -191,6 +192,7 @@ fn addresses_with_several_urls(view: &PoolView) -> HashSet<SocketAddr> {
 fn is_same_engine(old: &PoolEndpoint, new: &PoolEndpoint) -> bool {
     old.name == new.name
         && old.url == new.url
+        && old.peer == new.peer
         && old.role() == new.role()
         && old.configured_bootstrap_port() == new.configured_bootstrap_port()
 }

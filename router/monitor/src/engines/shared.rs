@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::MonitorSettings;
 use crate::clusters::CircleEvidence;
 use crate::health::PoolEvidence;
+use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
 use crate::paths::{ConnectorTrials, Paths};
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) changes: Notify,
     pub(crate) wake_rounds: watch::Sender<WakeRounds>,
     pub(crate) on_demand: OnDemandAdapters,
+    pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: Paths,
     pub(crate) connector_trials: ConnectorTrials,
     generation: AtomicU64,

@@ -19,9 +19,10 @@ const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 /// What one check of an engine leaves for the next.
 #[derive(Default)]
 struct CheckHistory {
-    /// The run of the engine for which `lacks_paused_route` holds.
+    /// The run of the engine for which the next two fields hold.
     run: u64,
     lacks_paused_route: bool,
+    missing_weights_routes: Vec<&'static str>,
     /// The last check found the port open again.
     was_refused: bool,
     has_answered: bool,
@@ -65,6 +66,7 @@ impl Engine {
         if history.run != run {
             history.run = run;
             history.lacks_paused_route = false;
+            history.missing_weights_routes.clear();
         }
 
         // The list of models stands in for a health route that the engine lacks.
@@ -76,7 +78,12 @@ impl Engine {
             return;
         };
 
+        // The weights may have been replaced during a pause, so they are read before it ends.
         let traits = self.kind().unwrap_or_default().traits();
+        if traits.paused.is_none() || history.lacks_paused_route {
+            self.query_weights(history).await;
+        }
+
         let is_paused =
             traits.unhealthy_is_paused && health_status == Some(StatusCode::SERVICE_UNAVAILABLE);
         self.observe(|health, now| {
@@ -96,7 +103,11 @@ impl Engine {
         if let Some(path) = traits.paused
             && !history.lacks_paused_route
         {
-            self.query_paused(path, history).await;
+            let is_paused = self.query_paused(path, history).await;
+            self.query_weights(history).await;
+            if let Some(is_paused) = is_paused {
+                self.observe(|health, _| health.is_paused = is_paused);
+            }
         }
     }
 
@@ -124,7 +135,7 @@ impl Engine {
     }
 
     /// Keeps the engine's list of models, and returns the answer's status.
-    pub(super) async fn list_models(&self, client: &EngineClient) -> Option<StatusCode> {
+    pub(crate) async fn list_models(&self, client: &EngineClient) -> Option<StatusCode> {
         let answer = self.query(client, "/v1/models", CHECK_TIMEOUT).await.ok()?;
         match answer.status {
             StatusCode::OK => {
@@ -168,18 +179,53 @@ impl Engine {
 
     /// This query goes to the engine's core and waits for the end of a step. So a timeout does not
     /// count against the engine.
-    async fn query_paused(&self, path: &str, history: &mut CheckHistory) {
-        let Ok(answer) = self.client.get(path, self.shared.settings.timeout).await else {
-            return;
-        };
+    async fn query_paused(&self, path: &str, history: &mut CheckHistory) -> Option<bool> {
+        let answer = self
+            .client
+            .get(path, self.shared.settings.timeout)
+            .await
+            .ok()?;
         if answer.status.is_server_error() {
-            return;
+            return None;
         }
 
         let body = serde_json::from_slice::<serde_json::Value>(&answer.body).ok();
         let is_paused = body.and_then(|body| body["is_paused"].as_bool());
         history.lacks_paused_route = is_paused.is_none();
-        self.observe(|health, _| health.is_paused = is_paused == Some(true));
+        Some(is_paused == Some(true))
+    }
+
+    /// Weights can be replaced while an engine runs, so every check asks. Without an answer, the last
+    /// one holds.
+    async fn query_weights(&self, history: &mut CheckHistory) {
+        let routes: &[&'static str] = match self.kind() {
+            // vLLM 0.36 has this route only where it can be paused.
+            Some(EngineKind::Vllm) if !history.lacks_paused_route => &["/weight_info"],
+            // SGLang shares KV cache only between its roles.
+            Some(EngineKind::Sglang) | None if self.endpoint.role().is_some() => {
+                &["/model_info", "/get_model_info"]
+            }
+            _ => &[],
+        };
+
+        for &route in routes {
+            if history.missing_weights_routes.contains(&route) {
+                continue;
+            }
+            let Ok(answer) = self.client.get(route, self.shared.settings.timeout).await else {
+                return;
+            };
+            if answer.status == StatusCode::NOT_FOUND {
+                history.missing_weights_routes.push(route);
+                continue;
+            }
+
+            if !answer.status.is_server_error() {
+                self.take_reported_weights(history.run, serde_json::from_slice(&answer.body).ok());
+            }
+            return;
+        }
+        self.take_reported_weights(history.run, None);
     }
 
     /// Queries the version and the event sources if they may have changed.

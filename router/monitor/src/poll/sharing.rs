@@ -60,7 +60,7 @@ pub(crate) struct Sharing {
     pub(crate) unsent: Option<Arc<EngineLoad>>,
     /// Until then another picker reads the engine.
     covered_until: Option<Instant>,
-    /// A hash of the models and the health that this picker's last check found.
+    /// A hash of the models, the weights and the health that this picker's last check found.
     checked: Option<u64>,
     /// The reader's last check has found the same.
     reader_agrees: bool,
@@ -223,7 +223,12 @@ impl Engine {
             .flat_map(|list| list.iter())
             .map(|model| (&model.id, &model.root, &model.parent, model.context))
             .collect();
-        self.sharing.lock().checked = Some(stable_hash(&(health, models)));
+
+        let mut checked = stable_hash(&(health, models));
+        if let Some(weights) = &self.process.lock().reported_weights {
+            checked ^= stable_hash(weights);
+        }
+        self.sharing.lock().checked = Some(checked);
     }
 
     /// Whether the reader's checks make one of this picker needless.

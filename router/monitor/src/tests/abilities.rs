@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use common_engine::{Bytes, EngineKey, KvConnector, TransferRole};
 use http::{HeaderValue, Request};
+use loadtest_scripted_engine::{Answer, TestEngine};
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::engine::{Answer, Engine as Server, until, vllm};
+use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
 use super::recordings::recorded;
 use crate::{Engine, Engines, MonitorSettings, ScrapeTrouble};
@@ -18,7 +19,10 @@ const SGLANG: &str = "sglang:num_running_reqs 0\nsglang:num_queue_reqs 0\n";
 const PREFILL: (&str, &str) = ("llm-d.ai/role", "prefill");
 
 /// The record of `server` after its first check, and the task that polls it.
-async fn checked(server: &Server, labels: &[(&str, &str)]) -> (Arc<Engine>, AbortOnDropHandle<()>) {
+async fn checked(
+    server: &TestEngine,
+    labels: &[(&str, &str)],
+) -> (Arc<Engine>, AbortOnDropHandle<()>) {
     let mut endpoint = PoolEndpoint::new("engine".to_owned(), server.address);
     for (name, value) in labels {
         endpoint
@@ -38,8 +42,8 @@ async fn checked(server: &Server, labels: &[(&str, &str)]) -> (Arc<Engine>, Abor
     (Arc::clone(&engines.current().engines[0]), task)
 }
 
-async fn sglang(server_info: &'static str) -> Server {
-    let server = Server::new(Answer::Text(SGLANG.to_owned())).await;
+async fn sglang(server_info: &'static str) -> TestEngine {
+    let server = TestEngine::with_metrics(Answer::Text(SGLANG.to_owned())).await;
     server.route("/ready", 200, "");
     server.route("/server_info", 200, server_info);
     server
@@ -71,7 +75,7 @@ async fn a_role_that_can_be_switched_is_not_taken_from_the_startup_flags() {
 
 #[tokio::test]
 async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
-    let vllm = Server::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    let vllm = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let sglang = sglang("{}").await;
     sglang.route("/for_admins", 200, "");
     sglang.route("/for_users", 401, "");
@@ -98,7 +102,7 @@ async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
             .administer(selection, request, Duration::from_secs(60))
             .await;
 
-        let as_admin = |server: &Server| {
+        let as_admin = |server: &TestEngine| {
             Vec::from_iter(
                 server
                     .heads_of(path)
@@ -114,7 +118,7 @@ async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
 #[tokio::test]
 async fn a_redirect_of_the_metrics_is_known_as_such() {
     let redirect = b"HTTP/1.1 307 x\r\nlocation: /metrics/\r\ncontent-length: 0\r\n\r\n";
-    let server = Server::new(Answer::Raw(redirect.to_vec())).await;
+    let server = TestEngine::with_metrics(Answer::Raw(redirect.to_vec())).await;
     let (engine, _task) = checked(&server, &[]).await;
     assert_eq!(engine.scrape_trouble(), Some(ScrapeTrouble::Redirected));
 }
@@ -135,7 +139,7 @@ async fn an_unknown_version_equals_every_other() {
 async fn the_configuration_tells_a_connector_that_has_no_metrics() {
     let path = "/server_info?config_format=json";
     let info = r#"{"vllm_config": {"kv_transfer_config": {"kv_connector": "MoRIIOConnector"}}}"#;
-    let server = Server::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    let server = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     server.route("/health", 200, "");
     server.route(path, 200, info);
 
@@ -147,7 +151,7 @@ async fn the_configuration_tells_a_connector_that_has_no_metrics() {
     assert_eq!(server.heads_of(path).len(), 1);
 
     let nixl = "vllm:nixl_num_failed_transfers_total{engine=\"0\"} 0.0\n";
-    server.answers(Answer::Text(vllm(0, 0, 0.0) + nixl));
+    server.set_metrics(Answer::Text(vllm(0, 0, 0.0) + nixl));
     until("NIXL", || prefill.connector() == KvConnector::Nixl).await;
 }
 
@@ -155,11 +159,35 @@ async fn the_configuration_tells_a_connector_that_has_no_metrics() {
 async fn only_a_gauge_above_zero_shows_a_hybrid_cache() {
     for (value, expected) in [("0.0", None), ("0.1", Some(true))] {
         let metrics = format!("{SGLANG}sglang:mamba_usage{{tp_rank=\"0\"}} {value}\n");
-        let server = Server::new(Answer::Text(metrics)).await;
+        let server = TestEngine::with_metrics(Answer::Text(metrics)).await;
         server.route("/ready", 200, "");
 
         let (engine, _task) = checked(&server, &[]).await;
         let revision = engine.description().unwrap().revision;
         assert_eq!(revision.has_hybrid_cache, expected);
     }
+}
+
+#[tokio::test]
+async fn weights_that_are_replaced_in_place_are_noticed() {
+    let server = sglang(r#"{"version": "1.0.1"}"#).await;
+    server.route(
+        "/model_info",
+        200,
+        r#"{"model_path": "/a", "weight_version": "default"}"#,
+    );
+    let (engine, _task) = checked(&server, &[PREFILL]).await;
+    assert_eq!(engine.weights().root.as_deref(), Some("/a"));
+    assert_eq!(engine.weights().version, None);
+
+    server.route(
+        "/model_info",
+        200,
+        r#"{"model_path": "/a", "weight_version": "7"}"#,
+    );
+    engine.check_soon();
+    until("the version", || {
+        engine.weights().version.as_deref() == Some("7")
+    })
+    .await;
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_engine::{EngineKind, Identity, RankRoute, TransferRole};
+use common_engine::{EngineKind, Identity, ModelList, RankRoute, TransferRole};
 use router_cost::Load;
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
@@ -145,4 +145,42 @@ fn engines_that_take_turns_are_a_finding_and_no_endless_restarts() {
 
     assert_eq!(engine.process.lock().run, 4);
     assert!(engines.findings()[0].seen.contains("several engines"));
+}
+
+#[test]
+fn a_decode_engine_whose_weights_no_prefill_engine_has_is_a_finding() {
+    let endpoint = |host: u8| {
+        Arc::new(PoolEndpoint::new(
+            format!("e{host}"),
+            ([10, 0, 0, host], 80).into(),
+        ))
+    };
+    let view = PoolView {
+        endpoints: vec![endpoint(1)],
+        prefill_endpoints: vec![endpoint(2)],
+        ..PoolView::default()
+    };
+    let engines = identified(view, &Identity::default());
+    let roster = engines.current();
+
+    for (reports, expected) in [
+        ([("/a", "1"), ("/b", "1")], None),
+        (
+            [("/a", "1"), ("/a", "2")],
+            Some("e2 (path /a, weight version 2)"),
+        ),
+        ([("/a", "default"), ("/b", "default")], Some("e2 (path /b)")),
+    ] {
+        for (engine, (path, version)) in roster.engines.iter().chain(&roster.prefill).zip(reports) {
+            let report = serde_json::json!({"model_path": path, "weight_version": version});
+            engine.listed(ModelList::read(br#"{"data": [{"id": "m"}]}"#).unwrap());
+            engine.take_reported_weights(0, serde_json::from_value(report).ok());
+        }
+
+        let findings = engines.findings();
+        let closest = findings
+            .first()
+            .and_then(|finding| finding.seen.split(" is ").nth(1));
+        assert_eq!(closest, expected);
+    }
 }

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::{AdapterId, AdapterState, SentRequests};
 
-use super::engine::{Answer, Engine, until, vllm};
+use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
 use crate::MonitorSettings;
 
 /// Expects failures of one kind from `answer`, while a second endpoint and,
 /// later, the same one are read as usual.
 async fn refuses(answer: Answer, kind: &str, settings: MonitorSettings) {
-    let hostile = Engine::new(answer).await;
-    let sound = Engine::new(Answer::Text(vllm(1, 2, 0.5))).await;
+    let hostile = TestEngine::with_metrics(answer).await;
+    let sound = TestEngine::with_metrics(Answer::Text(vllm(1, 2, 0.5))).await;
     let pool = Pool::of(&[hostile.address, sound.address], settings);
     let failed = || {
         let failed = pool.engines.counters().failed;
@@ -25,7 +26,7 @@ async fn refuses(answer: Answer, kind: &str, settings: MonitorSettings) {
     // Counters are read one after the other.
     assert!(all <= failed(), "{:?}", pool.engines.counters());
 
-    hostile.answers(Answer::Text(vllm(3, 0, 0.0)));
+    hostile.set_metrics(Answer::Text(vllm(3, 0, 0.0)));
     until("its own load", || pool.load(&hostile.address).is_some()).await;
     until("no connection is left behind", || hostile.open() <= 4).await;
 }
@@ -100,18 +101,18 @@ async fn numbers_beyond_reason() {
 
 #[tokio::test]
 async fn a_redirect_is_not_followed() {
-    let elsewhere = Engine::new(Answer::Text(vllm(9, 9, 0.9))).await;
+    let elsewhere = TestEngine::with_metrics(Answer::Text(vllm(9, 9, 0.9))).await;
     let redirect = format!(
         "HTTP/1.1 307 Temporary Redirect\r\nlocation: http://{}/metrics\r\ncontent-length: 0\r\n\r\n",
         elsewhere.address
     );
     refuses(raw(&redirect), "status", quick()).await;
-    assert_eq!(elsewhere.requests(), 0);
+    assert_eq!(elsewhere.scrapes(), 0);
 }
 
 #[tokio::test]
 async fn nobody_listens() {
-    let sound = Engine::new(Answer::Text(vllm(1, 2, 0.5))).await;
+    let sound = TestEngine::with_metrics(Answer::Text(vllm(1, 2, 0.5))).await;
     // Bound and never listening: nothing else can take the port meanwhile.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -146,7 +147,7 @@ async fn old_lists_of_adapters_hide_nothing_before_or_after_them() {
     let size = "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"4\"} 1\n";
     let text = vllm(3, 1, 0.5) + &old + &series("newest", 2) + &old + size;
 
-    let engine = Engine::new(Answer::Text(text)).await;
+    let engine = TestEngine::with_metrics(Answer::Text(text)).await;
     let pool = Pool::of(&[engine.address], quick());
     until("the load", || pool.load(&engine.address).is_some()).await;
 

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use common_engine::{EngineKey, EngineKind, ModelList};
 use futures::FutureExt;
+use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::{InFlight, Load, Policy};
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::engine::{Answer, Engine, until, vllm};
+use super::engine::{until, vllm};
 use crate::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeMistake};
 
 /// A pool whose endpoints are asked every 10 ms.
@@ -74,16 +75,16 @@ pub(super) fn quick() -> MonitorSettings {
 
 #[tokio::test]
 async fn loads_are_followed_over_kept_connections() {
-    let engine = Engine::new(Answer::Text(vllm(3, 17, 0.25))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(3, 17, 0.25))).await;
     let pool = Pool::of(&[engine.address], quick());
     until("a load", || pool.load(&engine.address).is_some()).await;
     let load = pool.load(&engine.address).unwrap().load;
     assert_eq!((load.waiting, load.running, load.kv_usage), (3, 17, 0.25));
 
-    engine.answers(Answer::Text(vllm(0, 1, 0.5)));
+    engine.set_metrics(Answer::Text(vllm(0, 1, 0.5)));
     let waiting = || pool.load(&engine.address).unwrap().load.waiting;
     until("the next load", || waiting() == 0).await;
-    until("many scrapes", || engine.requests() > 20).await;
+    until("many scrapes", || engine.scrapes() > 20).await;
     assert!(engine.connections() <= 4);
     let counters = pool.engines.counters();
     assert_eq!((counters.endpoints, counters.fresh), (1, 1));
@@ -92,7 +93,7 @@ async fn loads_are_followed_over_kept_connections() {
 
 #[tokio::test]
 async fn engines_get_the_key_of_a_file_that_changes() {
-    let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "first\n").unwrap();
     let metrics_key = EngineKey::from_file("key", Some(file.path().to_owned()));
@@ -105,7 +106,7 @@ async fn engines_get_the_key_of_a_file_that_changes() {
     );
     let has = |key: &str| {
         engine
-            .head()
+            .last_scrape()
             .contains(&format!("authorization: Bearer {key}\r\n"))
     };
     until("the key", || has("first")).await;
@@ -115,8 +116,8 @@ async fn engines_get_the_key_of_a_file_that_changes() {
 
 #[tokio::test]
 async fn endpoints_come_and_go_with_the_pool() {
-    let first = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
-    let second = Engine::new(Answer::Text(vllm(2, 0, 0.0))).await;
+    let first = TestEngine::with_metrics(Answer::Text(vllm(1, 0, 0.0))).await;
+    let second = TestEngine::with_metrics(Answer::Text(vllm(2, 0, 0.0))).await;
     let pool = Pool::of(&[first.address], quick());
     until("the first", || pool.load(&first.address).is_some()).await;
     assert!(pool.load(&second.address).is_none());
@@ -126,19 +127,19 @@ async fn endpoints_come_and_go_with_the_pool() {
     assert!(pool.load(&first.address).is_none());
     assert_eq!(pool.engines.counters().endpoints, 1);
     // One scrape may have been on its way; none follows it.
-    let seen = first.requests();
-    let target = second.requests() + 50;
-    until("more of the second", || second.requests() > target).await;
-    assert!(first.requests() <= seen + 1);
+    let seen = first.scrapes();
+    let target = second.scrapes() + 50;
+    until("more of the second", || second.scrapes() > target).await;
+    assert!(first.scrapes() <= seen + 1);
 }
 
 #[tokio::test]
 async fn an_endpoint_that_stays_keeps_its_sample_when_the_pool_changes() {
-    let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
-    let other = Engine::new(Answer::Silence).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(7, 0, 0.0))).await;
+    let other = TestEngine::with_metrics(Answer::Silence).await;
     let pool = Pool::of(&[engine.address], quick());
     until("a load", || pool.load(&engine.address).is_some()).await;
-    engine.answers(Answer::Silence);
+    engine.set_metrics(Answer::Silence);
     pool.becomes(&[engine.address, other.address]);
     until("both", || pool.engines.counters().endpoints == 2).await;
     assert_eq!(pool.load(&engine.address).unwrap().load.waiting, 7);
@@ -147,11 +148,11 @@ async fn an_endpoint_that_stays_keeps_its_sample_when_the_pool_changes() {
 
 #[tokio::test]
 async fn an_engine_that_is_away_is_counted_and_comes_back() {
-    let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(7, 0, 0.0))).await;
     let pool = Pool::of(&[engine.address], quick());
     let address = engine.address;
     until("a load", || pool.load(&address).is_some()).await;
-    engine.answers(Answer::Raw(
+    engine.set_metrics(Answer::Raw(
         b"HTTP/1.1 503 busy\r\ncontent-length: 0\r\n\r\n".to_vec(),
     ));
     until("three failures", || pool.failures(&address) >= 3).await;
@@ -160,14 +161,14 @@ async fn an_engine_that_is_away_is_counted_and_comes_back() {
     let sample = pool.load(&address).unwrap();
     assert_eq!(sample.load.waiting, 7);
 
-    engine.answers(Answer::Text(vllm(1, 0, 0.0)));
+    engine.set_metrics(Answer::Text(vllm(1, 0, 0.0)));
     until("it is back", || pool.failures(&address) == 0).await;
     assert_eq!(pool.load(&address).unwrap().load.waiting, 1);
 }
 
 #[tokio::test]
 async fn a_sample_that_is_too_old_is_none() {
-    let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(7, 0, 0.0))).await;
     let settings = MonitorSettings {
         timeout: Duration::from_millis(50),
         stale_after: Duration::from_millis(100),
@@ -175,7 +176,7 @@ async fn a_sample_that_is_too_old_is_none() {
     };
     let pool = Pool::of(&[engine.address], settings);
     until("answered", || pool.engines.counters().answered > 0).await;
-    engine.answers(Answer::Silence);
+    engine.set_metrics(Answer::Silence);
     until("stale", || pool.engines.counters().stale == 1).await;
     assert!(pool.load(&engine.address).is_none());
     until("told", || pool.failures(&engine.address) > 0).await;
@@ -183,8 +184,8 @@ async fn a_sample_that_is_too_old_is_none() {
 
 #[tokio::test]
 async fn engines_that_hang_do_not_hold_up_the_others() {
-    let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
-    let hanging = Engine::new(Answer::Silence).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
+    let hanging = TestEngine::with_metrics(Answer::Silence).await;
     let settings = MonitorSettings {
         timeout: Duration::from_secs(1),
         ..quick()
@@ -192,31 +193,27 @@ async fn engines_that_hang_do_not_hold_up_the_others() {
     let pool = Pool::of(&[engine.address, hanging.address], settings);
     let hangs = || pool.failures(&hanging.address);
     until("it hangs", || hangs() > 0).await;
-    let (before, seen) = (hangs(), engine.requests());
+    let (before, seen) = (hangs(), engine.scrapes());
     until("three more", || hangs() >= before + 3).await;
-    assert!(
-        engine.requests() - seen > 10,
-        "{}",
-        engine.requests() - seen
-    );
+    assert!(engine.scrapes() - seen > 10, "{}", engine.scrapes() - seen);
 }
 
 #[tokio::test]
 async fn the_end_ends_every_poll() {
-    let engine = Engine::new(Answer::Silence).await;
+    let engine = TestEngine::with_metrics(Answer::Silence).await;
     let pool = Pool::of(&[engine.address], quick());
-    until("asked", || engine.requests() == 1).await;
+    until("asked", || engine.scrapes() == 1).await;
     drop(pool);
     until("closed", || engine.open() == 0).await;
-    assert_eq!(engine.requests(), 1);
+    assert_eq!(engine.scrapes(), 1);
 }
 
 #[tokio::test]
 async fn polling_goes_on_when_nobody_keeps_the_pool() {
-    let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let Pool { view, running, .. } = Pool::of(&[engine.address], quick());
     drop(view);
-    until("still asked", || engine.requests() > 3).await;
+    until("still asked", || engine.scrapes() > 3).await;
     assert!(!running.is_finished());
 }
 
@@ -254,7 +251,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
             vllm(0, 0, 0.0)
         ))
     };
-    let engine = Engine::new(started(1)).await;
+    let engine = TestEngine::with_metrics(started(1)).await;
     engine.route("/v1/models", 200, r#"{"data": [{"id": "q"}]}"#);
     engine.route("/version", 200, r#"{"version": "0.32.0"}"#);
     engine.route(
@@ -287,7 +284,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
         200,
         r#"{"0": {"endpoint": "tcp://*:6000"}}"#,
     );
-    engine.answers(started(2));
+    engine.set_metrics(started(2));
     until("the new run", || {
         let now = Arc::clone(&described.borrow()[0]);
         (now.run, now.event_sources.as_ref().unwrap()[0].port) == (first.run + 1, 6000)
@@ -324,7 +321,7 @@ pub(super) fn unasked(addresses: &[SocketAddr]) -> (watch::Sender<Arc<PoolView>>
 
 #[tokio::test]
 async fn an_idle_engine_of_a_large_pool_rests_until_it_works_or_ends() {
-    let server = Engine::new(Answer::Text(String::new())).await;
+    let server = TestEngine::with_metrics(Answer::Text(String::new())).await;
     let others = (0..64).map(|n| SocketAddr::from(([10, 0, 0, n], 80)));
     let addresses = Vec::from_iter([server.address].into_iter().chain(others));
     let (pool, engines) = unasked(&addresses[..64]);
@@ -346,7 +343,7 @@ async fn an_idle_engine_of_a_large_pool_rests_until_it_works_or_ends() {
     let answer = engine.client().get("/metrics", quick().timeout).await;
     answer.unwrap();
     until("it rests", || engine.rest(3).now_or_never().is_none()).await;
-    drop(server);
+    server.kill();
     until("the end", || engine.rest(3).now_or_never().is_some()).await;
 }
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use loadtest_scripted_engine::{Answer, TestEngine};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::engine::{Answer, Engine};
 use super::polls::{quick, view};
 use crate::health::Health;
 use crate::{Cause, Engines};
@@ -28,11 +28,11 @@ fn picker(addresses: &[std::net::SocketAddr]) -> Engines {
 #[tokio::test]
 async fn a_picker_without_a_recent_answer_asks_one_engine_after_the_other() {
     let began = Instant::now();
-    let servers = join_all((0..3).map(|_| Engine::new(Answer::Silence))).await;
+    let servers = join_all((0..3).map(|_| TestEngine::with_metrics(Answer::Silence))).await;
     let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
     let picker = picker(&addresses);
     let queries = || -> Vec<_> {
-        let of_server = |server: &Engine| server.heads_of("/v1/models").len();
+        let of_server = |server: &TestEngine| server.heads_of("/v1/models").len();
         servers.iter().map(of_server).collect()
     };
 

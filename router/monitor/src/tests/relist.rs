@@ -5,20 +5,21 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::join_all;
 use http::HeaderValue;
+use loadtest_scripted_engine::{Answer, TestEngine};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::{Answer, Engine, until, vllm};
+use super::engine::{until, vllm};
 use super::polls::{Pool, quick, unasked};
 
 const MODELS: &str = "/v1/models";
 
-async fn engine_with_a_model() -> Engine {
-    let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
+async fn engine_with_a_model() -> TestEngine {
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     engine.route(MODELS, 200, r#"{"data": [{"id": "q"}]}"#);
     engine
 }
 
-async fn pool_of(engines: &[&Engine]) -> Pool {
+async fn pool_of(engines: &[&TestEngine]) -> Pool {
     let addresses = Vec::from_iter(engines.iter().map(|engine| engine.address));
     let pool = Pool::of(&addresses, quick());
     pool.engines.asked().await;

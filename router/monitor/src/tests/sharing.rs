@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::Load;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::engine::{Answer, Engine, until, vllm};
+use super::engine::{until, vllm};
 use super::polls::{Pool, quick, view};
 use crate::health::Health;
 use crate::{Cause, EngineKeys, EngineLoad, Engines, MonitorSettings, SampleExchange};
@@ -150,7 +151,7 @@ async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
 
 #[tokio::test]
 async fn a_picker_reads_by_itself_when_readings_end() {
-    let engine = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
+    let engine = TestEngine::with_metrics(Answer::Text(vllm(1, 0, 0.0))).await;
     let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
     let keys = |n: u64| EngineKeys::new(Arc::clone(&pools[n as usize].engines), String::new());
     let end = |n: u64| SampleExchange::new(keys(n), n);
@@ -165,7 +166,7 @@ async fn a_picker_reads_by_itself_when_readings_end() {
         pools.iter().any(is_covered)
     })
     .await;
-    engine.answers(Answer::Text(vllm(7, 0, 0.0)));
+    engine.set_metrics(Answer::Text(vllm(7, 0, 0.0)));
     let knows = |pool: &Pool| {
         pool.load(&engine.address)
             .is_some_and(|it| it.load.waiting == 7)

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
+use loadtest_scripted_engine::{Answer, TestEngine};
 use tokio::time::{Instant, sleep};
 
-use super::engine::{Answer, Engine, until, vllm};
+use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
 use crate::{MonitorSettings, SleepCounts};
 
@@ -22,7 +23,7 @@ enum Signal {
 }
 
 impl Signal {
-    fn set(self, engine: &Engine, is_asleep: bool) {
+    fn set(self, engine: &TestEngine, is_asleep: bool) {
         let metrics = match self {
             Self::VllmGauge => {
                 let awake = u8::from(!is_asleep);
@@ -35,7 +36,7 @@ impl Signal {
                     .to_owned()
             }
         };
-        engine.answers(Answer::Text(metrics));
+        engine.set_metrics(Answer::Text(metrics));
 
         // vLLM also calls its sleep a pause.
         let (paused, ready) = if is_asleep {
@@ -50,10 +51,10 @@ impl Signal {
 }
 
 /// Its own scrapes are so rare that only a round can find an engine awake.
-async fn sleeping_pool(signal: Signal, size: usize) -> (Vec<Engine>, Pool) {
+async fn sleeping_pool(signal: Signal, size: usize) -> (Vec<TestEngine>, Pool) {
     let mut engines = Vec::new();
     for _ in 0..size {
-        let engine = Engine::new(Answer::Silence).await;
+        let engine = TestEngine::with_metrics(Answer::Silence).await;
         signal.set(&engine, true);
         engines.push(engine);
     }
@@ -131,19 +132,19 @@ async fn engines_that_wake_later_than_the_first_are_found_by_a_request() {
 #[tokio::test]
 async fn spare_engines_that_sleep_delay_no_request_and_are_not_polled_for_it() {
     let (engines, pool) = sleeping_pool(Signal::VllmGauge, 3).await;
-    let scrapes = engines[0].requests();
+    let scrapes = engines[0].scrapes();
 
     let finding = pool.engines.find_woken(counts(3, 1), LIMIT);
     assert_eq!(finding.now_or_never(), Some(()));
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(engines[0].requests(), scrapes);
+    assert_eq!(engines[0].scrapes(), scrapes);
 }
 
 #[tokio::test]
 async fn requests_and_batches_cause_at_most_five_rounds_a_second() {
     let (engines, pool) = sleeping_pool(Signal::VllmGauge, 2).await;
     let began = Instant::now();
-    let before = engines[0].requests();
+    let before = engines[0].scrapes();
 
     let caller = async |is_batch: bool| {
         while began.elapsed() < Duration::from_secs(1) {
@@ -157,7 +158,7 @@ async fn requests_and_batches_cause_at_most_five_rounds_a_second() {
     };
     join_all([true, false].repeat(10).into_iter().map(caller)).await;
 
-    let rounds = engines[0].requests() - before;
+    let rounds = engines[0].scrapes() - before;
     let allowed = began.elapsed().as_millis() as usize / 200 + 1;
     assert!((1..=allowed).contains(&rounds), "{rounds} of {allowed}");
 }

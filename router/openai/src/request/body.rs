@@ -12,6 +12,8 @@ use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::NamedMedia;
+
 pub use scan::Turn;
 pub(super) use scan::{string_end, value_after_key};
 
@@ -31,6 +33,9 @@ pub enum Member {
     Priority,
     /// `n`, the number of answers.
     Samples,
+    MaxTokens,
+    /// `encoding_format` or `dimensions`, which only embeddings have.
+    EmbeddingOption,
     Messages,
     Prompt,
     Input,
@@ -60,6 +65,8 @@ impl Member {
             "stream" => Self::Stream,
             "priority" => Self::Priority,
             "n" => Self::Samples,
+            "max_tokens" => Self::MaxTokens,
+            "encoding_format" | "dimensions" => Self::EmbeddingOption,
             "messages" => Self::Messages,
             "prompt" => Self::Prompt,
             "input" => Self::Input,
@@ -102,6 +109,7 @@ pub struct BodyFields {
     pub media: Vec<Range<usize>>,
     /// The body seems to have a picture, a sound or a video, also one that a URL names.
     pub has_media_parts: bool,
+    pub named_media: Vec<NamedMedia>,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
     /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
@@ -238,6 +246,7 @@ impl BodyFields {
             members_start: before_object + 1,
             media: scanned.media,
             has_media_parts: scanned.has_media_parts,
+            named_media: scanned.named_media,
             ignored: scanned.ignored,
             turns: scanned.turns,
             item_ends: scanned.item_ends,

@@ -20,6 +20,12 @@ impl Headers {
         Self(pairs.collect())
     }
 
+    /// Replaces all values of a header.
+    pub fn set(&mut self, name: &str, value: String) {
+        self.0.retain(|(known, _)| known != name);
+        self.0.push((name.to_owned(), value.into()));
+    }
+
     /// Size in memory: names, values, and 64 bytes for each header.
     pub fn bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 64;

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 /// A longer string may be media, and then counts as this many bytes of text: 1,024 tokens, about
@@ -11,6 +12,36 @@ pub const MEDIA_BYTES: usize = 4096;
 
 /// The bytes of a long string that are checked for base64.
 const HEAD_BYTES: usize = 1024;
+
+/// The members of a content part that only describe its data.
+const DESCRIPTIONS: [&str; 4] = ["type", "uuid", "detail", "format"];
+
+/// A content part with vLLM's `uuid`, by which a later request can name it without its data.
+pub struct NamedMedia {
+    /// Where the uuid is in the body, without its quotes.
+    pub uuid: Range<usize>,
+    pub has_data: bool,
+}
+
+impl NamedMedia {
+    /// `part` is the JSON of the whole content part.
+    pub(crate) fn new(uuid: Range<usize>, part: &[u8]) -> Self {
+        let has_data = part.len() > uuid.len() + HEAD_BYTES
+            || serde_json::from_slice(part).is_ok_and(|part: Value| holds_data(&part));
+        Self { uuid, has_data }
+    }
+}
+
+/// Clients omit data as `null`, as an empty object, or as an object whose `url` is `null` or empty.
+fn holds_data(value: &Value) -> bool {
+    match value {
+        Value::String(text) => !text.is_empty(),
+        Value::Object(members) => members
+            .iter()
+            .any(|(name, value)| !DESCRIPTIONS.contains(&name.as_str()) && holds_data(value)),
+        _ => false,
+    }
+}
 
 /// Whether a JSON string, as it stands between its quotes, is a `data:` URL or
 /// base64 alone. Text has a blank, a line end or punctuation long before

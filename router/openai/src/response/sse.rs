@@ -8,7 +8,7 @@ use super::first_events::progress_of;
 /// What a piece of a response's body says about the engine's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// Only events that also precede a failure, or an unfinished event.
+    /// Only comments, events that also precede a failure, or an unfinished event.
     None,
     /// The engine has generated something.
     Token,
@@ -48,6 +48,14 @@ impl Progress {
             _ => Self::Token,
         }
     }
+}
+
+/// `piece` begins between two events.
+pub(super) fn has_only_comments(piece: &[u8]) -> bool {
+    let mut lines = piece.split(|byte| matches!(byte, b'\n' | b'\r'));
+    piece.starts_with(b":")
+        && piece.ends_with(b"\n")
+        && lines.all(|line| line.is_empty() || line.starts_with(b":"))
 }
 
 fn is_whole_object(data: &[u8]) -> bool {

@@ -1,10 +1,9 @@
 //! Reads the token counts in `usage` from a response while it streams through.
 
-use memchr::memmem;
-use serde::Deserialize;
+use std::sync::LazyLock;
 
-use crate::encoding::{Coding, Inflater};
-use crate::response::sse::{Lines, Opening, Progress};
+use memchr::memmem::{self, Finder};
+use serde::Deserialize;
 
 /// Token counts from the response's `usage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,114 +22,7 @@ const TAIL_BYTES: usize = 64 * 1024;
 /// them.
 const TRIES_MAX: usize = 16;
 
-/// The most that one piece of a compressed response may hold.
-const INFLATED_BYTES: usize = 16 << 20;
-
 const NEEDLE: &[u8] = b"\"usage\"";
-
-/// Looks for `usage` in a response's body, in bounded memory.
-pub struct UsageTap {
-    format: AnswerFormat,
-    compressed: Option<Box<Inflater>>,
-    found: Option<Usage>,
-    /// `None` after the first token.
-    opening: Option<Opening>,
-}
-
-enum AnswerFormat {
-    /// An unknown content type or encoding.
-    Off,
-    Sse(Lines),
-    Json(Tail),
-}
-
-impl UsageTap {
-    /// A tap that finds no usage, and takes any piece for a token.
-    pub fn off() -> Self {
-        Self {
-            format: AnswerFormat::Off,
-            compressed: None,
-            found: None,
-            opening: Some(Opening::default()),
-        }
-    }
-
-    /// `header` gives a header of the response by its name.
-    pub fn for_response<'h>(header: impl Fn(&str) -> Option<&'h str>) -> Self {
-        let encoding = header("content-encoding").unwrap_or("identity");
-        let coding = Coding::named(encoding);
-        if coding.is_none() && !encoding.trim().eq_ignore_ascii_case("identity") {
-            return Self::off();
-        }
-
-        let kind = media_type(header("content-type"));
-        let format = if kind.eq_ignore_ascii_case("text/event-stream") {
-            AnswerFormat::Sse(Lines::default())
-        } else if kind.eq_ignore_ascii_case("application/json") {
-            AnswerFormat::Json(Tail::default())
-        } else {
-            AnswerFormat::Off
-        };
-
-        Self {
-            format,
-            compressed: coding
-                .and_then(|coding| Inflater::new(coding, INFLATED_BYTES).ok())
-                .map(Box::new),
-            found: None,
-            opening: Some(Opening::default()),
-        }
-    }
-
-    /// Reads the next piece of the body, and says whether the engine has begun to generate.
-    pub fn feed(&mut self, bytes: &[u8]) -> Progress {
-        let progress = self.progress(bytes);
-
-        match &mut self.compressed {
-            None => self.read(bytes),
-            Some(inflater) => match inflater.push(bytes) {
-                Ok(text) => self.read(&text),
-                Err(_) => *self = Self::off(),
-            },
-        }
-        progress
-    }
-
-    /// Only a plain event stream can show that a piece is no token.
-    fn progress(&mut self, bytes: &[u8]) -> Progress {
-        let is_events = matches!(self.format, AnswerFormat::Sse(_)) && self.compressed.is_none();
-        let progress = match &mut self.opening {
-            Some(opening) if is_events => opening.feed(bytes),
-            _ => Progress::Token,
-        };
-
-        if progress != Progress::None {
-            self.opening = None;
-        }
-        progress
-    }
-
-    fn read(&mut self, bytes: &[u8]) {
-        let found = &mut self.found;
-        match &mut self.format {
-            AnswerFormat::Off => {}
-            // With usage in every event, the last one counts.
-            AnswerFormat::Sse(lines) => lines.feed(bytes, |line| *found = in_line(line, *found)),
-            AnswerFormat::Json(tail) => tail.feed(bytes),
-        }
-    }
-
-    /// Call it when the body has ended or is abandoned.
-    pub fn finish(&mut self) -> Option<Usage> {
-        let found = &mut self.found;
-        match std::mem::replace(&mut self.format, AnswerFormat::Off) {
-            AnswerFormat::Off => {}
-            AnswerFormat::Sse(mut lines) => lines.finish(|line| *found = in_line(line, *found)),
-            AnswerFormat::Json(tail) => *found = tail.usage(),
-        }
-        self.found
-    }
-}
 
 /// A value of `content-type` without its parameters.
 pub(super) fn media_type(kind: Option<&str>) -> &str {
@@ -140,14 +32,14 @@ pub(super) fn media_type(kind: Option<&str>) -> &str {
 
 /// The end of a body.
 #[derive(Default)]
-struct Tail {
+pub(super) struct Tail {
     bytes: Vec<u8>,
     /// The start of the body was dropped.
     is_truncated: bool,
 }
 
 impl Tail {
-    fn feed(&mut self, bytes: &[u8]) {
+    pub(super) fn feed(&mut self, bytes: &[u8]) {
         let kept = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
         let total = self.bytes.len() + kept.len();
         self.is_truncated |= kept.len() < bytes.len();
@@ -160,7 +52,7 @@ impl Tail {
         self.bytes.extend_from_slice(kept);
     }
 
-    fn usage(&self) -> Option<Usage> {
+    pub(super) fn usage(&self) -> Option<Usage> {
         if !self.is_truncated {
             return in_json(&self.bytes)?.usage();
         }
@@ -190,10 +82,12 @@ fn first_value(text: &[u8]) -> Option<TokenCounts> {
 
 /// Updates `known` from one line. Anthropic's last event may count only the output tokens. The
 /// prompt's tokens are in its first event.
-fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
+pub(super) fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
+    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(NEEDLE));
+
     let counts = line
         .strip_prefix(b"data:")
-        .filter(|data| memmem::find(data, NEEDLE).is_some())
+        .filter(|data| FINDER.find(data).is_some())
         .and_then(in_json);
     let Some(counts) = counts else {
         return known;
@@ -273,6 +167,7 @@ impl TokenCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{End, ResponseTap};
 
     const EXPECTED: Usage = Usage {
         prompt_tokens: 100,
@@ -282,11 +177,11 @@ mod tests {
     const COUNTS: &str = r#"{"prompt_tokens":100,"total_tokens":107,"completion_tokens":7,"prompt_tokens_details":{"cached_tokens":64}}"#;
 
     fn usage_of(kind: &str, body: &str, piece: usize) -> Option<Usage> {
-        let mut tap = UsageTap::for_response(|name| (name == "content-type").then_some(kind));
+        let mut tap = ResponseTap::for_response(|name| (name == "content-type").then_some(kind));
         body.as_bytes()
             .chunks(piece)
             .for_each(|part| _ = tap.feed(part));
-        tap.finish()
+        tap.finish(End::Complete).1
     }
 
     fn sse(body: &str) -> Option<Usage> {
@@ -380,12 +275,12 @@ mod tests {
             ("gzip", zstd, None),
             ("br", body.into_bytes(), None),
         ] {
-            let mut tap = UsageTap::for_response(|name| match name {
+            let mut tap = ResponseTap::for_response(|name| match name {
                 "content-type" => Some("text/event-stream"),
                 _ => Some(coding),
             });
             bytes.chunks(7).for_each(|piece| _ = tap.feed(piece));
-            assert_eq!(tap.finish(), expected, "{coding}");
+            assert_eq!(tap.finish(End::Complete).1, expected, "{coding}");
         }
     }
 }

@@ -67,7 +67,7 @@ impl ModelLibrary {
         let is_new = assigned.replace(location.clone()) != Some(location);
         drop(all);
 
-        if is_new && !self.config.models.contains_key(name) {
+        if is_new && !self.is_configured(name) {
             self.slots.lock().by_name.remove(name);
             // The library logs the reason of a failure.
             let _ = self.try_get(name);
@@ -77,8 +77,11 @@ impl ModelLibrary {
     /// Whether an operator has named the model's source.
     pub(super) fn is_listed(&self, name: &str) -> bool {
         let is_assigned = |described: &Described| described.assigned.is_some();
-        self.config.models.contains_key(name)
-            || self.described.lock().get(name).is_some_and(is_assigned)
+        self.is_configured(name) || self.described.lock().get(name).is_some_and(is_assigned)
+    }
+
+    fn is_configured(&self, name: &str) -> bool {
+        self.sources.read().contains_key(name)
     }
 
     fn find_root(&self, root: &str) -> Option<ModelLocation> {
@@ -94,8 +97,10 @@ impl ModelLibrary {
 
     /// The engine that the model's settings name.
     pub fn configured_engine(&self, name: &str) -> Engine {
-        let source = self.config.models.get(name);
-        source.map_or_else(Engine::default, |source| source.options.engine)
+        let sources = self.sources.read();
+        sources
+            .get(name)
+            .map_or_else(Engine::default, |source| source.options.engine)
     }
 
     /// The engine by whose rules the model is rendered, unless a caller asks for another's.
@@ -112,8 +117,9 @@ impl ModelLibrary {
         &self,
         name: &str,
     ) -> Result<(ModelLocation, ServingSettings), LibraryError> {
-        let (location, mut options) = match self.config.models.get(name) {
-            Some(source) => (source.location.clone(), source.options.clone()),
+        let configured = self.sources.read().get(name).cloned();
+        let (location, mut options) = match configured {
+            Some(source) => (source.location, source.options),
             None => (self.unlisted_location(name)?, ServingSettings::default()),
         };
         options.engine = self.engine(name);

@@ -93,7 +93,8 @@ impl IdentifiedEngine {
 
 /// Where a model's template is from, for a finding.
 pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) -> String {
-    let configured = scoring.catalog().find(model);
+    let catalog = scoring.catalog();
+    let configured = catalog.find(model);
     let source = configured.and_then(|(model, _)| model.source.as_ref());
     match source.and_then(|source| source.options.chat_template.as_ref()) {
         Some(_) => "models[].chat_template".to_owned(),

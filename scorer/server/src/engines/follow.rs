@@ -1,6 +1,6 @@
 //! Follows what engines say about themselves: their names, their tokenizers and their rules.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -70,6 +70,22 @@ impl Scoring {
     /// Sorts the engines into renderings again, after probes have found another template.
     pub(super) fn regroup_engines(&self) {
         self.take_descriptions(&self.engines().described.lock());
+    }
+
+    /// Follows a change of the configured models. What engines have said about the earlier tokenizers of the
+    /// `changed` models is forgotten.
+    pub(crate) fn compare_again(&self, changed: &BTreeSet<String>) {
+        self.engines()
+            .agreement
+            .retain(|model, _| !changed.contains(model));
+
+        let served = self.engines().served();
+        for (_, base) in served.bases().filter(|(name, _)| changed.contains(*name)) {
+            for engine in &base.engines {
+                engine.probes.lock().make_due();
+            }
+        }
+        self.regroup_engines();
     }
 
     fn take_descriptions(&self, engines: &DescribedEngines) {
@@ -163,7 +179,8 @@ fn models_without_tokenizer(scoring: &Scoring) -> HashSet<String> {
     let library = scoring.library();
     let served = scoring.engines().served();
     let listed = || served.bases().map(|(name, _)| name);
-    let configured = scoring.catalog().models().map(|model| model.name.as_str());
+    let catalog = scoring.catalog();
+    let configured = catalog.models().map(|model| model.name.as_str());
 
     let absent =
         listed().filter(|name| !library.is_loading(name) && library.loaded(name).is_none());

@@ -69,6 +69,10 @@ impl ProbeRecord {
         self.ended_at.is_some() && self.failures == 0
     }
 
+    pub(super) fn make_due(&mut self) {
+        self.ended_at = None;
+    }
+
     fn interval(&self, is_in_doubt: impl FnOnce() -> bool) -> Duration {
         match self.failures.checked_sub(1) {
             Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(INTERVAL),

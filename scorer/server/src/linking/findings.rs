@@ -118,7 +118,8 @@ fn cause_of(
 }
 
 fn cause_of_other_hashes(scoring: &Scoring, space: &KeySpace) -> UnlinkedCause {
-    let settings = scoring.catalog().find(&space.model);
+    let catalog = scoring.catalog();
+    let settings = catalog.find(&space.model);
     let hasher = settings.and_then(|(model, _)| model.hasher.as_ref());
 
     if space.lora.is_some() {
@@ -131,7 +132,8 @@ fn cause_of_other_hashes(scoring: &Scoring, space: &KeySpace) -> UnlinkedCause {
 }
 
 fn has_path(scoring: &Scoring, model: &str, adapter: &str) -> bool {
-    let settings = scoring.catalog().find(model);
+    let catalog = scoring.catalog();
+    let settings = catalog.find(model);
     let configured = settings.and_then(|(model, _)| model.adapter(adapter));
     let lora = configured.cloned().unwrap_or_else(|| Lora::named(adapter));
 

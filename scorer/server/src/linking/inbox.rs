@@ -69,7 +69,7 @@ impl SeenPrompt {
 }
 
 impl ReadPrompt {
-    pub(crate) fn new(target: Target<'_>, prepared: Prepared) -> Self {
+    pub(crate) fn new(target: Target, prepared: Prepared) -> Self {
         Self {
             model: target.model,
             lora: target.lora,

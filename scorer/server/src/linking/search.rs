@@ -15,6 +15,7 @@ use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
 
 use super::budget::CpuBudget;
 use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
+use crate::models::ModelCatalog;
 use crate::replica::{AskedSpace, Content, QuestionsVersion};
 use crate::scoring::{Scoring, fill_from_keys};
 use crate::tokenize::{Prepared, TokenPrompt};
@@ -156,13 +157,15 @@ impl Search {
 
     fn run_stage(&mut self, scoring: &Scoring, stage: Stage, slice: &mut Slice) -> ControlFlow<()> {
         let until = Instant::now() + TIME_SLICE;
+        let catalog = scoring.catalog();
         let groups = &mut self.recent.groups;
         let next_group = &mut self.next_groups[stage as usize];
 
         for _ in 0..groups.len() {
             *next_group = (*next_group + 1) % groups.len();
             let group = &mut groups[*next_group];
-            let spaces = SpaceSearch::all(scoring, group, stage, &self.found_schemes, until);
+            let spaces =
+                SpaceSearch::all(scoring, &catalog, group, stage, &self.found_schemes, until);
 
             for prompt in group.prompts.iter_mut().rev() {
                 let mut has_searched = false;
@@ -204,13 +207,14 @@ struct SpaceSearch<'a> {
 impl<'a> SpaceSearch<'a> {
     /// The searches that a group's prompts may succeed in.
     fn all(
-        scoring: &'a Scoring,
+        scoring: &Scoring,
+        catalog: &'a ModelCatalog,
         group: &PromptGroup,
         stage: Stage,
         found_schemes: &'a [HashScheme],
         until: Instant,
     ) -> Vec<Self> {
-        let settings = scoring.catalog().find(&group.model);
+        let settings = catalog.find(&group.model);
         let configured = settings.and_then(|(model, _)| model.hasher.as_ref());
 
         // Events name an adapter, or give its number. Those of SGLang before 0.5.22 omit it.

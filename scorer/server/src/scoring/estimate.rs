@@ -17,6 +17,7 @@ use super::keys::RouteKeyLists;
 use super::lookup::{self, BestHolders, IndexQuery};
 use super::resolve::only;
 use super::{CandidateSet, Outcome, Row, ScoreError, Scoring, View, Warnings};
+use crate::models::ModelCatalog;
 use crate::replica::KnownPublisher;
 
 impl Scoring {
@@ -41,7 +42,8 @@ impl Scoring {
             salt,
         } = &query.extras;
         let lora = lora.as_ref().map(|lora| lora.name.as_str());
-        let (model, lora) = self.configured_name(named, lora)?;
+        let catalog = self.catalog();
+        let (model, lora) = configured_name(&catalog, named, lora)?;
 
         let space = TextSpace {
             model: &model,
@@ -57,29 +59,6 @@ impl Scoring {
         outcome.answer.model = model.into_owned();
         outcome.answer.lora = lora.map(Cow::into_owned);
         Ok(outcome)
-    }
-
-    /// The base model and adapter that the configuration gives for a name. An empty name means the
-    /// only configured model, if there is exactly one. An unknown name is returned unchanged.
-    fn configured_name<'a>(
-        &'a self,
-        name: &'a str,
-        lora: Option<&'a str>,
-    ) -> Result<(Cow<'a, str>, Option<Cow<'a, str>>), ScoreError> {
-        let configured = self.catalog.models().map(|model| &*model.name);
-        let name = match name {
-            "" => only(configured).unwrap_or_default(),
-            name => name,
-        };
-        if name.len() > limits::NAME_BYTES {
-            return Err(ScoreError::NameTooLong(name.len()));
-        }
-
-        let (model, adapter) = match self.catalog.find(name) {
-            Some((found, adapter)) => (&found.name[..], adapter.map(|lora| &lora.name[..])),
-            None => (name, None),
-        };
-        Ok((model.into(), lora.or(adapter).map(Cow::from)))
     }
 
     fn estimate_keys(&self, query: &ScoreQuery, block_bytes: u32, keys: &[BlockKey]) -> Outcome {
@@ -129,4 +108,27 @@ impl Scoring {
         outcome.answer.prompt_blocks = prompt_blocks;
         outcome
     }
+}
+
+/// The base model and adapter that the configuration gives for a name. An empty name means the
+/// only configured model, if there is exactly one. An unknown name is returned unchanged.
+fn configured_name<'a>(
+    catalog: &'a ModelCatalog,
+    name: &'a str,
+    lora: Option<&'a str>,
+) -> Result<(Cow<'a, str>, Option<Cow<'a, str>>), ScoreError> {
+    let configured = catalog.models().map(|model| &*model.name);
+    let name = match name {
+        "" => only(configured).unwrap_or_default(),
+        name => name,
+    };
+    if name.len() > limits::NAME_BYTES {
+        return Err(ScoreError::NameTooLong(name.len()));
+    }
+
+    let (model, adapter) = match catalog.find(name) {
+        Some((found, adapter)) => (&found.name[..], adapter.map(|lora| &lora.name[..])),
+        None => (name, None),
+    };
+    Ok((model.into(), lora.or(adapter).map(Cow::from)))
 }

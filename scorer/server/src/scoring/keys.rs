@@ -28,7 +28,7 @@ pub(crate) struct KeyPlan {
 
 /// All ways in which endpoints may have keyed the prompt.
 pub(crate) fn plans(
-    target: &Target<'_>,
+    target: &Target,
     spaces: &[Arc<KeySpace>],
     prepared: &Prepared,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -39,11 +39,14 @@ pub(crate) fn plans(
 }
 
 fn token_plans(
-    target: &Target<'_>,
+    target: &Target,
     spaces: &[Arc<KeySpace>],
     prompt: &TokenPrompt,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
-    let hasher = target.configured.and_then(|model| model.hasher.as_ref());
+    let hasher = target
+        .configured
+        .as_ref()
+        .and_then(|model| model.hasher.as_ref());
     let is_plain = prompt.extras.context().is_plain();
     let forms = match hasher.map(EngineHasher::item_form) {
         Some(form) => vec![form],
@@ -87,7 +90,7 @@ fn token_plans(
 }
 
 fn key_list_plans(
-    target: &Target<'_>,
+    target: &Target,
     spaces: &[Arc<KeySpace>],
     keys: &KeyList,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -154,7 +157,7 @@ fn block_size_of_keys(
 
 /// What a prompt's keys are made from.
 pub(crate) struct KeySource<'a> {
-    pub(crate) target: &'a Target<'a>,
+    pub(crate) target: &'a Target,
     pub(crate) prepared: &'a Prepared,
     pub(crate) cache: &'a KeyCache,
     pub(crate) library: &'a ModelLibrary,
@@ -178,7 +181,7 @@ impl KeySource<'_> {
     ) {
         let space = &plan.space;
         let ids = prompt.text.ids();
-        let configured = self.target.configured;
+        let configured = self.target.configured.as_ref();
         let hasher = configured.and_then(|model| model.hasher.as_ref());
         let context = prompt.extras.context();
         let is_cacheable = context.is_plain() && context.lora.is_none();

@@ -248,7 +248,8 @@ impl ReuseLimits {
             Some(tokens) => (tokens / plan.space.block_size.max(1)) as usize,
             None => keys.len(),
         };
-        let eagle = source.target.configured.is_some_and(|model| model.eagle);
+        let configured = source.target.configured.as_ref();
+        let eagle = configured.is_some_and(|model| model.eagle);
         Self {
             max_blocks,
             drops_last: eagle && plan.space.lookahead() == 0,

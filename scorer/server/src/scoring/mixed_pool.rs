@@ -99,7 +99,7 @@ pub(super) fn keep_own_block_sizes(
     rendering: &Rendering,
     view: &View,
     candidates: &CandidateSet<'_>,
-    target: &Target<'_>,
+    target: &Target,
 ) {
     let is_own_kind = |address: &str| rendering.is_kind_at(address);
     let mut sizes = block_sizes(&view.directories(), candidates, &target.model, is_own_kind);
@@ -108,7 +108,8 @@ pub(super) fn keep_own_block_sizes(
         let all = CandidateSet::new(&[]);
         sizes = block_sizes(&view.directories(), &all, &target.model, is_own_kind);
     }
-    sizes.extend(target.configured.and_then(|model| model.block_size));
+    let configured = target.configured.as_ref();
+    sizes.extend(configured.and_then(|model| model.block_size));
     plans.retain(|plan| sizes.contains(&plan.space.block_size));
 }
 

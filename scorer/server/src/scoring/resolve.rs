@@ -14,26 +14,26 @@ use crate::models::{ModelCatalog, ModelSettings};
 use crate::replica::{Directory, KnownPublisher};
 
 #[derive(Debug)]
-pub(crate) struct Target<'a> {
+pub(crate) struct Target {
     pub(crate) model: String,
     /// The adapter, with its configured id and path.
     pub(crate) lora: Option<Lora>,
-    pub(crate) configured: Option<&'a ModelSettings>,
+    pub(crate) configured: Option<Arc<ModelSettings>>,
 }
 
-impl<'a> Target<'a> {
+impl Target {
     /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
     /// then by the engines' lists, then by the peers' samples. An empty name means the only known
     /// model.
     pub(crate) fn resolve(
-        scoring: &'a Scoring,
+        scoring: &Scoring,
         directories: &Directories<'_>,
         model: &str,
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
         let catalog = scoring.catalog();
         let model = match model {
-            "" => only(known(catalog, directories)).ok_or(ScoreError::ModelMissing)?,
+            "" => only(known(&catalog, directories)).ok_or(ScoreError::ModelMissing)?,
             model => model,
         };
 
@@ -46,7 +46,7 @@ impl<'a> Target<'a> {
         } else if scoring.peers.know_model(model) {
             (model.to_owned(), None)
         } else {
-            return Err(unknown(catalog, directories, model));
+            return Err(unknown(&catalog, directories, model));
         };
 
         // The configuration adds an adapter's id and path.
@@ -58,7 +58,7 @@ impl<'a> Target<'a> {
         Ok(Self {
             model,
             lora,
-            configured,
+            configured: configured.cloned(),
         })
     }
 
@@ -66,7 +66,7 @@ impl<'a> Target<'a> {
     /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
     /// nothing selects one. `rules` default to those of most of the model's engines.
     pub(crate) fn of_body(
-        scoring: &'a Scoring,
+        scoring: &Scoring,
         directories: &Directories<'_>,
         model: &str,
         lora_path: Option<&str>,
@@ -112,7 +112,7 @@ impl<'a> Target<'a> {
     /// The space in which endpoints will store the query's blocks, if the configuration gives a
     /// block size.
     pub(crate) fn configured_space(&self) -> Option<Arc<KeySpace>> {
-        let config = self.configured?;
+        let config = self.configured.as_ref()?;
         Some(Arc::new(KeySpace {
             profile: config.profile,
             model: self.model.clone(),
@@ -134,7 +134,7 @@ impl<'a> Target<'a> {
             });
         }
 
-        let Some(size) = self.configured.and_then(|model| model.block_size) else {
+        let Some(size) = self.configured.as_ref().and_then(|model| model.block_size) else {
             return;
         };
         for space in spaces {

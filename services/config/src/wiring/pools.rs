@@ -2,13 +2,31 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    EstimatedRouting, FileSettings, KubernetesSettings, Strategy, TrackingRouting,
+    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, Strategy, TrackingRouting,
 };
+
+use crate::Config;
 
 /// The engines' port if `epp.pool.selector` is set and `epp.pool.ports` is not.
 const DEFAULT_ENGINE_PORT: u16 = 8000;
+
+/// The engines and peers that the settings name themselves.
+pub fn configured_endpoints(config: &Config) -> Result<Vec<NamedEndpoint>> {
+    let section = &config.epp;
+    let plain: Result<Vec<_>, _> = section.named_endpoints().collect();
+    let mut named = plain.context("epp.endpoints")?;
+
+    let with_roles = section.disaggregated_endpoints();
+    named.extend(with_roles.context("epp.prefill_endpoints")?);
+
+    for peer in config.peers() {
+        named.push(peer.endpoint().context("epp.peers")?);
+    }
+    Ok(named)
+}
 
 pub fn kubernetes_pools(section: &PickerSettings) -> Vec<KubernetesSettings> {
     let names = pool_names(section).into_iter();

@@ -20,13 +20,14 @@ use router_monitor::Engines;
 use services_config::{Config, Role};
 use tokio::signal::ctrl_c;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::scorer::Tokenizers;
 use super::warm_up::{WarmUp, wait_briefly};
-use super::{Process, standalone};
+use super::{Process, Reloads, standalone};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -143,6 +144,7 @@ impl GatewayRole {
         let shutdown = end_of_accepting(process.draining.clone(), self.settings.drain_delay);
         let readiness = process.readiness.clone();
         let metrics = process.metrics.clone();
+        let reloads = process.reloads();
         self.picker.spawn(process, "gateway", |decider, _| {
             let key_collector = Box::new(KeyCollector(Arc::clone(&self.keys)));
             metrics.register(|registry| registry.register_collector(key_collector));
@@ -153,11 +155,22 @@ impl GatewayRole {
 
             let port = self.port;
             async move {
+                let gateway = Arc::new(gateway);
+                let following = follow_limits(Arc::clone(&gateway), reloads);
+                let _following = AbortOnDropHandle::new(tokio::spawn(following));
+
                 // Meanwhile clients wait in the port's backlog.
                 wait_briefly(is_warm).await;
-                router_gateway::serve(port, Arc::new(gateway), Box::pin(shutdown)).await
+                router_gateway::serve(port, gateway, Box::pin(shutdown)).await
             }
         });
+    }
+}
+
+async fn follow_limits(gateway: Arc<Gateway>, mut reloads: Reloads) {
+    loop {
+        let config = reloads.next().await;
+        gateway.reload(&config.gateway);
     }
 }
 

@@ -17,10 +17,10 @@ use services_config::{Config, Role};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pool_engines::follow_engines;
-use super::Process;
 use super::open_store::OpenStore;
 use super::overview::{self, RoleParts};
 use super::process::ports::{bind_http, bound_url};
+use super::{Process, Reloads};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.
@@ -67,7 +67,12 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let routes = ingestor.routes().merge(indexer_ingest::claims_route());
     process.serve_http(http, routes.merge(page));
     if config.epp.is_used() {
-        let following = pool_engines::follow_pool(config.clone(), ingestor.monitor(), overview);
+        let following = pool_engines::follow_pool(
+            config.clone(),
+            ingestor.monitor(),
+            overview,
+            process.reloads(),
+        );
         process.spawn_until_stop("engines' event sources", following);
     }
 
@@ -143,6 +148,9 @@ impl IngestorRole {
         let upkeep = upkeep(self.monitor(), Arc::clone(&self.writer), is_remote, expiry);
         process.spawn_until_stop("ingestor's upkeep", upkeep);
 
+        let following = follow_models(self.monitor(), process.reloads());
+        process.spawn_until_stop("ingestor's models", following);
+
         let running = self.run(config.drain_timeout.duration(), process.roles.stop());
         process.roles.spawn("ingestor", running);
     }
@@ -177,6 +185,16 @@ impl IngestorRole {
             return Err(IngestorError::NotDrained(drain_timeout));
         }
         Ok(())
+    }
+}
+
+async fn follow_models(monitor: Monitor, mut reloads: Reloads) {
+    loop {
+        let config = reloads.next().await;
+        match services_config::ingest_settings(&config) {
+            Ok(settings) => monitor.set_models(settings.models).await,
+            Err(error) => tracing::error!(error = format!("{error:#}"), "models not reloaded"),
+        }
     }
 }
 

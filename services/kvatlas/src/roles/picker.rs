@@ -16,7 +16,7 @@ use indexer_ingest::Monitor;
 use proto_api::v1::picker_server;
 use router_admin::{DrainFollower, PoolAdmin};
 use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
-use router_discovery::Departure;
+use router_discovery::{Departure, PoolControl};
 use router_ext_proc::StreamStats;
 use router_pick_api::{PICK_CHOICES, PickService, Picks};
 use scorer_server::{GrpcSettings, MoreServices};
@@ -25,9 +25,9 @@ use services_overview::PoolParts;
 use tokio::sync::{mpsc, watch};
 
 pub(super) use self::pick_http::routes_without_picker;
-pub(crate) use self::pool::Pool;
-use super::Process;
+pub(crate) use self::pool::{Pool, reload_pool};
 use super::process::ports::{bind_grpc, bound_url};
+use super::{Process, Reloads};
 
 pub(super) struct Picker {
     pool: Pool,
@@ -184,6 +184,9 @@ impl Picker {
         let has_own_scorer = self.scorers.member().has_own_scorer();
         let drains_gate = (!has_own_scorer).then(|| process.readiness.gate("drains"));
 
+        let following = follow_settings(Arc::clone(&self.decider), pool.control, process.reloads());
+        process.spawn_until_stop("picker's settings", following);
+
         if let Some(departures) = pool.departures {
             let remover = DepartureRemover {
                 scorers: Arc::clone(&self.scorers),
@@ -243,6 +246,14 @@ impl Picker {
             }
             result
         });
+    }
+}
+
+async fn follow_settings(decider: Arc<Decider>, control: PoolControl, mut reloads: Reloads) {
+    loop {
+        let config = reloads.next().await;
+        decider.reload(&config.picker());
+        reload_pool(&control, &config).await;
     }
 }
 

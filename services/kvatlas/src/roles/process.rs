@@ -14,11 +14,14 @@ use common_server::admin::{self, Readiness, ReadyGate};
 use common_server::drain::{Roles, ServeError, cancel_on_signal};
 use common_server::listener::BoundPort;
 use common_server::metrics::Metrics;
+use common_server::reload::reload_on_hangup;
 use indexer_store::LoadProgress;
+use router_discovery::PoolView;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use services_commands::{Cli, RoleFlags};
-use services_config::{Config, ConfigArgs, Role};
+use services_config::{Config, ConfigArgs, ConfigFile, Role};
 use services_overview::HistoryCounter;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::ports::answer_http;
@@ -34,6 +37,8 @@ pub(crate) async fn run(
     flags: RoleFlags,
     start: impl AsyncFnOnce(&Config, &mut Process) -> Result<()>,
 ) -> Result<ExitCode> {
+    reload_on_hangup()?;
+    let file = ConfigFile::open(source, &flags.settings, role).map(Box::new);
     let config = services_config::load(source, flags.settings, Some(role))?;
     let telemetry = common_server::telemetry::init(&config.telemetry, &role.name())?;
 
@@ -54,6 +59,11 @@ pub(crate) async fn run(
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
     Box::pin(start(&config, &mut process)).await?;
+
+    if let Some(file) = file {
+        let following = file.follow(&config, process.policy.take(), process.reloaded.clone());
+        process.spawn_until_stop("configuration file", following);
+    }
 
     let serving = process.roles.serve(config.drain_timeout.duration());
     let served = tokio::spawn(serving).await.context("roles")?;
@@ -119,6 +129,23 @@ pub(crate) struct Process {
     pub(crate) counter: Arc<HistoryCounter>,
     /// The running roles, and the token that stops them.
     pub(crate) roles: Roles,
+    /// The pool as it was at the start, if its traffic policy adds to the configured models.
+    pub(super) policy: Option<Arc<PoolView>>,
+    /// Its first value is never read.
+    reloaded: watch::Sender<Arc<Config>>,
+}
+
+/// The settings in effect after each reload of the configuration file.
+pub(crate) struct Reloads(watch::Receiver<Arc<Config>>);
+
+impl Reloads {
+    /// Skips all but the newest. Never completes in a process without a file.
+    pub(crate) async fn next(&mut self) -> Arc<Config> {
+        if self.0.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        Arc::clone(&self.0.borrow_and_update())
+    }
 }
 
 impl Process {
@@ -131,7 +158,14 @@ impl Process {
             readiness,
             roles: Roles::new(CancellationToken::new()),
             draining,
+            policy: None,
+            reloaded: watch::Sender::default(),
         }
+    }
+
+    /// Call this while the roles start, so that no reload is missed.
+    pub(crate) fn reloads(&self) -> Reloads {
+        Reloads(self.reloaded.subscribe())
     }
 
     /// Metrics, probes, and the description of all routes.

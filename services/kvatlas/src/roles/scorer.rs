@@ -2,6 +2,7 @@
 
 mod freed_memory;
 mod in_process;
+mod models;
 mod peers;
 
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use router_discovery::PeerSettings;
 use scorer_index::IndexLimits;
 use scorer_prompt::{LOAD_MAX, ModelLibrary};
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, MoreServices, PeerSamples, Prompts, Replica,
-    Replicas, RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
+    FollowSettings, InstanceNames, ModelCatalog, MoreServices, Prompts, Replica, Replicas,
+    RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
 use services_overview::{RelayAdmission, add_relay_service, follow_remote_engines};
@@ -244,6 +245,8 @@ impl ScorerRole {
             self.descriptions,
         );
         process.spawn_until_stop("models", loading);
+        let following = models::follow(Arc::clone(&self.scorer), process.reloads());
+        process.spawn_until_stop("scorer's models", following);
         let following = follow_remote_engines(Arc::clone(&self.scorer), self.operators);
         process.spawn_until_stop("other processes' engines", following);
         let relaying = self.scorer.hub().relay_drains(self.routes.drains());
@@ -334,14 +337,10 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
         .or_else(|| config.gateway.engine_key.clone())
         .or_else(|| config.epp.scrape.key_file.clone());
 
-    let mut scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
+    let scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
         .with_key_cache(section.key_cache.as_usize())
         .with_shared_tiers(&section.shared_tiers)
         .with_engines(engines);
-    let peers = config
-        .peers()
-        .map(|peer| (peer.name.clone(), peer.url.clone()));
-    scoring.peers = PeerSamples::new(peers);
     Ok(scoring)
 }
 

@@ -127,7 +127,7 @@ impl Standalone {
         if configured.epp.is_used() {
             pool = Some(Pool::open(configured).await?);
         }
-        let config = &with_policy_model(configured, pool.as_ref()).await?;
+        let config = &with_policy_model(configured, pool.as_ref(), process).await?;
         let mut ingest_settings = services_config::ingest_settings(config)?;
         // A gateway's requests run on the ingestor's own threads, so yielding would only delay them.
         ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
@@ -411,7 +411,11 @@ fn follow_policy_model(
 }
 
 /// The configuration, extended by the model that the pool's policy names.
-async fn with_policy_model(config: &Config, pool: Option<&Pool>) -> Result<Config> {
+async fn with_policy_model(
+    config: &Config,
+    pool: Option<&Pool>,
+    process: &mut Process,
+) -> Result<Config> {
     let mut config = config.clone();
     let Some(pool) = pool else {
         return Ok(config);
@@ -430,5 +434,6 @@ async fn with_policy_model(config: &Config, pool: Option<&Pool>) -> Result<Confi
             "model of the traffic policy, with what is configured of it"
         );
     }
+    process.policy = Some(view);
     Ok(config)
 }

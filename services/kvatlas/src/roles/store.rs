@@ -6,9 +6,6 @@
 //!  :7401 HTTP  ◀─ metrics, probes
 //! ```
 
-mod peers_file;
-
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,15 +16,13 @@ use common_server::listener::{BoundPort, Listener, ListenerSettings};
 use common_server::telemetry::TraceRequests;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
-use services_commands::RoleFlags;
-use services_config::{Config, ConfigArgs, Role};
+use services_config::{Config, Role};
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
-use self::peers_file::PeersFile;
-use super::Process;
 use super::overview::{self, RoleParts};
 use super::process::ports::{allowed_clients, bind_http, bound_url};
+use super::{Process, Reloads};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.
@@ -43,19 +38,7 @@ enum NodeError {
     Transport(#[from] tonic::transport::Error),
 }
 
-pub(crate) async fn run(source: &ConfigArgs, flags: RoleFlags) -> Result<ExitCode> {
-    let peers_file = PeersFile::of(source, &flags);
-    super::run(Role::Store, source, flags, async |config, process| {
-        start(config, process, peers_file).await
-    })
-    .await
-}
-
-async fn start(
-    config: &Config,
-    process: &mut Process,
-    peers_file: Option<PeersFile>,
-) -> Result<()> {
+pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let gate = process.readiness.gate("node");
     let settings = services_config::raft_settings(config)?;
 
@@ -111,9 +94,8 @@ async fn start(
     process
         .roles
         .spawn("node", supervise(Arc::clone(&node), stop));
-    if let Some(peers_file) = peers_file {
-        process.spawn_until_stop("store.peers", peers_file.follow(Arc::clone(&node)));
-    }
+    let following = follow_peers(Arc::clone(&node), process.reloads());
+    process.spawn_until_stop("store.peers", following);
     if config.store.bootstrap {
         process.spawn_until_stop("bootstrap", bootstrap(Arc::clone(&node), settings.clone()));
     }
@@ -130,6 +112,15 @@ async fn start(
         "store is up"
     );
     Ok(())
+}
+
+async fn follow_peers(node: Arc<RaftStore>, mut reloads: Reloads) {
+    loop {
+        let config = reloads.next().await;
+        if node.set_peers(config.store.members().collect()) {
+            tracing::info!(peers = ?config.store.peers, "store.peers has changed");
+        }
+    }
 }
 
 async fn open(settings: &RaftSettings) -> Result<Arc<RaftStore>> {

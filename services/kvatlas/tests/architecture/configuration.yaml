@@ -161,6 +161,7 @@ epp:
     ports: []
     deletion_cost: false
   pools: {}
+  rewrites: {}
   cluster: null
   region: null
   peers:
@@ -247,6 +248,7 @@ gateway:
   requests: 16384
   connect_timeout: 1s
   silence_timeout: 30m
+  keep_alive_interval: 15s
   drain_delay: 5s
   drain_timeout: 10m
 models:

@@ -70,6 +70,8 @@ const SERVER: &str = "common-server";
 const LIVE: &str = "common-live";
 /// For all that talk to engines.
 const ENGINE: &str = "common-engine";
+/// For the tests that need an engine.
+const SCRIPTED_ENGINE: &str = "loadtest-scripted-engine";
 
 impl Allowed {
     pub(crate) fn normal(&self, name: &str) -> bool {
@@ -139,7 +141,10 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         "router-openai" => (&["proto-api"], &[]),
         "router-cost" => (&[], &[]),
         "router-discovery" => (&["proto-model", SERVER, ENGINE], &[]),
-        "router-monitor" => (&["router-cost", "router-discovery", SERVER, ENGINE], &[]),
+        "router-monitor" => (
+            &["router-cost", "router-discovery", SERVER, ENGINE],
+            &[SCRIPTED_ENGINE],
+        ),
         // Its tests of P2P sources also go through `Pick`, with the same double of a scorer.
         "router-decision" => (
             &[
@@ -167,7 +172,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 SERVER,
                 ENGINE,
             ],
-            &["proto-api", LIVE],
+            &["proto-api", LIVE, SCRIPTED_ENGINE],
         ),
         "router-pick-api" => (
             &[
@@ -256,7 +261,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
-        "simulator" => (&[], &[]),
+        "simulator" | SCRIPTED_ENGINE => (&[], &[]),
         "loadtest-engines" => (&["simulator"], &[]),
         "loadtest-chaos" => (&["proto-api", "loadtest-engines", "simulator"], &[]),
         // Steps of the product are measured one by one, and run in virtual time.

@@ -1,8 +1,6 @@
 //! The gateway as users start it. What it does with requests is tested where the proxy is.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-
+use loadtest_scripted_engine::TestEngine;
 use serde_json::json;
 
 use crate::replicated::role::{Role, curl, free_port, http, ready};
@@ -11,30 +9,17 @@ use crate::running::{Engine, parsed, recordings, run, text, wait_for};
 /// An engine that answers everything with its list of models and the rank that it was asked for,
 /// and says its load.
 pub(crate) fn engine() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-            let is_scrape = head.iter().any(|line| line.starts_with("GET /metrics"));
-            let mut ranks = head.iter();
-            let rank = ranks.find_map(|line| line.strip_prefix("x-data-parallel-rank: "));
-            let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
-            let models = json!({"data": [{"id": "q"}], "usage": usage, "rank": rank});
-            let load = "vllm:num_requests_waiting 1\nvllm:num_requests_running 2\n\
-                        vllm:kv_cache_usage_perc 0.5\n";
-            let models = match is_scrape {
-                true => load.to_owned(),
-                false => models.to_string(),
-            };
-            let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
-            let head = format!("{head}\r\ncontent-length: {}", models.len());
-            // A client that has left is none of the test's concern.
-            let _ = write!(&stream, "{head}\r\n\r\n{models}");
-        }
+    let engine = TestEngine::on_thread("", |asked| async move {
+        let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
+        let rank = asked.header("x-data-parallel-rank");
+        let body = json!({"data": [{"id": "q"}], "usage": usage, "rank": rank});
+        asked.answer_json(&body.to_string()).await;
     });
-    address
+
+    let load = "vllm:num_requests_waiting 1\nvllm:num_requests_running 2\n\
+                vllm:kv_cache_usage_perc 0.5\n";
+    engine.route("/metrics", 200, load);
+    engine.address.to_string()
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod peers;
 mod pick;
 mod pickers;
 mod pool;
+mod reload;
 mod replicated;
 mod requesters;
 mod rollout;

@@ -71,7 +71,7 @@ impl Translation {
         Self {
             reader: PayloadReader::new(PayloadSettings {
                 limits: Limits::DEFAULT,
-                keep_originals: false,
+                keep_originals: Default::default(),
             }),
             translator: Translator::new(Arc::new(publisher.clone()), model),
             context: TranslateContext::new(findings, metrics, SettingsProbe::default(), offloaded),

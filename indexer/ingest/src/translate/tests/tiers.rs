@@ -53,7 +53,7 @@ impl Pipeline {
     fn send_payload(&mut self, payload: &[u8]) {
         let mut reader = PayloadReader::new(PayloadSettings {
             limits: Limits::DEFAULT,
-            keep_originals: false,
+            keep_originals: Default::default(),
         });
         let received = reader.read(self.sequence, None, payload);
         self.sequence += 1;

@@ -1,3 +1,5 @@
+use router_openai::ResponseFault;
+
 use super::RequestEvent::*;
 use super::State::*;
 use super::*;
@@ -26,6 +28,7 @@ fn effects(machine: &mut Machine, event: RequestEvent<'_>) -> String {
 fn each_event_of_a_response_has_its_state_and_its_effects() {
     let complete = Finished(End::Complete, None);
     let cancelled = Finished(End::Cancelled, None);
+    let failed = |fault| Finished(End::Failed(fault), None);
     #[rustfmt::skip]
     let table = [
         (AwaitingStream, Responded(200), AwaitingToken(200), "NoteResponse"),
@@ -39,7 +42,6 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
         (Answering(200), Progressed, Answering(200), "ConfirmPrefix EndPrefill AttemptProgressed"),
         (AwaitingStream, Progressed, AwaitingAnswer, "ConfirmPrefix EndPrefill AttemptProgressed"),
         (AwaitingToken(500), Progressed, Answering(500), "ConfirmPrefix EndPrefill"),
-        (Answering(200), BrokeOff, Answering(200), "AnswerEnded(false)"),
         (AwaitingAnswer, Failed(RefusedKind::EngineSilent), AwaitingAnswer, "NoteFailure(EngineSilent)"),
 
         (AwaitingToken(200), PromptComputed, AwaitingToken(200), "ConfirmPrefix EndPrefill AttemptProgressed"),
@@ -52,6 +54,11 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
         (AwaitingToken(200), complete, Ended, "AnswerEnded(true) EndAttempt(Abandoned) Count Report(Complete,Some(200))"),
         (AwaitingToken(500), complete, Ended, "EndAttempt(Abandoned) Count Report(Complete,Some(500))"),
         (Answering(200), cancelled, Ended, "EndAttempt(Abandoned) Count Report(Cancelled,Some(200))"),
+        (Answering(200), failed(ResponseFault::BrokenOff), Ended, "NoteFailure(EngineFailed) AnswerEnded(false) CheckEngine EndAttempt(Abandoned) Count Report(Failed(BrokenOff),Some(200))"),
+        (Answering(200), failed(ResponseFault::Error(500)), Ended, "NoteFailure(EngineFailed) AnswerHadError CheckEngine EndAttempt(Abandoned) Count Report(Failed(Error(500)),Some(200))"),
+        (Answering(200), failed(ResponseFault::Error(503)), Ended, "NoteFailure(EngineFailed) EndAttempt(Abandoned) Count Report(Failed(Error(503)),Some(200))"),
+        (Answering(200), failed(ResponseFault::Silent), Ended, "NoteFailure(EngineSilent) EndAttempt(Abandoned) Count Report(Failed(Silent),Some(200))"),
+        (AwaitingToken(400), failed(ResponseFault::Error(400)), Ended, "EndAttempt(Abandoned) Count Report(Failed(Error(400)),Some(400))"),
         (AwaitingStream, Abandoned, Ended, "EndAttempt(Abandoned) Report(Cancelled,None)"),
         (AwaitingToken(200), Unobserved(Outcome::Unknown), Ended, "EndAttempt(Unknown)"),
         (Ended, Abandoned, Ended, ""),

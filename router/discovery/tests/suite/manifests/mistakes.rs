@@ -229,11 +229,6 @@ spec: {poolRef: {name: p}, rules: [{matches: [{model: {value: m}}], targets: [{m
                 "accepted: llm-d.ai/v1alpha2, inference.networking.x-k8s.io/v1alpha2",
             ),
             (
-                "matches: [{model: {value: m}}], ",
-                "",
-                "spec.rules[0]: a rule for every model is not supported",
-            ),
-            (
                 "{value: m}",
                 "{value: m, type: Regex}",
                 "spec.rules[0].matches[0].model.type: \"Regex\" is not accepted; accepted: Exact",

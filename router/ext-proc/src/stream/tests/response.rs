@@ -186,3 +186,38 @@ fn the_answer_names_the_model_as_the_client_did() {
     }
     assert_eq!(body, br#"data: {"model":"q"}"#);
 }
+
+#[test]
+fn the_events_of_a_stream_decide_how_it_has_ended() {
+    for (events, last, expected) in [
+        ("data: [DONE]\n\n", Event::Reset, "[Finished(Complete"),
+        (
+            "data: [DONE]\n\n",
+            Event::EngineLost,
+            "[Finished(Complete, None), Send(ResponseBody(0",
+        ),
+        (
+            "data: {\"error\":{}}\n\n",
+            response_body(b"", true),
+            "[Finished(Failed(Error(500))",
+        ),
+        (
+            "",
+            Event::EngineLost,
+            "[Finished(Failed(Silent), None), Send(ResponseBody(",
+        ),
+        (
+            "data: {",
+            Event::EngineLost,
+            "[Finished(Failed(Silent), None), Send(Immediate(",
+        ),
+    ] {
+        let mut stream = routed(b"");
+        stream.on(response_head(false));
+        stream.on(response_body(b"data: {}\n\n", false));
+        stream.on(response_body(events.as_bytes(), false));
+
+        let actions = shape(&stream.on(last));
+        assert!(actions.starts_with(expected), "{actions}");
+    }
+}

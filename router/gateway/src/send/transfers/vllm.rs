@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, Transfers};
 use router_monitor::{Engine, Outcome, Path, PathFault};
-use router_openai::{TransferBodies, TransferId, UsageTap};
+use router_openai::{End, ResponseTap, TransferBodies, TransferId};
 use tokio::time::{Instant, timeout};
 
 use super::{STEP_MAX, until_first_token, watched, with_prefill_half};
@@ -219,7 +219,7 @@ impl Sender<'_> {
         }
     }
 
-    /// An engine that has left the pool is not monitored, so its end would go unnoticed.
+    /// A P2P source that has left the pool is not monitored, so its end would go unnoticed.
     fn is_gone(&self, helper: &Engine) -> bool {
         helper.is_down() || self.gateway.engines.current().get(helper.id).is_none()
     }
@@ -236,7 +236,8 @@ fn has_empty_queue_after(engine: &Engine, time: Instant) -> bool {
 
 fn cached_tokens_in(json: &[u8]) -> Option<u64> {
     let header = |name: &str| (name == "content-type").then_some("application/json");
-    let mut usage = UsageTap::for_response(header);
-    usage.feed(json);
-    usage.finish()?.cached_tokens
+    let mut tap = ResponseTap::for_response(header);
+    tap.feed(json);
+    let (_, usage) = tap.finish(End::Complete);
+    usage?.cached_tokens
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use loadtest_scripted_engine::wire;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, DuplexStream};
@@ -21,7 +22,6 @@ use crate::client::{Api, ClientRequest};
 use crate::cluster::Port;
 use crate::fleet::link_address;
 use crate::recordings::{PROMPT_TOKENS, served_body};
-use crate::wire;
 
 const RESIDENT_TURNS: usize = 4;
 

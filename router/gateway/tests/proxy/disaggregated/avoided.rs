@@ -96,3 +96,41 @@ async fn a_pair_is_not_blamed_for_requests_that_fail_without_a_transfer_too() {
     }
     assert_eq!(apart.gateway.engines.avoided_paths(), 0);
 }
+
+#[tokio::test]
+async fn a_retry_mixes_no_revisions() {
+    for (field, decode_engines) in [("weight_version", 2), ("model_path", 2), ("model_path", 1)] {
+        let mut apart = Apart::start(Sglang, 2, decode_engines).await;
+        for side in [&apart.prefill, &apart.decode] {
+            for (engine, revision) in side.engines.iter().zip(["old", "new"]) {
+                engine.route("/model_info", 200, &json!({field: revision}).to_string());
+            }
+        }
+
+        let roster = apart.gateway.engines.current();
+        let reported = async {
+            while roster.all().any(|it| it.weights() == Arc::default()) {
+                roster.all().for_each(|engine| engine.check_soon());
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(PATIENCE, reported).await.unwrap();
+
+        let weights_at = |asked: &Asked| {
+            let engine = roster.all().find(|it| it.id.address == asked.address);
+            engine.unwrap().weights()
+        };
+        let mut client = apart.send().await;
+        for _ in 0..decode_engines {
+            let mut prefill = apart.prefill.next().await;
+            let mut decode = apart.decode.next().await;
+            assert_eq!(weights_at(&prefill), weights_at(&decode), "{field}");
+
+            prefill.answer(429, CLOSE, "").await;
+            decode.closed().await;
+        }
+
+        until(&mut client, "HTTP/1.1").await;
+        assert!(apart.prefill.requests.is_empty());
+    }
+}

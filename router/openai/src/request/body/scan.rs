@@ -6,12 +6,18 @@ use std::ops::Range;
 use memchr::{memchr, memchr2, memmem};
 
 use super::{BodyError, DEPTH_MAX};
-use crate::request::multimodal::{MEDIA_BYTES, is_media};
+use crate::request::multimodal::{MEDIA_BYTES, NamedMedia, is_media};
 
 const NUMBER_BYTES_MAX: usize = 512;
 
 /// A message is an object in a list in the body.
 const MESSAGE_DEPTH: usize = 3;
+
+/// A content part is an object in a list in a message.
+const PART_DEPTH: usize = MESSAGE_DEPTH + 2;
+
+/// The uuids of later content parts are not read.
+const NAMED_MEDIA_MAX: usize = 256;
 
 /// Later turns are no part of a conversation's opening.
 const TURNS_MAX: usize = 16;
@@ -29,6 +35,7 @@ const CACHE_CONTROL_BYTES: usize = 128;
 pub(super) struct Scanned {
     pub(super) media: Vec<Range<usize>>,
     pub(super) has_media_parts: bool,
+    pub(super) named_media: Vec<NamedMedia>,
     pub(super) ignored: Vec<Range<usize>>,
     pub(super) turns: Vec<Turn>,
     pub(super) item_ends: Vec<usize>,
@@ -53,6 +60,8 @@ struct Item {
 pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
     let mut found = Scanned::default();
     let mut item = Item::default();
+    let mut part_start = 0;
+    let mut part_uuid = None;
     let mut depth = 0_usize;
     let mut position = 0;
 
@@ -75,6 +84,9 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
                     | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
                     | b"video_data" | b"input_video" => found.has_media_parts = true,
+                    b"uuid" if depth == PART_DEPTH => {
+                        part_uuid = string_after_key(json, string.end).or(part_uuid);
+                    }
                     _ => found.note_string(json, string),
                 }
             }
@@ -85,6 +97,8 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                         start: position,
                         is_from_user: None,
                     };
+                } else if depth == PART_DEPTH {
+                    part_start = position;
                 } else if depth > DEPTH_MAX {
                     return Err(BodyError::TooDeep(position));
                 }
@@ -92,6 +106,12 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
             b'}' | b']' => {
                 if depth == MESSAGE_DEPTH {
                     found.note_item(&item, position + 1);
+                } else if depth == PART_DEPTH
+                    && let Some(uuid) = part_uuid.take()
+                    && found.named_media.len() < NAMED_MEDIA_MAX
+                {
+                    let part = &json[part_start..=position];
+                    found.named_media.push(NamedMedia::new(uuid, part));
                 }
                 depth = depth.saturating_sub(1);
             }
@@ -162,6 +182,13 @@ fn cache_control_member(json: &[u8], key: Range<usize>) -> Option<Range<usize>> 
 pub(crate) fn value_after_key(json: &[u8], closing_quote: usize) -> Option<&[u8]> {
     let after = json.get(closing_quote + 1..)?.trim_ascii_start();
     Some(after.strip_prefix(b":")?.trim_ascii_start())
+}
+
+/// The same if that value is a string: where it is, without its quotes.
+fn string_after_key(json: &[u8], closing_quote: usize) -> Option<Range<usize>> {
+    let rest = value_after_key(json, closing_quote)?.strip_prefix(b"\"")?;
+    let start = json.len() - rest.len();
+    Some(start..string_end(json, start))
 }
 
 /// The position of a string's closing quote.

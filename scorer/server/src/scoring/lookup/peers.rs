@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
 use hashbrown::HashSet;
 use parking_lot::RwLock;
 use proto_api::v1;
@@ -22,7 +23,7 @@ const PLANS_MAX: usize = 4;
 
 /// The samples of all peers.
 #[derive(Debug, Default)]
-pub struct PeerSamples(Vec<Arc<PeerSample>>);
+pub struct PeerSamples(ArcSwap<Vec<Arc<PeerSample>>>);
 
 /// This scorer's copy of a peer's sample.
 #[derive(Debug)]
@@ -163,32 +164,42 @@ impl PeerSample {
 }
 
 impl PeerSamples {
-    /// Empty samples for these names and URLs.
-    pub fn new(peers: impl IntoIterator<Item = (String, String)>) -> Self {
-        let sample = |(name, url)| {
-            let copy = RwLock::default();
-            Arc::new(PeerSample { name, url, copy })
+    /// Replaces the peers by those with these names and URLs. A peer that stays keeps its sample.
+    pub fn set(&self, peers: impl IntoIterator<Item = (String, String)>) {
+        let before = self.all();
+        let sample = |(name, url): (String, String)| {
+            let kept = before
+                .iter()
+                .find(|peer| peer.name == name && peer.url == url);
+            kept.cloned().unwrap_or_else(|| {
+                let copy = RwLock::default();
+                Arc::new(PeerSample { name, url, copy })
+            })
         };
-        Self(peers.into_iter().map(sample).collect())
+        self.0
+            .store(Arc::new(peers.into_iter().map(sample).collect()));
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<PeerSample>> {
-        self.0.iter()
+    pub fn all(&self) -> Arc<Vec<Arc<PeerSample>>> {
+        self.0.load_full()
     }
 
     pub(crate) fn are_empty(&self) -> bool {
-        self.iter().all(|peer| peer.copy.read().keys.is_empty())
+        let peers = self.0.load();
+        peers.iter().all(|peer| peer.copy.read().keys.is_empty())
     }
 
     pub(crate) fn know_model(&self, model: &str) -> bool {
-        self.iter()
+        let peers = self.0.load();
+        peers
+            .iter()
             .any(|peer| peer.copy.read().spaces.contains_key(model))
     }
 
     /// The ways in which peers may have keyed the prompt.
-    pub(crate) fn plans(&self, target: &Target<'_>, prepared: &Prepared) -> Vec<KeyPlan> {
+    pub(crate) fn plans(&self, target: &Target, prepared: &Prepared) -> Vec<KeyPlan> {
         let mut spaces = BTreeSet::new();
-        for peer in self.iter() {
+        for peer in self.0.load().iter() {
             let copy = peer.copy.read();
             let of_model = copy.spaces.get(&target.model).into_iter().flatten();
             spaces.extend(of_model.filter(|space| target.fits(space)).cloned());
@@ -205,7 +216,8 @@ impl PeerSamples {
     pub(crate) fn may_hold_more(&self, plans: &[KeyPlan], source: &KeySource<'_>) -> bool {
         plans.iter().any(|plan| {
             let prompt = SampledPrompt::of(plan, source);
-            self.iter().any(|peer| peer.bounds(&prompt).most.is_none())
+            let peers = self.0.load();
+            peers.iter().any(|peer| peer.bounds(&prompt).most.is_none())
         })
     }
 
@@ -224,7 +236,7 @@ impl PeerSamples {
         let mut rows = Vec::new();
         for plan in plans {
             let prompt = SampledPrompt::of(plan, source);
-            for peer in self.iter() {
+            for peer in self.0.load().iter() {
                 rows.extend(peer.score(&prompt, &plan.space, source.prepared, own_tokens));
             }
         }

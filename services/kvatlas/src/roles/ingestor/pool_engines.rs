@@ -5,16 +5,23 @@ use std::time::Duration;
 
 use common_engine::{Descriptions, EngineDescription, EngineKind};
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
+use router_discovery::PoolControl;
 use router_monitor::MonitorSettings;
 use services_config::Config;
 use services_overview::{Overview, publish_pool};
 
-use crate::roles::picker::Pool;
+use crate::roles::Reloads;
+use crate::roles::picker::{Pool, reload_pool};
 
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 ///
 /// One file of settings may serve all roles, so a pool that cannot be read here is only a warning.
-pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, overview: Arc<Overview>) {
+pub(super) async fn follow_pool(
+    mut config: Config,
+    monitor: Monitor,
+    overview: Arc<Overview>,
+    reloads: Reloads,
+) {
     // An ingestor needs no other clusters and no load, only restarts and ranks.
     config.epp.peers.clear();
     config.epp.scrape = MonitorSettings {
@@ -42,8 +49,17 @@ pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, overview: 
     tokio::join!(
         follow_engines(pool.descriptions(), monitor),
         publish_pool(&overview, pool.descriptions()),
+        follow_endpoints(&pool.control, reloads),
         discard_departures
     );
+}
+
+async fn follow_endpoints(control: &PoolControl, mut reloads: Reloads) {
+    loop {
+        let mut config = reloads.next().await;
+        Arc::make_mut(&mut config).epp.peers.clear();
+        reload_pool(control, &config).await;
+    }
 }
 
 /// Never returns.

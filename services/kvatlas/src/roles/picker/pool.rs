@@ -13,7 +13,9 @@ use router_discovery::{
     follow_files, follow_kubernetes, follow_several,
 };
 use router_monitor::Engines;
-use services_config::{Config, kubernetes_pools, manifest_pools, pool_strategy};
+use services_config::{
+    Config, configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy,
+};
 use services_overview::FIXED_POOL;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -46,27 +48,18 @@ impl Pool {
     pub(crate) async fn open(config: &Config) -> Result<Self> {
         let section = &config.epp;
 
-        let mut named = section
-            .named_endpoints()
-            .collect::<Result<Vec<_>, _>>()
-            .context("epp.endpoints")?;
-        let (mut lists, manifests) =
+        let configured = configured_endpoints(config)?;
+        let (lists, manifests) =
             EndpointLists::among(&section.manifests).context("epp.manifests")?;
-        lists.add_to(&mut named);
-        named.extend(
-            section
-                .disaggregated_endpoints()
-                .context("epp.prefill_endpoints")?,
-        );
-        for peer in config.peers() {
-            named.push(peer.endpoint().context("epp.peers")?);
-        }
+        let named = lists.endpoints().chain(configured.clone()).collect();
 
         let deletion_costs = section.pool.deletion_cost.then(watch::Sender::default);
         let (discovery, departures) =
             follow_source(section, manifests, deletion_costs.as_ref()).await?;
         let resolver = Arc::new(SystemResolver);
         let (mut discovery, control) = PoolControl::start(discovery, named, resolver).await;
+        control.configure(configured).await;
+        control.set_rewrites(&section.rewrites);
         lists.follow(control.clone(), &mut discovery);
 
         let mut settings = section.monitor(config.gateway.engine_key.clone());
@@ -107,6 +100,15 @@ impl Pool {
         let _ = tokio::time::timeout(timeout, synced).await.map(drop);
         Arc::clone(&views.borrow())
     }
+}
+
+/// Gives a pool the reloaded endpoints, peers and rewrites.
+pub(crate) async fn reload_pool(control: &PoolControl, config: &Config) {
+    match configured_endpoints(config) {
+        Ok(endpoints) => control.configure(endpoints).await,
+        Err(error) => tracing::error!(error = format!("{error:#}"), "endpoints not reloaded"),
+    }
+    control.set_rewrites(&config.epp.rewrites);
 }
 
 /// A fixed pool has no departures.

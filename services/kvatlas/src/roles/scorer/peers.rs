@@ -5,26 +5,51 @@ use std::io;
 use std::sync::Arc;
 
 use common_engine::EngineClient;
-use futures::future::join_all;
 use router_discovery::{KEYS_PATH, PeerSettings};
 use scorer_server::{PeerGateways, PeerSampleCollector, Scorer, follow_peer};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::roles::Process;
+use crate::roles::{Process, Reloads};
 
-/// `peers` are in the order of the scorer's samples.
 pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<PeerSettings>) {
     let collector = Box::new(PeerSampleCollector(Arc::clone(&scorer)));
     process
         .metrics
         .register(|registry| registry.register_collector(collector));
 
+    let reloads = process.reloads();
     process.spawn_until_stop("samples of keys", async move {
-        let mut followers = Vec::new();
-        for (peer, sample) in peers.into_iter().zip(scorer.scoring().peers.iter()) {
-            followers.push(follow_peer(ConfiguredPeer(peer), sample));
-        }
-        tokio::join!(join_all(followers), scorer.key_sampler.run());
+        tokio::join!(
+            follow_peers(&scorer, peers, reloads),
+            scorer.key_sampler.run()
+        );
     });
+}
+
+/// Keeps one task for each configured peer.
+async fn follow_peers(scorer: &Scorer, mut peers: Vec<PeerSettings>, mut reloads: Reloads) {
+    let samples = &scorer.scoring().peers;
+    let mut tasks: Vec<(PeerSettings, AbortOnDropHandle<()>)> = Vec::new();
+
+    loop {
+        tasks.retain(|(followed, _)| peers.contains(followed));
+        samples.set(
+            peers
+                .iter()
+                .map(|peer| (peer.name.clone(), peer.url.clone())),
+        );
+
+        for (peer, sample) in peers.into_iter().zip(samples.all().iter()) {
+            if tasks.iter().all(|(followed, _)| *followed != peer) {
+                let gateways = ConfiguredPeer(peer.clone());
+                let sample = Arc::clone(sample);
+                let task = tokio::spawn(async move { follow_peer(gateways, &sample).await });
+                tasks.push((peer, AbortOnDropHandle::new(task)));
+            }
+        }
+
+        peers = reloads.next().await.peers().cloned().collect();
+    }
 }
 
 struct ConfiguredPeer(PeerSettings);

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use self::support::{
-    TestEngine, awaited, gateway, is_used, pool, progress, scorer_addresses, start_waiting,
+    HoldingEngine, awaited, gateway, is_used, pool, progress, scorer_addresses, start_waiting,
 };
 use super::cluster::Cluster;
 use super::role::{Role, free_port, ready};
@@ -39,7 +39,7 @@ fn one_command_drains_at_all_gateways_and_outlives_every_process() {
         ready(&scorer.at("http"));
     }
 
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let addresses = scorer_addresses(&scorers);
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let start = |more: &[&str]| gateway(&addresses, &[&endpoints[..], more].concat());
@@ -96,7 +96,7 @@ fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
     let scorer = cluster.scorer_at(&scorer_address, "127.0.0.1:0", &[]);
     ready(&scorer.at("http"));
 
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let gateways = [(); 2].map(|()| gateway(&scorer_address, &endpoints));
 
@@ -128,7 +128,7 @@ fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
 
 #[test]
 fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let newest = standalone(&[]);
     let older_format = standalone(&["--set", "store.keep_format=true"]);
@@ -167,7 +167,7 @@ fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
 #[test]
 fn a_running_picker_writes_its_drains_to_a_store_that_has_lost_them() {
     let mut in_memory = standalone(&[]);
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let scorers = scorer_addresses(&[&in_memory]);
     let running = gateway(&scorers, &endpoints);
@@ -187,7 +187,7 @@ fn a_running_picker_writes_its_drains_to_a_store_that_has_lost_them() {
 #[test]
 fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
     let scorer = standalone(&[]);
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let [asked, frozen, mut dead] =
         [(); 3].map(|()| gateway(&scorer_addresses(&[&scorer]), &endpoints));
@@ -209,7 +209,7 @@ fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
 }
 
 /// Writes a pool with pods, each with its UID. A pod's name follows from its engine's port.
-fn write_pods(file: &Path, pods: &[(&TestEngine, &str)]) {
+fn write_pods(file: &Path, pods: &[(&HoldingEngine, &str)]) {
     let mut ports = Vec::new();
     let mut text = String::new();
     for (engine, uid) in pods {
@@ -236,7 +236,7 @@ fn write_pods(file: &Path, pods: &[(&TestEngine, &str)]) {
 fn a_terminating_pod_stays_drained_also_for_a_process_without_a_picker() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("pods.yaml");
-    let [terminating, other] = [(); 2].map(|()| TestEngine::start());
+    let [terminating, other] = [(); 2].map(|()| HoldingEngine::start());
     write_pods(&file, &[(&terminating, "old"), (&other, "new")]);
     let pods = fs::read_to_string(&file).expect("readable");
     let deleted = "uid: old, deletionTimestamp: '2026-01-01T00:00:00Z'";
@@ -265,7 +265,7 @@ fn a_terminating_pod_stays_drained_also_for_a_process_without_a_picker() {
 fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = ["first.yaml", "second.yaml"].map(|name| folder.path().join(name));
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let with_pod = |file: &Path, uid: &str| write_pods(file, &[(&drained, uid), (&other, "o")]);
 
     let scorer = standalone(&[]);
@@ -317,7 +317,7 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
 fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("pool.yaml");
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     write_pods(&file, &[(&drained, "one"), (&other, "o")]);
 
     let scorer = standalone(&[]);
@@ -347,7 +347,7 @@ fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
 
 #[test]
 fn adding_at_a_picker_that_hears_no_scorer_says_so() {
-    let engine = TestEngine::start();
+    let engine = HoldingEngine::start();
     let no_scorer = format!("127.0.0.1:{}", free_port());
     let asked = gateway(&no_scorer, &["--endpoint", &engine.address]);
 
@@ -387,7 +387,7 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     let access = format!("access={{{own}, clients: {}}}", path("at-scorer"));
     let scorer = cluster.scorer(&["--set", &scorer_tls, "--set", &access]);
 
-    let [drained, other] = [(); 2].map(|()| TestEngine::start());
+    let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let [writer, administrator] = ["writer", "administrator"].map(|token| {
         let access = format!(
             "access={{ca: {}, token_file: {}}}",

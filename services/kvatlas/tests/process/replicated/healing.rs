@@ -85,7 +85,7 @@ fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
     added.role.logged("does not name node 2");
 
     write("[not, a, map");
-    leader.role.logged("store.peers stays as it is");
+    leader.role.logged("the previous settings stay in effect");
 
     write(&both);
     cluster.nodes.extend([leader, added]);

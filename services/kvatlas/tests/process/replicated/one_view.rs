@@ -1,11 +1,10 @@
 //! The page and the commands give one answer at every process of a cluster.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use loadtest_scripted_engine::TestEngine;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -26,39 +25,30 @@ struct LoadedEngine {
 
 impl LoadedEngine {
     fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let engine = Self {
-            address: listener.local_addr().expect("an address").to_string(),
-            waiting: Arc::default(),
-        };
+        let waiting = Arc::<AtomicU32>::default();
+        let shown = Arc::clone(&waiting);
+        let tokens = AtomicU32::new(0);
 
-        let waiting = Arc::clone(&engine.waiting);
-        std::thread::spawn(move || {
-            for (number, stream) in listener.incoming().flatten().enumerate() {
-                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-                let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-
-                // The count of tokens grows, so that the engine does not look stalled.
-                let body = if head.iter().any(|line| line.starts_with("GET /metrics")) {
-                    format!(
-                        "vllm:num_requests_waiting {}\nvllm:num_requests_running 2\n\
-                         vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total {number}\n",
-                        waiting.load(Ordering::Relaxed)
-                    )
-                } else {
-                    let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
-                    json!({"data": [{"id": "q"}], "usage": usage}).to_string()
-                };
-
-                let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
-                let _ = write!(
-                    &stream,
-                    "{head}\r\ncontent-length: {}\r\n\r\n{body}",
-                    body.len()
-                );
-            }
+        let engine = TestEngine::on_thread("", move |asked| {
+            // The count of tokens grows, so that the engine does not look stalled.
+            let body = if asked.path() == "/metrics" {
+                format!(
+                    "vllm:num_requests_waiting {}\nvllm:num_requests_running 2\n\
+                     vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total {}\n",
+                    shown.load(Ordering::Relaxed),
+                    tokens.fetch_add(1, Ordering::Relaxed)
+                )
+            } else {
+                let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
+                json!({"data": [{"id": "q"}], "usage": usage}).to_string()
+            };
+            async move { asked.answer_json(&body).await }
         });
-        engine
+
+        Self {
+            address: engine.address.to_string(),
+            waiting,
+        }
     }
 }
 

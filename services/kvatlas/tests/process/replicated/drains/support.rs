@@ -1,14 +1,13 @@
 //! Engines that count and hold their requests, and the commands of an operator.
 
 use std::borrow::Borrow;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::thread::{sleep, spawn};
+use std::thread::spawn;
 use std::time::Duration;
 
+use loadtest_scripted_engine::{Asked, TestEngine};
 use serde_json::{Value, json};
 
 use crate::epp::Killed;
@@ -18,7 +17,7 @@ use crate::running::{kvatlas, run, text, wait_for};
 /// One of two idle engines misses so many requests about once in a billion runs.
 const REQUESTS: usize = 30;
 
-pub(super) struct TestEngine {
+pub(super) struct HoldingEngine {
     pub(super) address: String,
     state: Arc<EngineState>,
 }
@@ -39,19 +38,17 @@ impl Drop for HeldRequest {
     }
 }
 
-impl TestEngine {
+impl HoldingEngine {
     pub(super) fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
         let state = Arc::<EngineState>::default();
-
         let shared = Arc::clone(&state);
-        spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let state = Arc::clone(&shared);
-                spawn(move || answer(&stream, &state));
-            }
-        });
+        let engine = TestEngine::on_thread("", move |asked| answer(asked, Arc::clone(&shared)));
+
+        let load = "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\n\
+                    vllm:kv_cache_usage_perc 0\n";
+        engine.route("/metrics", 200, load);
+
+        let address = engine.address.to_string();
         Self { address, state }
     }
 
@@ -71,38 +68,18 @@ impl TestEngine {
     }
 }
 
-fn answer(mut stream: &TcpStream, state: &EngineState) {
-    let mut reader = BufReader::new(stream);
-    let lines = reader.by_ref().lines().map_while(Result::ok);
-    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-    let length = head
-        .iter()
-        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let _ = reader.read_exact(&mut vec![0; length.unwrap_or(0)]);
-
-    let asks = |start: &str| head.first().is_some_and(|line| line.starts_with(start));
-    if asks("POST /v1/chat/completions") {
+async fn answer(asked: Asked, state: Arc<EngineState>) {
+    if asked.path() == "/v1/chat/completions" {
         state.requests.fetch_add(1, SeqCst);
         if state.holds_next.swap(false, SeqCst) {
             state.is_holding.store(true, SeqCst);
             while state.is_holding.load(SeqCst) {
-                sleep(Duration::from_millis(20));
+                tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
     }
 
-    let body = if asks("GET /metrics") {
-        "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\nvllm:kv_cache_usage_perc 0\n"
-    } else {
-        r#"{"data": [{"id": "q"}]}"#
-    };
-    let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
-    // A client that has left is none of the test's concern.
-    let _ = write!(
-        stream,
-        "{head}\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
+    asked.answer_json(r#"{"data": [{"id": "q"}]}"#).await;
 }
 
 /// The value of `--scorer` for these processes.
@@ -144,7 +121,7 @@ fn chat_at(url: &str) -> u16 {
 }
 
 /// Whether the gateway sends the engine any of a number of new requests. All must be answered.
-pub(super) fn is_used(engine: &TestEngine, gateway: &Role) -> bool {
+pub(super) fn is_used(engine: &HoldingEngine, gateway: &Role) -> bool {
     let before = engine.state.requests.load(SeqCst);
     (0..REQUESTS).any(|_| {
         assert_eq!(chat(gateway), 200);
@@ -160,13 +137,13 @@ pub(super) fn pool(process: &Role, args: &[&str]) -> String {
     said
 }
 
-pub(super) fn start_waiting(process: &Role, engine: &TestEngine) -> Killed {
+pub(super) fn start_waiting(process: &Role, engine: &HoldingEngine) -> Killed {
     let url = process.at("http");
     let mut command = kvatlas(&["pool", "drain", &engine.address, "--wait", "--http", &url]);
     Killed(command.stdout(Stdio::null()).spawn().expect("starts"))
 }
 
-pub(super) fn progress(process: &Role, engine: &TestEngine) -> Value {
+pub(super) fn progress(process: &Role, engine: &HoldingEngine) -> Value {
     let url = format!(
         "{}/v1/pool/drains?endpoint={}",
         process.at("http"),
@@ -177,7 +154,7 @@ pub(super) fn progress(process: &Role, engine: &TestEngine) -> Value {
     serde_json::from_str(&body).expect("JSON")
 }
 
-pub(super) fn awaited(process: &Role, engine: &TestEngine) -> Vec<String> {
+pub(super) fn awaited(process: &Role, engine: &HoldingEngine) -> Vec<String> {
     let names = progress(process, engine)["drain"]["awaited"].take();
     serde_json::from_value(names).expect("names")
 }

@@ -1,0 +1,15 @@
+//! An engine for tests, which answers as its test says. It runs on a socket, or in virtual time.
+//!
+//! ```text
+//!  request ─▶ a GET with a route? ─ yes ─▶ the route's Answer
+//!                    └──────────── no ──▶ the test's script, which gets it as Asked
+//! ```
+//! A test that needs a cache, a scheduler or KV events takes the crate `simulator` instead.
+
+mod asked;
+mod engine;
+mod serve;
+pub mod wire;
+
+pub use asked::{Asked, Connection, PATIENCE};
+pub use engine::{Answer, ProcessState, TestEngine};

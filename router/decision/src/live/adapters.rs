@@ -1,0 +1,59 @@
+//! The LoRA adapters that operators have loaded or unloaded through any picker.
+
+use std::sync::Arc;
+
+use proto_api::v1::{AdapterNews, PickerNews};
+use router_monitor::{AdapterRecord, Engines};
+
+use super::{ChangesLost, Origin, Topic};
+
+pub(super) struct AdaptersTopic {
+    engines: Arc<Engines>,
+    cursor: u64,
+}
+
+impl AdaptersTopic {
+    pub(super) fn new(engines: Arc<Engines>) -> Self {
+        Self { engines, cursor: 0 }
+    }
+}
+
+impl Topic for AdaptersTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        write(&self.engines.adapter_records(&mut self.cursor), news);
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {}
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        write(&self.engines.adapter_records(&mut 0), news);
+    }
+
+    fn read(&mut self, news: &PickerNews, _: Origin) {
+        for adapter in &news.adapters {
+            self.engines.take_adapter_record(AdapterRecord {
+                version: adapter.version,
+                name: adapter.name.clone(),
+                base_model: adapter.base_model.clone(),
+                path: adapter.path.clone(),
+                options: adapter.options.clone(),
+            });
+        }
+    }
+
+    /// The records outlast the picker that has sent them.
+    fn end_part(&mut self, _: u64) {}
+}
+
+fn write(records: &[Arc<AdapterRecord>], news: &mut PickerNews) {
+    for record in records {
+        news.adapters.push(AdapterNews {
+            version: record.version,
+            name: record.name.clone(),
+            base_model: record.base_model.clone(),
+            path: record.path.clone(),
+            options: record.options.clone(),
+        });
+    }
+}

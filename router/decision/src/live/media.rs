@@ -1,0 +1,70 @@
+//! Tells the other pickers which engines have received media with a `uuid`.
+
+use std::sync::Arc;
+
+use proto_api::v1::{MediaNews, PickerNews};
+use router_monitor::EngineKeys;
+
+use super::{ChangesLost, Origin, Topic};
+use crate::history::media::{MediaMemory, MediaReceipt};
+
+pub(super) struct MediaTopic {
+    memory: Arc<MediaMemory>,
+    keys: EngineKeys,
+}
+
+impl MediaTopic {
+    pub(super) fn new(memory: Arc<MediaMemory>, keys: EngineKeys) -> Self {
+        Self { memory, keys }
+    }
+
+    fn write(&mut self, receipts: &[MediaReceipt], news: &mut PickerNews) {
+        if receipts.is_empty() {
+            return;
+        }
+
+        self.keys.refresh();
+        for &(id, engine) in receipts {
+            if let Some(engine) = self.keys.key(engine) {
+                news.media.push(MediaNews { id, engine });
+            }
+        }
+    }
+}
+
+impl Topic for MediaTopic {
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+        self.write(&self.memory.take_unsent(), news);
+        Ok(())
+    }
+
+    fn discard_changes(&mut self) {
+        self.memory.take_unsent();
+    }
+
+    fn write_whole(&mut self, news: &mut PickerNews) {
+        self.write(&self.memory.receipts(), news);
+    }
+
+    fn read(&mut self, news: &PickerNews, origin: Origin) {
+        if news.media.is_empty() {
+            return;
+        }
+
+        // A whole part may be older than what this picker knows of an item.
+        let mut receipts = Vec::from_iter(&news.media);
+        if origin.is_whole {
+            receipts.retain(|receipt| !self.memory.contains(receipt.id));
+        }
+
+        self.keys.refresh();
+        for receipt in receipts {
+            if let Some(engine) = self.keys.engine(receipt.engine) {
+                self.memory.add((receipt.id, engine.candidate_id()));
+            }
+        }
+    }
+
+    /// The engines keep what a picker has sent them.
+    fn end_part(&mut self, _: u64) {}
+}

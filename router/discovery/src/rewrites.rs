@@ -1,0 +1,93 @@
+//! The setting `epp.rewrites`: model rewrites that need no manifests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use common_server::config::Mistakes;
+use serde::{Deserialize, Serialize};
+
+use crate::view::{PoolView, TargetModel};
+
+/// Stands for every name that has no rule of its own.
+const ANY_NAME: &str = "*";
+
+/// Requests cannot have a longer model name.
+const NAME_BYTES_MAX: usize = 512;
+
+/// From the name that clients use to the names that engines serve, and their weights.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Rewrites(BTreeMap<String, BTreeMap<String, u32>>);
+
+impl Rewrites {
+    pub fn validate(&self, mistakes: &mut Mistakes) {
+        let is_name = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
+
+        for (name, weights) in &self.0 {
+            let saw = format!("{name:?}: {weights:?}");
+            if !is_name(name) || !weights.keys().all(is_name) {
+                mistakes.push("rewrites", saw, "model names of 1 to 512 bytes");
+            } else if weights.values().all(|weight| *weight == 0) {
+                let want = "a target with a weight above 0, as in {chat: {v1: 80, v2: 20}}";
+                mistakes.push("rewrites", saw, want);
+            }
+        }
+    }
+
+    /// Overrides the manifests' targets for the same names, in each of the view's pools.
+    pub fn apply_to(&self, view: &mut PoolView) {
+        if self.0.is_empty() {
+            return;
+        }
+
+        view.has_only_configured_rules = view.models.is_empty();
+        for (name, weights) in &self.0 {
+            let targets = weights.iter().map(|(name, weight)| TargetModel {
+                name: name.clone(),
+                weight: *weight,
+            });
+            if name == ANY_NAME {
+                view.default_targets = targets.collect();
+            } else {
+                view.models.entry(name.clone()).or_default().targets = targets.collect();
+            }
+        }
+
+        for pool in &mut view.pools {
+            self.apply_to(Arc::make_mut(pool));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Criticality, Discovery, ModelRule, PoolControl, SystemResolver};
+
+    #[tokio::test]
+    async fn the_setting_overrides_the_manifests_of_each_pool_until_it_is_removed() {
+        let rule = ModelRule {
+            criticality: Criticality::Critical,
+            targets: Vec::new(),
+        };
+        let mut manifests = PoolView {
+            models: [("chat".to_owned(), rule)].into(),
+            ..PoolView::default()
+        };
+        manifests.pools = vec![Arc::new(manifests.clone())];
+        let source = Discovery::fixed(manifests.clone());
+        let (_pool, control) =
+            PoolControl::start(source, Vec::new(), Arc::new(SystemResolver)).await;
+
+        control.set_rewrites(&serde_yaml_ng::from_str("{chat: {v2: 1}, '*': {v1: 1}}").unwrap());
+        let all = control.view();
+        for view in [&all, &all.pools[0]] {
+            assert_eq!(view.targets_of("chat")[0].name, "v2");
+            assert_eq!(view.targets_of("other")[0].name, "v1");
+            assert_eq!(view.models["chat"].criticality, Criticality::Critical);
+        }
+
+        control.set_rewrites(&Rewrites::default());
+        assert_eq!(*control.view(), manifests);
+    }
+}

@@ -1,0 +1,91 @@
+//! Which weights an engine has, and so with which engines it may share KV cache.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Release};
+
+use common_engine::{WeightsMatch, WeightsRevision};
+use router_discovery::PoolEndpoint;
+use serde::Deserialize;
+
+use super::{Engine, ProcessInfo};
+
+/// The `weight_version` of vLLM and SGLang until somebody sets one.
+const NO_VERSION: &str = "default";
+
+/// The answer of SGLang's `/model_info`, or of vLLM's `/weight_info`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
+pub(crate) struct ReportedWeights {
+    /// SGLang's list of models has the served name as its root, and not this path.
+    model_path: Option<String>,
+    weight_version: Option<String>,
+}
+
+impl Engine {
+    pub fn weights(&self) -> Arc<WeightsRevision> {
+        self.weights.load_full()
+    }
+
+    pub fn compare_weights(&self, other: &Self) -> WeightsMatch {
+        let own_weights = self.weights.load();
+        let other_weights = other.weights.load();
+        let found = own_weights.compare(&other_weights);
+
+        // An engine that has just started may have any path and any version.
+        if self.has_known_weights() == other.has_known_weights() {
+            found
+        } else if own_weights.version.is_some() || other_weights.version.is_some() {
+            WeightsMatch::Different
+        } else {
+            found.max(WeightsMatch::Unsure)
+        }
+    }
+
+    pub fn may_share_cache_with(&self, other: &Self) -> bool {
+        self.compare_weights(other) != WeightsMatch::Different
+    }
+
+    /// Whether this run of the engine has said all that it can say of its weights.
+    pub fn has_known_weights(&self) -> bool {
+        self.has_known_weights.load(Acquire)
+    }
+
+    /// Ignores the report of an earlier run.
+    pub(crate) fn take_reported_weights(&self, run: u64, reported: Option<ReportedWeights>) {
+        let mut process = self.process.lock();
+        if process.run != run || (process.reported_weights == reported && self.has_known_weights())
+        {
+            return;
+        }
+
+        process.reported_weights = reported;
+        self.update_weights(&process);
+        self.has_known_weights.store(true, Release);
+        self.shared.next_generation();
+    }
+
+    /// Takes the label of the endpoint as it is in the newest view.
+    pub(crate) fn follow_revision_label(&self, endpoint: &PoolEndpoint) {
+        let label = endpoint.labels.get(WeightsRevision::LABEL);
+        let mut process = self.process.lock();
+        if process.revision_label.as_ref() != label {
+            process.revision_label = label.cloned();
+            self.update_weights(&process);
+            self.shared.description_changed();
+        }
+    }
+
+    /// The lock of `process` keeps an older update from overwriting a newer one.
+    pub(super) fn update_weights(&self, process: &ProcessInfo) {
+        let reported = process.reported_weights.clone().unwrap_or_default();
+        let listed = WeightsRevision::new(self.models().as_deref(), process.revision_label.clone());
+        let root = reported.model_path.or(listed.root);
+
+        self.weights.store(Arc::new(WeightsRevision {
+            root: root.map(|root| root.trim_end_matches('/').to_owned()),
+            label: listed.label,
+            version: reported
+                .weight_version
+                .filter(|version| version != NO_VERSION),
+        }));
+    }
+}

@@ -1,0 +1,50 @@
+//! Gives a scorer the reloaded section `models`.
+
+use std::sync::Arc;
+use std::thread;
+
+use anyhow::Result;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use scorer_prompt::LibraryError;
+use scorer_server::Scorer;
+use services_config::{Config, models_settings};
+use tokio::sync::oneshot;
+
+use crate::roles::Reloads;
+
+pub(super) async fn follow(scorer: Arc<Scorer>, mut reloads: Reloads) {
+    let findings = Diagnoses::default();
+    loop {
+        let config = reloads.next().await;
+        match reload(Arc::clone(&scorer), config).await {
+            Ok(failed) => findings.set(failed.iter().map(kept_tokenizer).collect()),
+            Err(error) => tracing::error!(error = format!("{error:#}"), "models not reloaded"),
+        }
+    }
+}
+
+async fn reload(scorer: Arc<Scorer>, config: Arc<Config>) -> Result<Vec<(String, LibraryError)>> {
+    let (done, result) = oneshot::channel();
+    let work = move || {
+        let failed = models_settings(&config).map(|models| scorer.scoring().set_models(models));
+        done.send(failed).ok();
+    };
+
+    // A download on one of the runtime's blocking threads would delay the end of the process.
+    thread::Builder::new()
+        .name("reload models".to_owned())
+        .spawn(work)?;
+    result.await?
+}
+
+fn kept_tokenizer((model, error): &(String, LibraryError)) -> Diagnosis {
+    Diagnosis {
+        level: Level::Error,
+        subject: format!("the changed tokenizer of model {model}"),
+        seen: with_causes(error),
+        expected: "a tokenizer that can be loaded".to_owned(),
+        advice: "correct the model's settings, or send SIGHUP to try again. Until then the \
+                 previous tokenizer stays in use"
+            .to_owned(),
+    }
+}

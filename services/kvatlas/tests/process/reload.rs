@@ -1,0 +1,78 @@
+//! A changed configuration file reaches every role of a running process.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::gateway::engine;
+use crate::replicated::role::{Role, curl, free_port};
+use crate::running::{Engine, recordings, run, text, wait_for};
+
+#[test]
+fn a_gateway_takes_endpoints_peers_limits_rewrites_and_models_on_sighup() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let write = |settings: Value| fs::write(&file, settings.to_string()).expect("written");
+    let [first, second] = [engine(), engine()];
+    write(json!({"epp": {"endpoints": [first]}}));
+
+    let gateway = Role::start(&[
+        "gateway",
+        "--listen=127.0.0.1:0",
+        "--http=127.0.0.1:0",
+        "--grpc=127.0.0.1:0",
+        "--bind=tcp://127.0.0.1:0",
+        "--config",
+        file.path().to_str().expect("UTF-8"),
+    ]);
+    let printed = |command: &str, wanted: &str| {
+        wait_for(wanted, || {
+            let output = text(&run(&[command, "--http", &gateway.at("http")]).stdout);
+            output.contains(wanted).then_some(output)
+        })
+    };
+    let answered = |port: &str, path: &str, options: &[&str], wanted: &str| {
+        wait_for(wanted, || {
+            let (_, body) = curl(&(gateway.at(port) + path), options);
+            body.contains(wanted).then_some(())
+        });
+    };
+
+    let events = recordings().join("traces/v0.35.0-sha256_cbor-swa.events.jsonl");
+    let mut publisher = Engine::connect(
+        &[gateway.at("events")],
+        &events,
+        &format!("kv@{second}@announced"),
+        &["--step"],
+    );
+    publisher.publish(1);
+    printed("endpoints", "announced");
+
+    let peer = format!("http://127.0.0.1:{}", free_port());
+    write(json!({
+        "epp": {
+            "endpoints": [second],
+            "peers": [{"name": "ohio", "url": peer}],
+            "rewrites": {"assistant": {"q": 1}},
+        },
+        "gateway": {"body_bytes": "1KiB", "path_prefix": "/llm"},
+        "models": [{"name": "renamed", "aliases": ["announced", "alias"]}],
+    }));
+    gateway.signal("-HUP");
+    gateway.logged("SIGHUP");
+
+    let pool = printed("pool", &second);
+    assert!(pool.contains("ohio") && !pool.contains(&first), "{pool}");
+    printed("doctor", "gateway.path_prefix");
+    answered("listen", "/models", &[], "assistant");
+    answered(
+        "listen",
+        "/completions",
+        &["--data", &"a".repeat(2000)],
+        "gateway.body_bytes",
+    );
+
+    let query = r#"{"model": "alias", "tokens": [1]}"#;
+    answered("http", "/v1/score", &["--data", query], "renamed");
+    publisher.publish(1);
+    printed("endpoints", "renamed");
+}
