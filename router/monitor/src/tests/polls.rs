@@ -105,9 +105,8 @@ async fn engines_get_the_key_of_a_file_that_changes() {
         },
     );
     let has = |key: &str| {
-        engine
-            .last_scrape()
-            .contains(&format!("authorization: Bearer {key}\r\n"))
+        let header = format!("authorization: Bearer {key}");
+        engine.last_scrape().lines().any(|line| line == header)
     };
     until("the key", || has("first")).await;
     std::fs::write(file.path(), "second\n").unwrap();
