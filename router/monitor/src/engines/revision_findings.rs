@@ -59,8 +59,8 @@ fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Diagnosis> {
         WeightsMatch::Unsure => (
             "prefill and decode engines whose weights may differ",
             format!(
-                "these engines are paired, which gives wrong output if their weights differ. Use one \
-                 path, or name each engine's weights by the label {} or by SGLang's --weight-version",
+                "these engines are paired, which gives wrong output if their weights differ. Name the \
+                 weights of both engines, by the label {} or by SGLang's --weight-version",
                 WeightsRevision::LABEL
             ),
         ),
