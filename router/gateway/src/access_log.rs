@@ -191,13 +191,17 @@ impl Drop for AccessLine {
         }
 
         self.count();
+
+        let status = self.status.map(|status| status.as_u16());
+        let counted_status = status.map(|status| self.end.counted_status(status));
         tracing::info!(
             "x-request-id" = self.request_id.to_str().ok().map(truncated),
             client = %self.client,
             key = self.owner.as_ref().and_then(|owner| owner.attributes.name()),
             method = self.method.as_str(),
             path = self.path,
-            status = self.status.map(|status| status.as_u16()),
+            status,
+            counted_as = counted_status.filter(|_| counted_status != status),
             engine = self.engine.map(tracing::field::display),
             head_ms = self.time_to_head.map(millis),
             total_ms = millis(self.began.elapsed()),

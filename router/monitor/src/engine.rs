@@ -414,7 +414,7 @@ impl Engine {
         health.activity = sample.as_deref().map(Activity::of);
         health.sleeps = sample.is_some_and(|sample| sample.sleeps);
         if self.has_worked.swap(false, Relaxed) {
-            health.worked(now);
+            health.streamed(now);
         }
         let observed = observe(health, now);
 

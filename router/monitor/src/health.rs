@@ -246,6 +246,15 @@ impl Health {
         self.progressed(now);
     }
 
+    /// A response has gone on. Its connection does not show that a closed port is open again.
+    pub(crate) fn streamed(&mut self, now: Instant) {
+        let is_port_closed = self.port_closed_at.is_some();
+        self.worked(now);
+        if is_port_closed {
+            self.port_closed(now);
+        }
+    }
+
     /// The engine works, whether or not this picker reaches it.
     pub(crate) fn progressed(&mut self, now: Instant) {
         self.worked_at = Some(now);

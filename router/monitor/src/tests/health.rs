@@ -266,3 +266,17 @@ fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
     engine.health.is_paused = false;
     assert_eq!(engine.after(0).0, None);
 }
+
+#[test]
+fn an_engine_that_streams_with_a_closed_port_is_neither_up_nor_lost() {
+    let mut engine = Watched::up(None);
+    engine.health.port_closed(engine.now);
+    for _ in 0..20 {
+        engine.health.streamed(engine.now);
+        assert_eq!(engine.after(1).0, Some(Cause::Unreachable));
+        assert!(!engine.health.is_lost(&engine.evidence, engine.now));
+    }
+
+    engine.after(10);
+    assert!(engine.health.is_lost(&engine.evidence, engine.now));
+}

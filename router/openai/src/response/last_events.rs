@@ -21,12 +21,17 @@ const LAST_EVENTS: [&[u8]; 3] = [
 static SIGNS_OF_FAILURE: LazyLock<[Finder<'static>; 2]> =
     LazyLock::new(|| [Finder::new(b"\"error\""), Finder::new(b"\"abort\"")]);
 
+static FINISH_REASON: LazyLock<Finder<'static>> =
+    LazyLock::new(|| Finder::new(b"\"finish_reason\":"));
+
 /// What the events so far say about a stream's end.
 pub(super) struct LastEvents {
     /// The API whose form the events have. `None` before the first event.
     api: Option<ApiPath>,
     events: u64,
     has_last_event: bool,
+    /// The newest `finish_reason` was null.
+    is_generating: bool,
     /// The name of an event shows a failure. Its data may be too long to be read.
     has_error_event: bool,
     error_status: Option<u16>,
@@ -39,6 +44,7 @@ impl LastEvents {
             api: None,
             events: 0,
             has_last_event: false,
+            is_generating: false,
             has_error_event: false,
             error_status: None,
             last_bytes: *b"\n\n\n\n",
@@ -75,6 +81,22 @@ impl LastEvents {
         if may_be_failure && let Progress::Error(status) = progress_of("", data) {
             self.error_status.get_or_insert(status);
         }
+
+        if let Some(start) = FINISH_REASON.find(data) {
+            let value = &data[start + FINISH_REASON.needle().len()..];
+            self.read_finish_reason(value.trim_ascii_start());
+        }
+    }
+
+    /// `json` begins with the value. An engine aborts requests when it is paused or stopped.
+    fn read_finish_reason(&mut self, json: &[u8]) {
+        self.is_generating = json.starts_with(b"null");
+
+        if json.starts_with(b"\"error\"") {
+            self.error_status.get_or_insert(500);
+        } else if json.starts_with(b"\"abort\"") {
+            self.error_status.get_or_insert(503);
+        }
     }
 
     /// Notes how a piece ends.
@@ -89,10 +111,13 @@ impl LastEvents {
         self.last_bytes.ends_with(b"\n\n") || self.last_bytes == *b"\r\n\r\n"
     }
 
-    /// Some servers omit `[DONE]`, so only messages and responses are sure to have a last event.
+    /// Some servers omit `[DONE]` or the last line end, so their absence alone shows no failure.
     pub(super) fn lacks_last_event(&self) -> bool {
         let has_named_events = matches!(self.api, Some(ApiPath::Messages | ApiPath::Responses));
-        has_named_events && !self.has_last_event && self.end().is_none()
+        let ends_within_data =
+            self.events > 0 && !matches!(self.last_bytes[3], b'\n' | b'\r' | b'}');
+        let needs_more = has_named_events || self.is_generating || ends_within_data;
+        needs_more && !self.has_last_event && self.end().is_none()
     }
 
     /// An error comes first, because engines send their usual last event after it.
@@ -165,7 +190,9 @@ mod tests {
             "event: response.incomplete\ndata: {}\n\n",
         ] {
             assert_end(last, Some(End::Complete));
-            assert_end(&last[..last.len() - 3], None);
+
+            let mut tap = tap_after(&last[..last.len() - 3], 7);
+            assert_eq!(tap.finish(End::Cancelled).0, End::Cancelled);
         }
         assert_end("data: {\"text\":\"\\n\\ndata: [DONE]\\n\\n\"}\n\n", None);
     }
@@ -210,6 +237,24 @@ mod tests {
         for name in ["message_start", "response.created"] {
             let mut tap = tap_after(&format!("event: {name}\n{TOKEN}"), 9);
             assert_eq!(tap.finish(End::Complete).0, BROKEN_OFF);
+        }
+    }
+
+    #[test]
+    fn a_chat_needs_a_regular_finish_reason() {
+        let failed = |status| End::Failed(ResponseFault::Error(status));
+        for (reason, rest, expected) in [
+            ("\"stop\"", "", End::Complete),
+            ("\"stop\"", "data: {\"usa", BROKEN_OFF),
+            ("null", "", BROKEN_OFF),
+            ("null", "data: [DONE]", End::Complete),
+            ("\"error\"", "data: [DONE]\n\n", failed(500)),
+            ("\"abort\"", "data: [DONE]\n\n", failed(503)),
+        ] {
+            let stream =
+                format!("data: {{\"choices\":[{{\"finish_reason\": {reason}}}]}}\n\n{rest}");
+            let (end, _) = tap_after(&stream, 7).finish(End::Complete);
+            assert_eq!(end, expected, "{stream}");
         }
     }
 
