@@ -5,8 +5,11 @@
 //!
 //! The hashes must stay the same between releases, or an upgrade would move conversations.
 
+use memchr::memchr;
 use router_discovery::TargetModel;
-use router_openai::Member;
+use router_openai::{ApiPath, Member};
+use serde::de::IgnoredAny;
+use serde_json::Deserializer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::ParsedRequest;
@@ -40,24 +43,53 @@ pub(super) fn ranked(targets: &[TargetModel], conversation: u64) -> Vec<TargetMo
 fn first_turn_hash(request: &ParsedRequest<'_>) -> Option<u64> {
     let (body, fields) = request.text()?;
     let prompt = request.prompt_range()?;
-    let last_question = fields
+    let questions = fields
         .turns
         .iter()
         .filter(|turn| prompt.contains(&turn.at.start))
         .skip_while(|turn| !turn.is_question)
-        .take_while(|turn| turn.is_question)
-        .last()?;
+        .take_while(|turn| turn.is_question);
+
+    let is_one_question = request.path == ApiPath::Responses && body[prompt.start] == b'"';
+    let end = if is_one_question {
+        prompt.end
+    } else {
+        questions.last()?.at.end
+    };
 
     let parts = [
         fields.at(Member::System),
         fields.at(Member::Instructions),
-        Some(prompt.start..last_question.at.end),
+        Some(prompt.start..end),
     ];
-    let mut hash = 0;
-    for part in parts.into_iter().flatten() {
-        hash = xxh3_64_with_seed(&without(body, part, &fields.ignored), hash);
+    let hashes = parts
+        .into_iter()
+        .flatten()
+        .map(|part| hash_of_texts(&without(body, part, &fields.ignored)));
+    Some(hashes.fold(0, u64::wrapping_add))
+}
+
+/// Hashes the string values in a piece of JSON, in any order and without roles and types. Clients reorder a
+/// message's keys between turns, and write its text as a string or as a list of parts.
+fn hash_of_texts(mut json: &[u8]) -> u64 {
+    let mut hash = 0_u64;
+    let mut key: &[u8] = b"";
+
+    while let Some(start) = memchr(b'"', json) {
+        let mut values = Deserializer::from_slice(&json[start..]).into_iter::<IgnoredAny>();
+        if !matches!(values.next(), Some(Ok(_))) {
+            break;
+        }
+        let (string, rest) = json[start..].split_at(values.byte_offset());
+        json = rest;
+
+        if rest.trim_ascii_start().starts_with(b":") {
+            key = string;
+        } else if !matches!(key, br#""role""# | br#""type""#) {
+            hash = hash.wrapping_add(xxh3_64(string));
+        }
     }
-    Some(hash)
+    hash
 }
 
 #[cfg(test)]
@@ -92,6 +124,18 @@ mod tests {
             assert!(moves_only_to("v2", &before, &after));
             before = after;
         }
+    }
+
+    #[test]
+    fn a_message_hashes_alike_in_each_of_its_forms() {
+        let text = hash_of_texts(br#""a \"b\": c""#);
+        for message in [
+            r#"[{"role":"user","content":"a \"b\": c"}"#,
+            r#"[{"content" : [{"text": "a \"b\": c", "type": "text"}], "role": "user"}"#,
+        ] {
+            assert_eq!(hash_of_texts(message.as_bytes()), text);
+        }
+        assert_ne!(hash_of_texts(br#""a \"b\": d""#), text);
     }
 
     #[test]
