@@ -14,20 +14,30 @@ const ANY_NAME: &str = "*";
 /// Requests cannot have a longer model name.
 const NAME_BYTES_MAX: usize = 512;
 
-/// From the name that clients use to the names that engines serve, and their weights.
+/// From the name that clients use to the names that engines serve, and their weights. A weight is optional only so that
+/// its absence is reported: YAML reads `{v1:80}` as a name without a value, which the loader would drop.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Rewrites(BTreeMap<String, BTreeMap<String, u32>>);
+pub struct Rewrites(BTreeMap<String, BTreeMap<String, Option<u32>>>);
 
 impl Rewrites {
     pub fn validate(&self, mistakes: &mut Mistakes) {
         let is_name = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
 
         for (name, weights) in &self.0 {
-            let saw = format!("{name:?}: {weights:?}");
+            let saw = format!("{name:?}: {}", serde_json::json!(weights));
             if !is_name(name) || !weights.keys().all(is_name) {
                 mistakes.push("rewrites", saw, "model names of 1 to 512 bytes");
-            } else if weights.values().all(|weight| *weight == 0) {
+            } else if name != ANY_NAME && name.contains('*') {
+                mistakes.push(
+                    "rewrites",
+                    saw,
+                    "an exact name, or \"*\" alone for every name",
+                );
+            } else if weights.values().any(Option::is_none) {
+                let want = "a weight for each target, after a colon and a space: {v1: 80, v2: 20}";
+                mistakes.push("rewrites", saw, want);
+            } else if weights.values().all(|weight| *weight == Some(0)) {
                 let want = "a target with a weight above 0, as in {chat: {v1: 80, v2: 20}}";
                 mistakes.push("rewrites", saw, want);
             }
@@ -44,7 +54,7 @@ impl Rewrites {
         for (name, weights) in &self.0 {
             let targets = weights.iter().map(|(name, weight)| TargetModel {
                 name: name.clone(),
-                weight: *weight,
+                weight: weight.unwrap_or(0),
             });
             if name == ANY_NAME {
                 view.default_targets = targets.collect();
@@ -63,6 +73,21 @@ impl Rewrites {
 mod tests {
     use super::*;
     use crate::{Criticality, Discovery, ModelRule, PoolControl, SystemResolver};
+
+    #[test]
+    fn missing_weights_and_patterns_are_mistakes() {
+        for (text, is_valid) in [
+            ("{'*': {a: 1, b: 0}}", true),
+            ("{q: {a:80, b: 20}}", false),
+            ("{q: {a: 0}}", false),
+            ("{'gpt-*': {a: 1}}", false),
+        ] {
+            let rewrites: Rewrites = serde_yaml_ng::from_str(text).unwrap();
+            let mut mistakes = Mistakes::new();
+            rewrites.validate(&mut mistakes);
+            assert_eq!(mistakes.is_empty(), is_valid, "{text}");
+        }
+    }
 
     #[tokio::test]
     async fn the_setting_overrides_the_manifests_of_each_pool_until_it_is_removed() {

@@ -81,34 +81,33 @@ fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
     Some(finding)
 }
 
-/// The other targets of a traffic split take such a target's share, so no client would notice a misspelt name.
+/// The other targets of a traffic split take such a target's share, so no client may notice a misspelt name.
 fn unlisted_target(roster: &Roster) -> Option<Diagnosis> {
-    let pools = roster.pools.iter().map(|pool| &**pool);
-    let target = pools.chain([roster]).find_map(|pool| {
-        let is_listed = |name: &str| {
-            pool.destinations()
-                .any(|engine| engine.lists(name) != Some(false))
-        };
-        let of_rules = pool.view.models.values().map(|rule| &rule.targets);
+    // An empty pool has a finding of its own.
+    roster.destinations().next()?;
+    let is_unlisted = |name: &str| {
+        roster
+            .destinations()
+            .all(|engine| engine.lists(name) == Some(false))
+    };
 
-        of_rules
-            .chain([&pool.view.default_targets])
-            .filter(|targets| {
-                targets
-                    .iter()
-                    .any(|target| target.weight > 0 && is_listed(&target.name))
-            })
-            .flatten()
-            .find(|target| target.weight > 0 && !is_listed(&target.name))
-    })?;
+    let mut targets = Vec::new();
+    for view in roster.view.pools.iter().chain([&roster.view]) {
+        targets.extend(&view.default_targets);
+        for (name, rule) in &view.models {
+            if rule.targets.iter().any(|target| target.name != *name) {
+                targets.extend(&rule.targets);
+            }
+        }
+    }
+    let target = targets
+        .iter()
+        .find(|target| target.weight > 0 && is_unlisted(&target.name))?;
 
     Some(Diagnosis {
         level: Level::Warning,
         subject: "model rewrites".to_owned(),
-        seen: format!(
-            "no engine lists the target {}, so other targets get its share",
-            target.name
-        ),
+        seen: format!("no engine lists the target {}", target.name),
         expected: "an engine for each target with a weight above 0".to_owned(),
         advice:
             "start an engine with this served model name, correct the name, or set its weight to 0"
