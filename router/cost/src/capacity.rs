@@ -63,6 +63,8 @@ pub struct Precedence {
     pub lower_prefills: u32,
     /// The new request must leave places in the batch to a higher priority that the engine has lately been sent.
     pub leaves_reserve: bool,
+    /// No request below the highest recent priority is in flight.
+    pub has_only_highest: bool,
     /// The requests that may wait for a LoRA slot, if the new one needs a slot too.
     pub without_slot: u32,
 }
@@ -195,9 +197,11 @@ impl Policy {
                     unreserved(limit)
                 };
                 let taken = requests.saturating_sub(passed_over);
-                in_queue.min(
-                    open_places.saturating_sub(taken.saturating_sub(precedence.lower_requests)),
-                )
+                let not_lower = taken.saturating_sub(precedence.lower_requests);
+
+                // The lower priorities together may always have one request, or a small batch would be closed to them.
+                let at_least = u32::from(precedence.has_only_highest);
+                in_queue.min(open_places.saturating_sub(not_lower).max(at_least))
             }
             _ => in_queue,
         }

@@ -208,7 +208,8 @@ impl SentRequests {
                 0 => 0,
                 _ => self.prefills.below(priority),
             },
-            leaves_reserve: self.priorities.leaves_reserve(priority, now),
+            leaves_reserve: self.priorities.expects_above(priority, now),
+            has_only_highest: self.priorities.has_only_highest(),
             without_slot: adapter.map_or(0, |adapter| self.adapters.without_slot(adapter)),
         }
     }

@@ -45,12 +45,12 @@ impl Priorities {
             .sum()
     }
 
-    /// One request may always run, or a small batch would be closed to lower priorities.
-    pub(super) fn leaves_reserve(&self, priority: i32, now: Instant) -> bool {
-        self.expects_above(priority, now) && self.in_flight.range(..=priority).next().is_some()
+    pub(super) fn has_only_highest(&self) -> bool {
+        self.highest
+            .is_none_or(|(highest, _)| self.requests_below(highest) == 0)
     }
 
-    fn expects_above(&self, priority: i32, now: Instant) -> bool {
+    pub(super) fn expects_above(&self, priority: i32, now: Instant) -> bool {
         self.highest.is_some_and(|(highest, sent_at)| {
             highest > priority && now.duration_since(sent_at) < EXPECTED_FOR
         })

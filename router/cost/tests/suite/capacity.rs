@@ -279,6 +279,20 @@ fn lower_priorities_do_not_saturate_an_engine_for_higher_ones() {
 }
 
 #[test]
+fn a_small_batch_takes_one_request_of_all_lower_priorities_together() {
+    let takes = |engine: &mut Engine| [-1, 0, 5].map(|priority| engine.takes(priority, None));
+    let mut engine = Engine::limited_to(3);
+
+    engine.run(stream(5), 2);
+    engine.decode(load(2, 0, 0.1), 10);
+    assert_eq!(takes(&mut engine), [1, 1, 6]);
+
+    engine.run(stream(0), 1);
+    engine.decode(load(3, 0, 0.1), 10);
+    assert_eq!(takes(&mut engine), [0, 0, 6]);
+}
+
+#[test]
 fn lower_priorities_leave_places_while_higher_ones_come() {
     let mut engine = Engine::limited_to(20);
     engine.run(stream(0), 16);
