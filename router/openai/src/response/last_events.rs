@@ -115,7 +115,7 @@ impl LastEvents {
     pub(super) fn lacks_last_event(&self) -> bool {
         let has_named_events = matches!(self.api, Some(ApiPath::Messages | ApiPath::Responses));
         let ends_within_data =
-            self.events > 0 && !matches!(self.last_bytes[3], b'\n' | b'\r' | b'}');
+            self.events > 0 && !matches!(self.last_bytes[3], b'\n' | b'\r' | b'}' | b']');
         let needs_more = has_named_events || self.is_generating || ends_within_data;
         needs_more && !self.has_last_event && self.end().is_none()
     }
@@ -256,6 +256,12 @@ mod tests {
             let (end, _) = tap_after(&stream, 7).finish(End::Complete);
             assert_eq!(end, expected, "{stream}");
         }
+    }
+
+    #[test]
+    fn the_last_line_of_a_chat_needs_no_line_end() {
+        let stream = "data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]";
+        assert!(!tap_after(stream, 7).lacks_last_event());
     }
 
     #[test]
