@@ -36,10 +36,11 @@ pub(crate) fn check(seed: u64) -> (Vec<String>, String) {
 }
 
 /// Among them: one tenant fills the queue with new conversations (2, 8), two clusters with limits forward to each
-/// other (6, 10), scorers are lost (5), and low priorities fill the KV cache (46).
+/// other (6, 10), scorers are lost (5), low priorities fill the KV cache (46), and three priorities share a small
+/// batch (758).
 #[test]
 fn some_seeds_keep_the_invariants() {
-    for seed in [2, 5, 6, 8, 10, 46] {
+    for seed in [2, 5, 6, 8, 10, 46, 758] {
         let (violations, report) = check(seed);
         assert!(violations.is_empty(), "seed {seed}\n{report}");
     }

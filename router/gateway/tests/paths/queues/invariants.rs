@@ -10,6 +10,9 @@ const NOTICED_WITHIN: Duration = Duration::from_millis(2_500);
 const STEP: Duration = Duration::from_millis(250);
 const MOMENT: Duration = Duration::from_micros(1);
 
+/// Pickers hear of each other's admissions within this time.
+const HEARD_WITHIN: Duration = Duration::from_millis(10);
+
 /// Below the default of `saturated_kv_usage` by more than one request.
 const FREE_KV_USAGE: f64 = 0.6;
 
@@ -75,15 +78,23 @@ impl Judged<'_> {
         waiting > self.scenario.flow_control.requests
     }
 
-    /// Pickers that admit at the same moment may exceed a shared limit.
+    /// A picker may exceed a shared limit only by the requests of which it cannot have heard yet.
     fn exceeds_limit(&self) -> bool {
-        let Some((time, _)) = self.own.reached else {
+        let Some(time) = self.own.admitted_at() else {
             return false;
         };
-        let tolerated = 2 * (self.scenario.pickers - 1);
+
+        let picker = self.own.request.picker;
+        let is_recent = |admitted_at| (time - HEARD_WITHIN..=time).contains(&admitted_at);
+        let unheard = self.count(|other| {
+            self.is_same_tenant(other)
+                && other.request.picker != picker
+                && other.request.picker.cluster == picker.cluster
+                && other.admitted_at().is_some_and(is_recent)
+        });
 
         self.usage_of_limit(time)
-            .is_some_and(|(used, limit)| used > limit + tolerated)
+            .is_some_and(|(used, limit)| used > limit + unheard)
     }
 
     /// An engine takes only a few requests between two samples, so the wait may last while others get there.

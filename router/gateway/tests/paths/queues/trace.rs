@@ -26,6 +26,12 @@ impl Trace {
         }
     }
 
+    /// When its first picker sent it to a peer or an engine.
+    pub(super) fn admitted_at(&self) -> Option<Duration> {
+        let crossed_at = self.crossings.first().map(|(time, _)| *time);
+        crossed_at.or_else(|| self.reached.map(|(time, _)| time))
+    }
+
     /// When it reached an engine, or was refused.
     pub(super) fn waited_until(&self) -> Duration {
         self.reached.map_or(self.ended_at, |(time, _)| time)
