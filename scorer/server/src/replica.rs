@@ -178,7 +178,7 @@ impl Replica {
     }
 
     /// Whether the store keeps offering revisions older than the replica's. It was then emptied or
-    /// restored from a backup, and an operator has to act.
+    /// restored from a backup, and the replica takes its next snapshot at any revision.
     pub fn store_went_back(&self) -> bool {
         let refusals = &self.freshness.refusals_in_a_row;
         refusals.load(Ordering::Relaxed) >= follow::WENT_BACK_THRESHOLD
@@ -199,7 +199,8 @@ impl Replica {
         let mut current = self.content.write();
         let from = current.revision();
         let to = content.revision();
-        if self.freshness.complete() && to < from {
+        let is_older = self.freshness.complete() && to < from;
+        if is_older && !self.store_went_back() {
             return Err(RevisionWentBack { from, to });
         }
         let old = std::mem::replace(&mut *current, content);

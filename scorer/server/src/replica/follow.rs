@@ -11,7 +11,7 @@ use proto_model::Revision;
 use tokio::time::error::Elapsed;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use super::overflow::OverflowWatch;
 use super::unheard_log::UnheardLog;
@@ -46,6 +46,10 @@ const SWEEP_PAUSE: Duration = Duration::from_millis(900);
 /// After this many consecutive watches with an older revision, the store has gone back. Fewer may
 /// come from one lagging node.
 pub(super) const WENT_BACK_THRESHOLD: u64 = 5;
+
+/// The pause before a replica follows its store back. By default, a node or a Redis follower that has
+/// been out of date for this long serves no watch, so the next snapshot is not a lagging one's.
+const LAGGING_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum WatchEnd {
@@ -87,7 +91,6 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let mut resume = replica.resume_from().map(Position::from);
     let mut overflow = OverflowWatch::default();
     loop {
-        let began = Instant::now();
         let mut progressed = false;
         let end = tokio::select! {
             () = stop.cancelled() => return,
@@ -108,8 +111,7 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
             WatchEnd::WentBack(back) => {
                 refused(replica, back);
                 if replica.store_went_back() {
-                    // Each further try costs the store a whole snapshot.
-                    wait = began.elapsed() * 4;
+                    wait = LAGGING_MAX;
                 }
             }
             WatchEnd::Failed(WatchError::Diverged { at }) => report_divergence(store, *at),
@@ -127,17 +129,16 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     }
 }
 
-/// Counts an older snapshot. One may come from a lagging node, but many in a row need an operator.
+/// Counts an older snapshot. One may come from a lagging node, but many in a row are the store's.
 fn refused(replica: &Replica, back: &RevisionWentBack) {
     if replica.freshness.refused() == WENT_BACK_THRESHOLD {
-        error!(
+        warn!(
             store = replica.name(),
             offered = back.to.0,
             answered_from = back.from.0,
             "the store went back: {WENT_BACK_THRESHOLD} times in a row it has offered an older \
-             history than was answered from. Was it emptied, or restored from a backup? Responses \
-             stay as they were until the store has passed that revision; restart the scorer to \
-             follow the store at once"
+             history than was answered from, as after a restore. The scorer loads that history in \
+             {LAGGING_MAX:?}"
         );
     }
 }

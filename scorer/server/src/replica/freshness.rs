@@ -78,12 +78,9 @@ impl Freshness {
         self.resets.fetch_add(1, Ordering::Release);
     }
 
+    /// `revision` is lower than the last one if the replica has followed its store back.
     pub(super) fn reached(&self, revision: Revision) {
-        self.reached.send_if_modified(|reached| {
-            let newer = *reached < Some(revision);
-            *reached = (*reached).max(Some(revision));
-            newer
-        });
+        self.reached.send_replace(Some(revision));
     }
 
     pub(super) async fn wait_for(&self, revision: Revision) {

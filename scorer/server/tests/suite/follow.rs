@@ -159,7 +159,7 @@ async fn half_a_snapshot_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_never_goes_back() {
+async fn one_older_snapshot_is_refused() {
     let (replica, _) = play(
         vec![snapshot(5, &[1]), snapshot(3, &[9]), snapshot(6, &[1, 2])],
         6,

@@ -1,5 +1,8 @@
 //! A replica and a store whose histories have parted.
 
+use std::time::Duration;
+
+use futures::FutureExt;
 use indexer_store::{WatchError, WatchItem};
 use proto_model::Revision;
 
@@ -33,4 +36,25 @@ async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
         assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
         assert_eq!(replica.refusals(), refusals);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_stays_behind_is_followed_without_a_restart() {
+    let mut restored = snapshot(3, &[9]);
+    restored.push(deltas(4, &[10]));
+    let mut plays = vec![snapshot(100, &[1])];
+    plays.extend(vec![restored; 6]);
+    let (replica, _) = play(plays, 100).await;
+
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(held(&replica, &[1]), 1, "a node may lag for this long");
+
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(replica.content().revision(), Revision(4));
+    assert_eq!(held(&replica, &[1]), 0);
+    assert_eq!(held(&replica, &[9, 10]), 2);
+    assert!(!replica.store_went_back());
+
+    let next_write = replica.reached(Revision(5)).now_or_never();
+    assert!(next_write.is_none(), "the lost revisions count as reached");
 }
