@@ -115,7 +115,7 @@ pub struct BackupSummary {
     pub memberships: u64,
 }
 
-/// Reads the newest backup in a directory as [`recover`] would, and writes nothing.
+/// Reads a backup, or the newest in a directory, as [`recover`] would, and writes nothing.
 ///
 /// # Errors
 /// If there is none, or it is damaged.

@@ -66,9 +66,9 @@ pub enum OpenError {
     #[error("{path} is a file; put a backup into a directory of its own, and name the directory")]
     NotADirectory { path: PathBuf },
     #[error(
-        "{path} is a backup under another name; copy it to {expected}. If it lies in a node's directory, recover from that directory instead, which also has the log"
+        "{path} is a snapshot of a node of `kvatlas store`, not a backup; recover from the node's directory, which also has the log"
     )]
-    Renamed { path: PathBuf, expected: PathBuf },
+    NodeSnapshot { path: PathBuf },
     #[error(
         "{path} belongs to a node of `kvatlas store`; use another directory, empty or with a backup from the node's /v1/store/backup"
     )]
@@ -99,24 +99,54 @@ struct DirectoryContent {
 }
 
 /// Loads an embedded store's history without changing its files; `None` if there is no snapshot.
+/// `source` is the store's directory, a backup, or a directory of backups.
 ///
 /// # Errors
 /// If the store is open in another process, or its files are unreadable or damaged.
 pub fn read_directory(
-    directory: &Path,
+    source: &Path,
     settings: &HistorySettings,
 ) -> Result<Option<History>, OpenError> {
-    files::refuse_file(directory)?;
-    if files::list(directory, FileKind::Snapshot)?.is_empty() {
-        if !files::is_raft_node(directory) {
-            snapshot::refuse_renamed(directory)?;
-        }
-        return Ok(None);
+    if source.is_file() || files::list(source, FileKind::Snapshot)?.is_empty() {
+        return read_backup(source, settings);
     }
 
-    let _lock = files::lock_for_reading(directory)?;
-    let read = read(directory, settings, &LoadProgress::default())?;
+    let _lock = files::lock_for_reading(source)?;
+    let read = read(source, settings, &LoadProgress::default())?;
     Ok(read.map(|(history, _)| history))
+}
+
+/// Reads a backup of any name. A Raft node's own data goes before a backup that lies beside it.
+fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<History>, OpenError> {
+    if files::is_raft_node(source) {
+        return Ok(None);
+    }
+    let Some((revision, path)) = snapshot::find_backup(source)? else {
+        return Ok(None);
+    };
+    if files::is_raft_snapshot(&path) {
+        return Err(OpenError::NodeSnapshot { path });
+    }
+
+    let progress = LoadProgress::default();
+    let state = snapshot::read(&path, revision, settings.limits.clone(), &progress)?;
+    Ok(Some(History::new(state, revision, settings.clone())))
+}
+
+/// Gives a directory without a store the first snapshot from a backup in it. The backup stays.
+fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), OpenError> {
+    for kind in [FileKind::Snapshot, FileKind::Journal] {
+        if !files::list(directory, kind)?.is_empty() {
+            return Ok(());
+        }
+    }
+
+    if let Some(history) = read_backup(directory, settings)? {
+        let (revision, state) = history.state();
+        snapshot::write(directory, &state, revision)
+            .map_err(io_error("restore the backup in", directory))?;
+    }
+    Ok(())
 }
 
 /// The last journal: its base revision, its path, and how far it was read.
@@ -129,6 +159,7 @@ fn load(
     progress: &LoadProgress,
 ) -> Result<DirectoryContent, OpenError> {
     snapshot::remove_unfinished(directory)?;
+    restore_backup(directory, settings)?;
     let Some((history, last)) = read(directory, settings, progress)? else {
         return initialise(directory, settings);
     };
@@ -247,7 +278,6 @@ fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryC
         let path = directory.to_owned();
         return Err(OpenError::RaftNode { path });
     }
-    snapshot::refuse_renamed(directory)?;
 
     let history = History::fresh(settings.clone());
     let (revision, state) = history.state();

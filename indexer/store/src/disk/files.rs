@@ -65,7 +65,7 @@ pub(super) fn length(path: &Path) -> Result<u64, OpenError> {
     Ok(metadata.len())
 }
 
-pub(super) fn refuse_file(directory: &Path) -> Result<(), OpenError> {
+fn refuse_file(directory: &Path) -> Result<(), OpenError> {
     if directory.is_file() {
         let path = directory.to_owned();
         return Err(OpenError::NotADirectory { path });
@@ -75,6 +75,11 @@ pub(super) fn refuse_file(directory: &Path) -> Result<(), OpenError> {
 
 pub(super) fn is_raft_node(directory: &Path) -> bool {
     directory.join("marker").is_file() && directory.join("sled").is_dir()
+}
+
+pub(super) fn is_raft_snapshot(file: &Path) -> bool {
+    let folder = file.parent().filter(|folder| folder.ends_with("snapshots"));
+    folder.and_then(Path::parent).is_some_and(is_raft_node)
 }
 
 /// The lock of a directory. The system releases it when the process ends.

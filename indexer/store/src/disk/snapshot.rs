@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
@@ -104,7 +104,7 @@ impl Backup {
         Self { revision, state }
     }
 
-    /// The name that the file must have.
+    /// The name that the file has in a store's directory.
     #[must_use]
     pub fn file_name(&self) -> String {
         let path = files::path(Path::new(""), FileKind::Snapshot, self.revision);
@@ -179,17 +179,20 @@ pub(super) fn newest_bytes(directory: &Path) -> Result<u64, OpenError> {
     }
 }
 
-/// Fails if a directory without snapshots has one under another name.
-pub(super) fn refuse_renamed(directory: &Path) -> Result<(), OpenError> {
-    for path in files::paths(directory)? {
-        if path.is_file()
-            && let Some(revision) = header_revision(&path, MAGIC)
-        {
-            let expected = files::path(directory, FileKind::Snapshot, revision);
-            return Err(OpenError::Renamed { path, expected });
-        }
-    }
-    Ok(())
+/// The backup that `source` is, or the newest one in that directory. A backup is recognised by its
+/// header, so it can have any name.
+pub(super) fn find_backup(source: &Path) -> Result<Option<(Revision, PathBuf)>, OpenError> {
+    let paths = if source.is_file() {
+        vec![source.to_owned()]
+    } else {
+        files::paths(source)?
+    };
+
+    let backups = paths
+        .into_iter()
+        .filter(|path| path.is_file())
+        .filter_map(|path| header_revision(&path, MAGIC).map(|revision| (revision, path)));
+    Ok(backups.max())
 }
 
 /// Removes what an interrupted snapshot left behind.

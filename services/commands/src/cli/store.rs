@@ -85,8 +85,8 @@ pub enum StoreAction {
     },
     /// Verify a backup and summarize its contents, without writing anything.
     Verify {
-        /// The directory with the backup. If it has several backups, the newest is verified.
-        #[arg(value_name = "DIR")]
+        /// The backup's file, or a directory. Of several backups there, the newest is verified.
+        #[arg(value_name = "PATH")]
         backup: PathBuf,
         /// Only store.blocks of it is read.
         #[command(flatten)]
@@ -100,9 +100,9 @@ pub enum StoreAction {
     /// Recover from a surviving node only if a majority of the nodes is permanently lost. --data
     /// names the new data directory, which must be empty.
     Recover {
-        /// The directory of the backup, the surviving node or the embedded store. It is not
+        /// The backup, or the directory of the surviving node or the embedded store. It is not
         /// modified.
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "PATH")]
         from: PathBuf,
         /// The node's settings, as it is started with; --data is the new folder.
         #[command(flatten)]

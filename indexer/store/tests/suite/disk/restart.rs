@@ -1,7 +1,9 @@
 //! What was acknowledged is there again, and the history goes on.
 
 use futures::StreamExt;
-use indexer_store::{AppendError, IndexWatch, IndexWriter, OpenError, WatchItem};
+use indexer_store::{
+    AppendError, HistorySettings, IndexWatch, IndexWriter, OpenError, WatchItem, read_directory,
+};
 
 use crate::disk::support::*;
 
@@ -154,7 +156,7 @@ async fn two_stores_never_share_a_directory() {
 }
 
 #[tokio::test]
-async fn a_renamed_backup_is_refused_with_the_name_that_opens_it() {
+async fn a_backup_of_any_name_is_read_and_restored() {
     let source = tempfile::tempdir().expect("a directory");
     let store = open(source.path()).expect("opens");
     store.append(&batch(0, 0)).await.expect("appended");
@@ -163,11 +165,23 @@ async fn a_renamed_backup_is_refused_with_the_name_that_opens_it() {
     let file = directory.path().join("backup");
     std::fs::write(&file, pieces.expect("encoded").concat()).expect("written");
     assert!(matches!(open(&file), Err(OpenError::NotADirectory { .. })));
-    let Err(OpenError::Renamed { path, expected }) = open(directory.path()) else {
-        panic!("the backup was not noticed");
-    };
-    std::fs::rename(path, expected).expect("renamed");
+    for backup in [file.as_path(), directory.path()] {
+        let read = read_directory(backup, &HistorySettings::default()).expect("read");
+        assert_eq!(read.expect("a backup").revision(), store.revision());
+    }
+
+    let node = tempfile::tempdir().expect("a directory");
+    for folder in ["sled", "snapshots"] {
+        std::fs::create_dir(node.path().join(folder)).expect("created");
+    }
+    std::fs::write(node.path().join("marker"), "").expect("written");
+    let of_node = node.path().join("snapshots/1.kva");
+    std::fs::copy(&file, &of_node).expect("copied");
+    let read = read_directory(&of_node, &HistorySettings::default());
+    assert!(matches!(read, Err(OpenError::NodeSnapshot { .. })));
+
     let restored = open(directory.path()).expect("opens");
+    assert!(file.exists(), "the backup stays");
     // The newest message, as a replay brings it, confirms the publisher.
     restored.append(&batch(0, 0)).await.expect("appended");
     assert_eq!(content(&restored).await, content(&store).await);
