@@ -22,6 +22,10 @@ use crate::scoring::{Outcome, Scoring};
 /// How long a comparison goes on to further engines.
 const TRY_TIME: Duration = Duration::from_secs(15);
 
+/// How long a difference stays a finding. An equal request does not end it, because only some
+/// requests may differ.
+const DIFFERENCE_SHOWN: Duration = Duration::from_secs(3600);
+
 impl Engines {
     /// Compares the token ids of an answered request with an engine's, in the background.
     pub(crate) fn compare(
@@ -154,6 +158,18 @@ impl fmt::Display for Difference {
     }
 }
 
+#[derive(Debug)]
+struct SeenDifference {
+    difference: Difference,
+    seen_at: Instant,
+}
+
+impl SeenDifference {
+    fn if_recent(&self) -> Option<&Difference> {
+        (self.seen_at.elapsed() < DIFFERENCE_SHOWN).then_some(&self.difference)
+    }
+}
+
 /// Samples requests for comparison and records the results.
 #[derive(Debug)]
 pub(super) struct Comparisons {
@@ -162,7 +178,7 @@ pub(super) struct Comparisons {
     /// One comparison at a time.
     comparing: Semaphore,
     /// The last difference of each model.
-    differences: Mutex<BTreeMap<String, Difference>>,
+    differences: Mutex<BTreeMap<String, SeenDifference>>,
     compared: Counters<1>,
 }
 
@@ -209,18 +225,23 @@ impl Comparisons {
             before.identified.version == difference.identified.version
                 && before.template == difference.template
         };
-        if !differences.get(model).is_some_and(is_logged) {
+        let before = differences.get(model).and_then(SeenDifference::if_recent);
+        if !before.is_some_and(is_logged) {
             tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
                                                 KVAtlas, so cached prefixes are missed");
         }
 
         differences.remove(model);
-        super::agreement::entry(&mut differences, model, || difference);
+        super::agreement::entry(&mut differences, model, || SeenDifference {
+            difference,
+            seen_at: Instant::now(),
+        });
     }
 
     pub(super) fn difference(&self, model: &str) -> Option<String> {
         let differences = self.differences.lock();
-        differences.get(model).map(Difference::to_string)
+        let seen = differences.get(model)?;
+        seen.if_recent().map(Difference::to_string)
     }
 
     pub(super) fn count(&self, result: &'static str) {
@@ -242,6 +263,21 @@ mod tests {
                 "{share}"
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_difference_that_does_not_recur_expires() {
+        let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
+        let comparisons = Comparisons::new(1.0);
+        for _ in 0..2 {
+            let difference = Difference::first(&[1], &[2], identified, String::new()).unwrap();
+            comparisons.record_difference("m", difference);
+            tokio::time::advance(DIFFERENCE_SHOWN / 2).await;
+            assert!(comparisons.difference("m").is_some());
+        }
+
+        tokio::time::advance(DIFFERENCE_SHOWN / 2).await;
+        assert_eq!(comparisons.difference("m"), None);
     }
 
     #[test]
