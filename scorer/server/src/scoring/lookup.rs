@@ -7,7 +7,7 @@ mod peers;
 mod tiers;
 mod trace;
 
-pub(super) use best_holders::BestHolders;
+pub(super) use best_holders::{BestHolders, tie_seed};
 pub use peers::{PeerSample, PeerSamples};
 pub use tiers::SharedTierSettings;
 pub(super) use tiers::{SharedTier, TierLookup};

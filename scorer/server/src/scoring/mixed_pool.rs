@@ -18,6 +18,7 @@ use serde::Deserialize;
 
 use super::answer::sort_and_limit;
 use super::keys::KeyPlan;
+use super::lookup::tie_seed;
 use super::{CandidateSet, Directories, Outcome, Row, ScoreError, Scoring, Target, View, Warnings};
 use crate::engines::Rendering;
 use crate::tokenize::Prepared;
@@ -308,10 +309,11 @@ fn keep_best_holders(Outcome { rows, answer, .. }: &mut Outcome, query: &ScoreQu
     let candidates = CandidateSet::new(&query.candidates);
     let is_named = |row: &Row| candidates.matching(&row.publisher).next().is_some();
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let seed = tie_seed(query);
     let tie = |row: &Row| {
         (
             !is_named(row),
-            hasher.hash_one((query.seed, &row.publisher.endpoint)),
+            hasher.hash_one((seed, &row.publisher.endpoint)),
         )
     };
 

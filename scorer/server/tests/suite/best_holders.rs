@@ -65,7 +65,7 @@ async fn the_seed_spreads_ties_and_the_answer_stays_small() {
     let largest = best(&world, 40, 0, &named).await.encoded_len();
     assert!(largest < 4000, "{largest}");
     let mut seen = BTreeSet::new();
-    for seed in 0..250 {
+    for seed in 1..=250 {
         let answer = best(&world, 16, seed, &named[..4]).await;
         assert_eq!(answer.endpoints[0].address, address(150));
         assert_eq!(answer.endpoints.len(), 16);
@@ -77,4 +77,8 @@ async fn the_seed_spreads_ties_and_the_answer_stays_small() {
         best(&world, 16, 7, &[]).await,
     );
     assert_eq!(one.endpoints, same.endpoints);
+
+    let unseeded = best(&world, 16, 0, &[]).await;
+    let again = best(&world, 16, 0, &[]).await;
+    assert_ne!(reusable(&unseeded), reusable(&again));
 }

@@ -49,6 +49,15 @@ pub(crate) struct BestCandidates {
     pub(crate) unlisted_blocks: u32,
 }
 
+/// A query without a seed gets a random one. Otherwise all requests for a popular prefix would get the
+/// same endpoints.
+pub(crate) fn tie_seed(query: &ScoreQuery) -> u64 {
+    match query.seed {
+        0 => rand::random(),
+        seed => seed,
+    }
+}
+
 impl<'a> BestHolders<'a> {
     /// `None` if the query does not ask for them.
     pub(crate) fn new(
@@ -60,7 +69,7 @@ impl<'a> BestHolders<'a> {
             query,
             rendering,
             weights: weights.overridden(&query.weights),
-            ties: SmallRng::seed_from_u64(query.seed),
+            ties: SmallRng::seed_from_u64(tie_seed(query)),
             found: Vec::new(),
         })
     }
