@@ -34,7 +34,9 @@ pub(crate) enum LinkError {
     /// Only a change of the server, or of this user's rights, helps.
     #[error("{0}")]
     Unfit(String),
-    #[error("{what} is not as this version writes it")]
+    #[error(
+        "{what} is not as this version writes it; if a newer release uses this store, upgrade this process"
+    )]
     Malformed { what: &'static str },
     #[error("keys under the prefix are damaged: {0}")]
     Damaged(String),
