@@ -39,10 +39,7 @@ use upstream::EngineAnswer;
 const LOG_TARGET: &str = "router_gateway::attempts";
 const TRANSFERS_LOG_TARGET: &str = "router_gateway::transfers";
 
-/// An answer, and its status or that of an error in its first event.
-type Answer = (EngineAnswer, u16);
-
-type Answered = Result<Answer, EngineError>;
+type Answered = Result<EngineAnswer, EngineError>;
 
 type EnginePath = TryPath<Arc<Engine>>;
 
@@ -67,7 +64,7 @@ struct Sender<'a> {
     tries: Tries<Arc<Engine>>,
     suspects: Suspects,
     /// The answer that the client gets unless a better one comes.
-    kept: Option<Answer>,
+    kept: Option<EngineAnswer>,
     /// The engines that have answered that they cannot serve the model.
     refusers: Vec<Arc<Engine>>,
     /// See [`Transfers::prefill_choices`].
@@ -144,24 +141,27 @@ impl Gateway {
         *reached += sender.tries.reached_from_here();
 
         let mut routed = sender.routed;
-        let refused_model = match result {
-            Ok((_, 404)) if routed.model.is_empty() => Box::pin(unread_model(request)).await,
-            Ok((_, 404)) => Some(routed.model.clone()),
-            _ => None,
-        };
-        if let (Some(model), Ok((answer, _))) = (refused_model, &result)
-            && self.is_model_away(&model, &answer.upstream.engine)
-        {
-            return Err(reported(model_away(&model), &mut routed));
+        let answer = result.map_err(|refused| reported(refused, &mut routed))?;
+
+        if answer.status == 404 {
+            let model = if routed.model.is_empty() {
+                Box::pin(unread_model(request)).await
+            } else {
+                Some(routed.model.clone())
+            };
+            if let Some(model) = model
+                && self.is_model_away(&model, &answer.upstream.engine)
+            {
+                return Err(reported(model_away(&model), &mut routed));
+            }
         }
 
-        match result {
-            Ok((answer, _)) => match answer.prefill_half.as_ref().and_then(|half| half.refusal()) {
-                Some(refused) => Err(reported(refused, &mut routed)),
-                None => Ok((answer, routed)),
-            },
-            Err(refused) => Err(reported(refused, &mut routed)),
+        if let Some(half) = &answer.prefill_half
+            && let Some(refused) = half.refusal()
+        {
+            return Err(reported(refused, &mut routed));
         }
+        Ok((answer, routed))
     }
 
     /// Whether a 404 of `engine` means that the model's own engines have left or not started.
@@ -214,7 +214,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Returns the answer for the client.
-    async fn run(&mut self) -> Result<Answer, Refused> {
+    async fn run(&mut self) -> Result<EngineAnswer, Refused> {
         let mut transfers = self.routed.transfers.take();
         let planned = self.planned_path(transfers.as_deref());
         self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.helper.is_some());
@@ -230,16 +230,20 @@ impl<'a> Sender<'a> {
             last_path = self.try_paths(Some(path), &mut transfers).await;
         }
 
-        let is_served = matches!(self.kept, Some((_, ..300)));
+        let is_served = self.kept.as_ref().is_some_and(EngineAnswer::is_success);
         let served_by = last_path.filter(|_| is_served);
         take(&mut self.suspects).charge(served_by.as_ref(), &self.routed.model);
         give_up_prefill(&mut transfers);
 
-        match (self.tries.refusal(), self.unsupported.take()) {
-            (Some(Refusal::NoneReached), Some(unsupported)) => Err(unsupported),
-            (Some(refusal), _) => Err(refused(refusal)),
-            (None, _) => self.kept.take().ok_or_else(|| refused(Refusal::NoAnswer)),
+        let Some(refusal) = self.tries.refusal() else {
+            return self.kept.take().ok_or_else(|| refused(Refusal::NoAnswer));
+        };
+        if refusal == Refusal::NoneReached
+            && let Some(unsupported) = self.unsupported.take()
+        {
+            return Err(unsupported);
         }
+        Err(refused(refusal))
     }
 
     /// Returns the path whose try has ended the request, or `None` if the paths have run out.
@@ -302,7 +306,8 @@ impl<'a> Sender<'a> {
         self.learn_about(engine, &answered);
 
         let step = self.tries.on(path, report);
-        let has_worked = || matches!(answered, Ok((_, ..300))) && engine.is_up_since(sent_at);
+        let is_success = answered.as_ref().is_ok_and(EngineAnswer::is_success);
+        let has_worked = || is_success && engine.is_up_since(sent_at);
         if path.helper.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
             self.suspects.excuse_transfers_to(engine);
         }
@@ -329,7 +334,9 @@ impl<'a> Sender<'a> {
         current: &EngineTry,
         transfers: &mut Option<Box<Transfers>>,
     ) -> Tried {
-        if let (Some((help, _)), Some(transfers)) = (&current.path.helper, &mut *transfers) {
+        if let Some((help, _helper)) = &current.path.helper
+            && let Some(transfers) = transfers.as_mut()
+        {
             // The future is boxed because it is large, and few requests need it.
             return Box::pin(self.send_with_helper(current, *help, transfers)).await;
         }
@@ -341,21 +348,29 @@ impl<'a> Sender<'a> {
 
     /// Notes what an answer shows of the ranks and the adapters that `engine` takes.
     fn learn_about(&mut self, engine: &Engine, answered: &Answered) {
-        match (answered, self.rank_refused_at.take()) {
-            // A success without the rank shows that the rank has caused the refusal before it.
-            (Ok((_, ..300)), Some(refused_at)) => engine.rank_refused(refused_at),
-            // vLLM answers so if it finds an adapter and cannot load it.
-            (Ok((_, 500)), _) => engine.refused_model(&self.routed.model),
-            _ => {}
+        let rank_refused_at = self.rank_refused_at.take();
+        let Ok(answer) = answered else {
+            return;
+        };
+
+        // A success without the rank shows that the rank has caused the refusal before it.
+        if answer.is_success()
+            && let Some(refused_at) = rank_refused_at
+        {
+            engine.rank_refused(refused_at);
+        }
+        // vLLM answers so if it finds an adapter and cannot load it.
+        if answer.status == 500 {
+            engine.refused_model(&self.routed.model);
         }
     }
 
     /// Describes what came from `engine` in the terms of the rules.
     fn result_of(&self, engine: &Engine, answered: &Answered) -> Result<Reply, Failure> {
         match answered {
-            Ok((answer, status)) => Ok(Reply {
-                status: *status,
-                is_busy: engine.is_busy_by(*status, &self.routed.model),
+            Ok(answer) => Ok(Reply {
+                status: answer.status,
+                is_busy: engine.is_busy_by(answer.status, &self.routed.model),
                 had_gateway_key: match engine.peer() {
                     Some(peer) => self.gateway.has_other_key(peer),
                     None => self.gateway.settings.engine_key.is_some(),
@@ -421,11 +436,11 @@ fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
             let cause = std::error::Error::source(error).map(tracing::field::display);
             tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no response");
         }
-        Ok((_, status @ 500..)) if side == Side::Helper => {
-            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status, "the prefill engine has failed");
+        Ok(answer) if answer.status >= 500 && side == Side::Helper => {
+            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status = answer.status, "the prefill engine has failed");
         }
-        Ok((_, status @ 500..)) if helper.is_some() => {
-            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, from, status, "the KV transfer has failed");
+        Ok(answer) if answer.status >= 500 && helper.is_some() => {
+            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, from, status = answer.status, "the KV transfer has failed");
         }
         Ok(_) => {}
     }

@@ -104,7 +104,9 @@ impl Gateway {
         };
 
         // Only a queued request makes an autoscaler start a model.
-        if let ([name], []) = (&names[..], &engines[..]) {
+        if engines.is_empty()
+            && let [name] = names.as_slice()
+        {
             let route = request.for_decision(Subset::Whole, self.settings.decision_timeout);
             request.awaited_model_since = Some(route.arrived);
             self.decide.await_model(name, route).await?;
@@ -113,11 +115,15 @@ impl Gateway {
             engines = self.engines_serving(&names, &roster);
         }
 
-        match object_engine {
-            Some(object_engine) if engines.contains(&object_engine) => Ok(vec![object_engine]),
-            _ if engines.is_empty() => Err(self.no_engine_for_key(names.first(), &roster)),
-            _ => Ok(engines),
+        if engines.is_empty() {
+            return Err(self.no_engine_for_key(names.first(), &roster));
         }
+        if let Some(object_engine) = object_engine
+            && engines.contains(&object_engine)
+        {
+            return Ok(vec![object_engine]);
+        }
+        Ok(engines)
     }
 
     /// The models that the request names, if the key allows all of them. Empty if an engine may use

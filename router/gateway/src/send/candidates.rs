@@ -69,7 +69,8 @@ impl Sender<'_> {
     /// Whether the request has left for the sake of its TTFT objective, and a peer was too busy for it too.
     fn is_late_everywhere(&self) -> bool {
         let hop = self.routed.cluster_hop.as_ref();
-        matches!(self.kept, Some((_, 429))) && hop.is_some_and(|hop| hop.is_late_here)
+        let was_busy = self.kept.as_ref().is_some_and(|kept| kept.status == 429);
+        was_busy && hop.is_some_and(|hop| hop.is_late_here)
     }
 
     /// Replaces the decision's engines by those that may serve what `refuser` has refused with `status`.

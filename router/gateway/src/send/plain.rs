@@ -71,14 +71,13 @@ impl Sender<'_> {
             Box::pin(upstream.send_once(request(), settings)).await?
         };
 
-        let mut status = answer.response.status().as_u16();
         if awaits_first_event
-            && status == 200
+            && answer.status == 200
             && let Some(error_status) = self.hold_head(engine, &mut answer).await?
         {
-            status = error_status;
+            answer.status = error_status;
         }
-        Ok((answer, status))
+        Ok(answer)
     }
 
     /// Whether the request is repeated on a new connection if a reused one closes at once.

@@ -106,9 +106,8 @@ impl Sender<'_> {
                 .send(|| request.clone(), &settings)
                 .await
                 .map_err(failed)?;
-            let status = answer.response.status().as_u16();
-            if status != 200 {
-                return Err(Box::new(Ok((answer, status))));
+            if answer.status != 200 {
+                return Err(Box::new(Ok(answer)));
             }
 
             let mut text = Vec::new();
@@ -148,7 +147,9 @@ async fn with_prefill_half(
     bodies: &TransferBodies,
     prefill_answer: Vec<u8>,
 ) -> Answered {
-    if let Ok((answer, ..300)) = &mut answered {
+    if let Ok(answer) = &mut answered
+        && answer.is_success()
+    {
         answer.prefill_half = PrefillHalf::read(bodies, prefill_answer.into()).await;
     }
     answered
@@ -156,15 +157,15 @@ async fn with_prefill_half(
 
 /// Waits for a stream's first token, before which the request can be sent again.
 async fn until_first_token(mut answer: EngineAnswer, settings: &GatewaySettings) -> Answered {
-    let status = answer.response.status().as_u16();
-    if status != 200 {
-        return Ok((answer, status));
+    if answer.status != 200 {
+        return Ok(answer);
     }
 
     let limit = settings.silence_timeout;
     let opening = timeout(limit, answer.read_opening()).await;
     let error_status = opening.unwrap_or(Err(EngineError::Silent(limit)))?;
-    Ok((answer, error_status.unwrap_or(status)))
+    answer.status = error_status.unwrap_or(answer.status);
+    Ok(answer)
 }
 
 /// Gives `work` up when `is_lost` says so, or when this process has stood still and cannot tell how

@@ -41,6 +41,8 @@ pub(crate) struct Upstream {
 /// The head of an engine's answer, and the connection that the rest comes on.
 pub(crate) struct EngineAnswer {
     pub(crate) response: Response<Incoming>,
+    /// The status by which the try is judged: the response's, or that of an error in its first event.
+    pub(super) status: u16,
     /// The beginning of the body, if it was read already.
     pub(crate) opening: Bytes,
     /// What a prefill engine adds to this answer.
@@ -50,6 +52,11 @@ pub(crate) struct EngineAnswer {
 }
 
 impl EngineAnswer {
+    /// Includes the 101 of an upgrade.
+    pub(super) fn is_success(&self) -> bool {
+        self.status < 300
+    }
+
     /// Reads an event stream up to its first token. Returns the status of an error that comes instead.
     pub(crate) async fn read_opening(&mut self) -> Result<Option<u16>, EngineError> {
         let content_type = self.response.headers().get(CONTENT_TYPE);
@@ -163,8 +170,10 @@ impl Upstream {
             *request.uri_mut() = path.parse().unwrap_or_default();
         }
 
+        let response = connection.send(request, settings.silence_timeout).await?;
         Ok(EngineAnswer {
-            response: connection.send(request, settings.silence_timeout).await?,
+            status: response.status().as_u16(),
+            response,
             opening: Bytes::new(),
             prefill_half: None,
             connection,

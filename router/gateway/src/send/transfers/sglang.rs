@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::{STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
 use crate::send::tries::Side;
+use crate::send::upstream::EngineAnswer;
 use crate::send::{EnginePath, EngineTry, Sender, Tried};
 
 /// SGLang notices a closed connection within 4 s, and refuses the client's `rid` until then.
@@ -60,7 +61,7 @@ impl Sender<'_> {
                 side = self.until_pair_is_lost(path, &mut wait) => (side, Err(EngineError::TimedOut)),
             };
 
-            if side != Side::Engine || !matches!(answered, Ok((_, ..300))) {
+            if side != Side::Engine || !answered.as_ref().is_ok_and(EngineAnswer::is_success) {
                 transfers.prefill = Some(prefill);
                 let attempt = wait.failed_at(path.part(side));
                 return Tried {

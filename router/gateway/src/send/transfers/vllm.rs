@@ -97,8 +97,10 @@ impl Sender<'_> {
         };
         self.routed.observer.on(RequestEvent::TransferDropped);
 
-        let fault = match failed.answered {
-            Ok((_, status @ (400 | 422 | 500))) => PathFault::Status(status),
+        let fault = match &failed.answered {
+            Ok(answer) if matches!(answer.status, 400 | 422 | 500) => {
+                PathFault::Status(answer.status)
+            }
             _ => return Err(failed),
         };
         drop(failed);
@@ -147,7 +149,9 @@ impl Sender<'_> {
             None => Err(EngineError::TimedOut),
         };
 
-        if matches!(answered, Ok((_, ..500)) | Err(EngineError::Connect(_))) {
+        let was_refused = answered.as_ref().is_ok_and(|answer| answer.status < 500);
+        let was_unreachable = matches!(answered, Err(EngineError::Connect(_)));
+        if was_refused || was_unreachable {
             engine.missed_prefill();
         }
         Err(Box::new(Tried {
