@@ -44,10 +44,15 @@ pub struct ConfigFile {
     accepted: String,
     /// The inode that had this text.
     inode: Option<u64>,
-    /// The length to which this text has been cut, and since when.
-    shortened: Option<(usize, Instant)>,
+    shortened: Option<Shortened>,
     /// What the file said at the start, without variables and flags.
     written: Option<Config>,
+}
+
+/// The file has only the first `bytes` of the accepted text.
+struct Shortened {
+    bytes: usize,
+    since: Instant,
 }
 
 struct Reloader {
@@ -133,9 +138,12 @@ impl ConfigFile {
 
         let is_shortened = text.len() < self.accepted.len() && self.accepted.starts_with(text);
         if is_shortened && trigger == ReloadTrigger::Interval {
-            let same_cut = shortened.filter(|(length, _)| *length == text.len());
-            let since = same_cut.map_or_else(Instant::now, |(_, since)| since);
-            self.shortened = Some((text.len(), since));
+            let bytes = text.len();
+            let since = match shortened {
+                Some(earlier) if earlier.bytes == bytes => earlier.since,
+                _ => Instant::now(),
+            };
+            self.shortened = Some(Shortened { bytes, since });
             ensure!(
                 since.elapsed() >= SHORTENED_TIME,
                 "the file has lost its end, so it may be half-written; it counts if it stays so"
@@ -302,14 +310,17 @@ impl Reloader {
 
     /// The settings that have changed in the file, and whose values come from flags or variables.
     fn overridden(&self, edited: &Config) -> Vec<String> {
-        let (Some(before), Some(after)) = (&self.file.written, &without_overrides(&self.file.path))
-        else {
+        let Some(before) = &self.file.written else {
             return Vec::new();
         };
-        let effective = differences(&self.started, edited);
-        let unlike_file = differences(after, edited);
+        let Some(after) = without_overrides(&self.file.path) else {
+            return Vec::new();
+        };
 
-        let mut settings = differences(before, after);
+        let effective = differences(&self.started, edited);
+        let unlike_file = differences(&after, edited);
+
+        let mut settings = differences(before, &after);
         settings.retain(|setting| unlike_file.contains(setting) && !effective.contains(setting));
         settings
     }
