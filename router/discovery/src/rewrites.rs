@@ -1,10 +1,13 @@
 //! The setting `epp.rewrites`: model rewrites that need no manifests.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use common_server::config::Mistakes;
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::view::{PoolView, TargetModel};
 
@@ -14,17 +17,22 @@ const ANY_NAME: &str = "*";
 /// Requests cannot have a longer model name.
 const NAME_BYTES_MAX: usize = 512;
 
-/// From the name that clients use to the names that engines serve, and their weights. A weight is optional only so that
-/// its absence is reported: YAML reads `{v1:80}` as a name without a value, which the loader would drop.
+/// From the name that clients use to its targets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Rewrites(BTreeMap<String, BTreeMap<String, Option<u32>>>);
+pub struct Rewrites(BTreeMap<String, Targets>);
+
+/// The names that engines serve, and their weights. A weight is optional only so that its absence is
+/// reported: YAML reads `{v1:80}` as a name without a value, which the loader would drop.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+struct Targets(BTreeMap<String, Option<u32>>);
 
 impl Rewrites {
     pub fn validate(&self, mistakes: &mut Mistakes) {
         let is_name = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
 
-        for (name, weights) in &self.0 {
+        for (name, Targets(weights)) in &self.0 {
             let saw = format!("{name:?}: {}", serde_json::json!(weights));
             if !is_name(name) || !weights.keys().all(is_name) {
                 mistakes.push("rewrites", saw, "model names of 1 to 512 bytes");
@@ -51,7 +59,7 @@ impl Rewrites {
         }
 
         view.has_only_configured_rules = view.models.is_empty();
-        for (name, weights) in &self.0 {
+        for (name, Targets(weights)) in &self.0 {
             let targets = weights.iter().map(|(name, weight)| TargetModel {
                 name: name.clone(),
                 weight: weight.unwrap_or(0),
@@ -66,6 +74,27 @@ impl Rewrites {
         for pool in &mut view.pools {
             self.apply_to(Arc::make_mut(pool));
         }
+    }
+}
+
+/// Not derived, so that the error for a bare name shows the expected form.
+impl<'de> Deserialize<'de> for Targets {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(TargetsVisitor)
+    }
+}
+
+struct TargetsVisitor;
+
+impl<'de> Visitor<'de> for TargetsVisitor {
+    type Value = Targets;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("target models with weights, as in {v2: 1} or {v1: 80, v2: 20}")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Targets, A::Error> {
+        BTreeMap::deserialize(MapAccessDeserializer::new(map)).map(Targets)
     }
 }
 
@@ -86,6 +115,14 @@ mod tests {
             let mut mistakes = Mistakes::new();
             rewrites.validate(&mut mistakes);
             assert_eq!(mistakes.is_empty(), is_valid, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_error_for_bare_names_shows_the_form() {
+        for text in ["{q: q2}", "{q: [q2, q3]}"] {
+            let error = serde_yaml_ng::from_str::<Rewrites>(text).unwrap_err();
+            assert!(error.to_string().contains("as in {v2: 1}"), "{error}");
         }
     }
 
