@@ -416,7 +416,8 @@ async fn a_request_for_other_regions_gets_no_engine() {
     for (regions, expected) in [
         (&["us", "eu"][..], None),
         (&["us"], Some(FailureKind::FailedPrecondition)),
-        (&["EU"], Some(FailureKind::FailedPrecondition)),
+        (&["EU"], None),
+        (&["US"], Some(FailureKind::FailedPrecondition)),
         (&["eu,us"], Some(FailureKind::InvalidArgument)),
         (&[""], Some(FailureKind::InvalidArgument)),
     ] {

@@ -9,8 +9,11 @@ use crate::Engine;
 /// The clusters that may serve a request. The default allows all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct AllowedClusters {
-    /// `None`: any region. An engine of unknown region is in none.
+    /// `None`: any region. An engine of unknown region is in none. Peers get the names as they were
+    /// written, because those of older releases compare them exactly.
     regions: Option<BTreeSet<String>>,
+    /// For lookups that ignore case. A client's list may be too long to scan for each name.
+    lowercase_regions: BTreeSet<String>,
     /// What stood in place of a name in a list that left no region.
     malformed: Option<String>,
     /// The request comes from another cluster.
@@ -31,6 +34,7 @@ impl AllowedClusters {
             let malformed = names().find(|name| !name.is_empty() && !is_region(name));
             self.malformed = malformed.map(str::to_owned);
         }
+        self.lowercase_regions = left.iter().map(|name| name.to_ascii_lowercase()).collect();
         self.regions = Some(left);
     }
 
@@ -49,8 +53,8 @@ impl AllowedClusters {
 
     #[must_use]
     pub fn has_region(&self, region: Option<&str>) -> bool {
-        let regions = self.regions.as_ref();
-        regions.is_none_or(|regions| region.is_some_and(|region| regions.contains(region)))
+        let is_listed = |name: &str| self.lowercase_regions.contains(&name.to_ascii_lowercase());
+        self.regions.is_none() || region.is_some_and(is_listed)
     }
 
     #[must_use]
@@ -66,6 +70,17 @@ impl AllowedClusters {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn regions_match_in_any_case_and_keep_their_spelling() {
+        let mut clusters = AllowedClusters::default();
+        clusters.confine(b"eu,us");
+        clusters.confine(b"EU");
+
+        assert!(clusters.has_region(Some("Eu")));
+        assert!(!clusters.has_region(Some("US")));
+        assert_eq!(clusters.regions().as_deref(), Some("EU"));
+    }
 
     #[test]
     fn each_list_of_regions_only_narrows() {

@@ -85,7 +85,7 @@ impl Peer {
     #[must_use]
     pub fn region(&self) -> Option<String> {
         match (&self.settings.region, self.reported_region()) {
-            (Some(set), Some(reported)) => (*set == reported).then_some(reported),
+            (Some(set), Some(reported)) => set.eq_ignore_ascii_case(&reported).then_some(reported),
             (set, reported) => reported.or_else(|| set.clone()),
         }
     }
