@@ -32,7 +32,7 @@ use crate::own_answers::cluster::SamplePermits;
 use crate::own_answers::{self, refusal};
 use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
-use crate::respond::upgrade::{Upgrade, set_upgrade_headers};
+use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
 use crate::send::peers::{CLUSTER_HEADER, REACHED_HEADER, allowed_clusters, take_passed_models};
 use crate::send::request::EngineRequest;
 use crate::send::upstream::{EngineAnswer, Upstreams};
@@ -245,15 +245,18 @@ impl Gateway {
         }
 
         // Browsers send CORS preflight requests without a key.
-        let is_preflight = request.head.method == Method::OPTIONS && request.body.is_end_stream();
+        let is_preflight = request.head.method == Method::OPTIONS
+            && request.body.is_end_stream()
+            && !request.head.headers.contains_key(ENGINES_HEADER);
         if !is_preflight {
             let checked = self.keys.check(&mut request.head.headers)?;
             line.owner = checked.owner;
             line.key = checked.key;
         }
-        self.check_open(&request, client)?;
 
         let attributes = line.owner.as_ref().map(|owner| &owner.attributes);
+        self.check_open(&request, client, attributes)?;
+
         let serving = pin!(self.serve_admitted(request, attributes, reached));
         UsedKey::while_valid(line.key.as_ref(), serving).await?
     }
@@ -301,7 +304,9 @@ impl Gateway {
         let body = self.bodies.read(body).await?;
 
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
-        self.refuse_unloading(&request).await?;
+        if !self.may_administer(key) {
+            self.refuse_unloading(&request).await?;
+        }
         via.write(&mut request.headers);
         request.apply_key(key, clusters);
         request.models = allowed.map(AllowedModels::list);
@@ -319,16 +324,36 @@ impl Gateway {
         let (answer, mut routed) = self.send(&request, &subset, reached).await?;
         self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
+        if let Some(allowed) = allowed {
+            warn_of_unchecked_models(&answer, allowed);
+        }
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
 
-    fn check_open(&self, request: &ClientRequest<'_>, client: SocketAddr) -> Result<(), Refused> {
+    fn may_administer(&self, key: Option<&KeyAttributes>) -> bool {
+        self.settings.administration || key.is_some_and(|key| key.may_administer)
+    }
+
+    fn check_open(
+        &self,
+        request: &ClientRequest<'_>,
+        client: SocketAddr,
+        key: Option<&KeyAttributes>,
+    ) -> Result<(), Refused> {
         let is_administration = *request.route == Route::Administration;
 
         // An engine must not become a tunnel to other hosts.
         let is_tunnel = request.head.method == Method::CONNECT;
-        if is_tunnel || (is_administration && !self.settings.administration) {
+        if is_tunnel || (is_administration && !self.may_administer(key)) {
             return Err(not_open(request.path.path()));
+        }
+
+        if request.head.headers.contains_key(ENGINES_HEADER) && !self.may_administer(key) {
+            let message = format!(
+                "{ENGINES_HEADER} needs `gateway.administration`, or an API key with \
+                 administration=true"
+            );
+            return Err(Refused::new(RefusedKind::Forbidden, message));
         }
 
         if is_administration && is_from_other_site(Some(client), &request.head.headers) {
@@ -377,7 +402,7 @@ fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
 fn not_open(path: &str) -> Refused {
     let message = format!(
         "this gateway does not forward {path:.100}: API paths begin with /v1, and administration \
-         routes need `gateway.administration`"
+         routes need `gateway.administration`, or an API key with administration=true"
     );
     Refused::new(RefusedKind::Forbidden, message)
 }

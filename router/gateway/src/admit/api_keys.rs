@@ -344,7 +344,7 @@ fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosi
         subject: format!("gateway.keys {}", path.display()),
         seen,
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
-                   [regions=A,B] [peer=NAME] [requests=NUMBER] [ttft=TIME]"
+                   [regions=A,B] [peer=NAME] [requests=NUMBER] [ttft=TIME] [administration=true]"
             .to_owned(),
         advice: format!("fix the file; it is reloaded automatically. Until then {meanwhile}"),
     }

@@ -4,6 +4,7 @@
 //! sk-3b1f…
 //! sk-90aa…  name=ann  tenant=research  priority=5  models=Qwen/Qwen3-32B,whisper-*  regions=eu
 //! sk-51d0…  name=bot  requests=16  ttft=5s
+//! sk-7d20…  name=ops  administration=true
 //! sk-c47e…  peer=us-east
 //! ```
 
@@ -15,9 +16,18 @@ use std::time::Duration;
 use common_server::config::HumanDuration;
 use router_decision::{ClientOrigin, KeyLimit, KnownClient, stable_hash};
 use router_discovery::is_region;
+use router_monitor::Engine;
 
-const ATTRIBUTES: [&str; 8] = [
-    "name", "tenant", "priority", "models", "regions", "peer", "requests", "ttft",
+const ATTRIBUTES: [&str; 9] = [
+    "name",
+    "tenant",
+    "priority",
+    "models",
+    "regions",
+    "peer",
+    "requests",
+    "ttft",
+    "administration",
 ];
 const NAME_BYTES_MAX: usize = 128;
 
@@ -33,6 +43,8 @@ pub(crate) struct KeyAttributes {
     pub(crate) regions: Option<String>,
     /// Another cluster's key: it names the tenant and the priority of each request.
     pub(crate) is_peer: bool,
+    /// Opens the administration routes, as `gateway.administration` does for every client.
+    pub(crate) may_administer: bool,
 }
 
 impl KeyAttributes {
@@ -54,6 +66,12 @@ impl AllowedModels {
 
     pub(crate) fn list(&self) -> String {
         self.0.join(",")
+    }
+
+    /// Whether the engine has listed its models, and all of them are allowed.
+    pub(crate) fn has_all_of(&self, engine: &Engine) -> bool {
+        let listed = engine.models();
+        listed.is_some_and(|listed| listed.iter().all(|model| self.has(&model.id)))
     }
 
     pub(crate) fn has(&self, model: &str) -> bool {
@@ -89,6 +107,7 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
         peer,
         requests,
         ttft,
+        administration,
     ] = attribute_values(&rest)?;
     let name = name.or(peer);
 
@@ -106,6 +125,9 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
     let Ok(priority) = priority.map(str::parse).transpose() else {
         return Err("`priority` is not a whole number".to_owned());
     };
+    let Ok(may_administer) = administration.unwrap_or("false").parse::<bool>() else {
+        return Err("`administration` is neither true nor false".to_owned());
+    };
 
     let attributes = KeyAttributes {
         client: KnownClient {
@@ -121,6 +143,7 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
         models: models.map(AllowedModels::of),
         regions: regions.map(str::to_owned),
         is_peer: peer.is_some(),
+        may_administer,
     };
     Ok((key, Some(attributes)))
 }
@@ -289,6 +312,7 @@ mod tests {
             "secret requests=many",
             "secret ttft=0s",
             "secret ttft=soon",
+            "secret administration=no",
             "secret regions=eu;us",
             "secret name=a\"b",
         ] {

@@ -17,7 +17,7 @@ const PATHS: [&str; 4] = [
 impl Gateway {
     pub(crate) async fn refuse_unloading(&self, request: &EngineRequest) -> Result<(), Refused> {
         let path = request.path.path().trim_end_matches('/');
-        if self.settings.administration || !PATHS.contains(&path) {
+        if !PATHS.contains(&path) {
             return Ok(());
         }
 
@@ -26,7 +26,8 @@ impl Gateway {
         let reading = Steering::read(&self.decoder, &headers, &request.body, deadline);
         if Box::pin(reading).await?.unloads_model {
             let message = "this `keep_alive` unloads the model for all clients, which needs \
-                           `gateway.administration`: leave it out";
+                           an API key with administration=true, or `gateway.administration`: \
+                           leave it out";
             return Err(Refused::new(RefusedKind::Forbidden, message));
         }
         Ok(())

@@ -25,7 +25,7 @@ const PASSED: [HeaderName; 4] = [
 
 impl Gateway {
     /// Answers 200 if every engine has succeeded, and otherwise 502. A key for some models reaches
-    /// only engines that have no other model.
+    /// only engines that have no other model. The caller has checked that the client may administer.
     pub(crate) async fn administer(
         &self,
         head: &Parts,
@@ -34,22 +34,13 @@ impl Gateway {
         body: &Bytes,
         allowed: Option<&AllowedModels>,
     ) -> Result<Response<Bytes>, Refused> {
-        if !self.settings.administration {
-            let message = format!("{ENGINES_HEADER} needs `gateway.administration`");
-            return Err(Refused::new(RefusedKind::Forbidden, message));
-        }
         let only_reads = head.method == Method::GET && body.is_empty();
         if *route != Route::Administration && !only_reads {
             let message = format!("{ENGINES_HEADER} is for administration and for GET: remove it");
             return Err(Refused::new(RefusedKind::BadRequest, message));
         }
 
-        let may_use = |engine: &Engine| {
-            allowed.is_none_or(|allowed| {
-                let models = engine.models();
-                models.is_some_and(|models| models.iter().all(|model| allowed.has(&model.id)))
-            })
-        };
+        let may_use = |engine: &Engine| allowed.is_none_or(|allowed| allowed.has_all_of(engine));
         let selector = head.headers.get(ENGINES_HEADER).map(HeaderValue::as_bytes);
         let selector = String::from_utf8_lossy(selector.unwrap_or_default());
         let mut selection = self

@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use http::header::{CONNECTION, UPGRADE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::AccessLine;
 use crate::admit::api_keys::UsedKey;
+use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::respond::body::ResponseBody;
 use crate::send::request::remove_hop_by_hop_headers;
@@ -50,6 +51,21 @@ impl Upgrade {
 pub(crate) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, protocol);
+}
+
+/// A tunnel's messages are not read, so they can name any model of its engine. To refuse the tunnel
+/// would also lock out the clients of an engine that only has a second name for its model.
+pub(crate) fn warn_of_unchecked_models(answer: &EngineAnswer, allowed: &AllowedModels) {
+    let engine = &answer.upstream.engine;
+    let is_tunnel = answer.response.status() == StatusCode::SWITCHING_PROTOCOLS;
+
+    if is_tunnel && engine.peer().is_none() && !allowed.has_all_of(engine) {
+        tracing::warn!(
+            %engine,
+            "a WebSocket can reach models of this engine that its API key does not allow: \
+             serve them on other engines, or add them to the API key's `models`"
+        );
+    }
 }
 
 impl Gateway {

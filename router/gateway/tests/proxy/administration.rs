@@ -114,6 +114,37 @@ async fn the_header_opens_nothing_that_is_closed() {
     }
     let gateway = TestGateway::with(&addresses, keys("k models=q"), open()).await;
     assert_eq!(to(&gateway, LOAD, "all", "").await.0, 401);
+    let like_preflight = gateway
+        .ask("OPTIONS /sleep", "x-kvatlas-engines: all\r\n", "")
+        .await;
+    assert_eq!(&like_preflight[9..12], "401");
     assert_eq!(to(&gateway, LOAD, "all", "x-api-key: k\r\n").await.0, 200);
     assert_eq!((own.count(), other.count()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_key_opens_administration_only_for_its_own_client() {
+    let engine = TestEngine::start("q", good).await;
+    let keys = keys("sk-1\nsk-2 name=ann\nsk-3 administration=false\nsk-4 administration=true");
+    let gateway = TestGateway::with(&[engine.address], keys, GatewaySettings::default()).await;
+
+    let to_all = "x-kvatlas-engines: all\r\n";
+    for (line, selector, body) in [
+        (LOAD, "", "{}"),
+        (LOAD, to_all, "{}"),
+        ("GET /v1/videos", to_all, ""),
+        ("POST /api/generate", "", r#"{"model":"q","keep_alive":0}"#),
+    ] {
+        for (key, expected) in [
+            ("sk-1", "403"),
+            ("sk-2", "403"),
+            ("sk-3", "403"),
+            ("sk-4", "200"),
+        ] {
+            let headers = format!("x-api-key: {key}\r\n{selector}");
+            let answer = gateway.ask(line, &headers, body).await;
+            assert_eq!(&answer[9..12], expected, "{key} {line}: {answer}");
+        }
+    }
+    assert_eq!(engine.count(), 4);
 }
