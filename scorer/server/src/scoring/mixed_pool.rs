@@ -4,6 +4,10 @@
 //!  query ─┬─ as vLLM 0.32 renders it ── rows of those engines ─┬─ one answer
 //!         └─ as SGLang 1.0 renders it ─ rows of those engines ─┘
 //! ```
+//!
+//! If a rendering fails for a prompt, its engines are routed by text. If the most common one fails,
+//! all engines are. A query of a large pool names only some engines, so a rare rendering gets no
+//! tokens from its engines if none of them is named.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
