@@ -1,12 +1,12 @@
 //! Says which ports strangers can use, so that nobody takes an open port for a closed one.
 
 use common_server::access::is_loopback;
-use common_server::config::ListenAddress;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::BindSettings;
+use indexer_store::StoreTls;
 use services_config::{Config, Role};
 
-/// Logs what `--private` leaves open. A finding about open ports lasts until the result is dropped.
+/// Logs the ports that are open. A finding about open ports lasts until the result is dropped.
 pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
     if config.access.is_private() {
         tracing::info!(
@@ -24,8 +24,15 @@ pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
         }
     }
 
+    let finding = finding(config, role);
+    if finding.is_none()
+        && let Some(warning) = warning(config, role)
+    {
+        tracing::warn!("{warning}");
+    }
+
     let findings = Diagnoses::default();
-    findings.set(Vec::from_iter(finding(config, role)));
+    findings.set(Vec::from_iter(finding));
     findings
 }
 
@@ -36,11 +43,38 @@ fn open_sockets(config: &Config) -> impl Iterator<Item = &BindSettings> {
     })
 }
 
+/// Ports are open by default because released configurations rely on it. That is no finding, since
+/// a firewall may protect them.
+fn warning(config: &Config, role: Role) -> Option<String> {
+    let has_clients = config.access.clients.is_some();
+    // The chart lists clients and no endpoints. Its NetworkPolicy protects the socket for events.
+    let is_like_chart = has_clients && config.epp.endpoints.is_empty();
+    let open = open_ports(config, role);
+    if config.access.private.is_some() || is_like_chart || open.is_empty() {
+        return None;
+    }
+
+    let remedy = if has_clients {
+        "add --bind tcp://127.0.0.1:5557 unless engines publish there"
+    } else if runs_all_parts(config, role) {
+        "add --private, or set access.clients"
+    } else if role == Role::Store {
+        "set store.tls and access.clients"
+    } else {
+        "set access.clients"
+    };
+    Some(format!(
+        "other machines can use {} without authentication: {remedy}; set access.private to false \
+         if that is intended",
+        open.join(", ")
+    ))
+}
+
 /// A process with keys, or whose `--listen` is on loopback, looks closed.
 fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
-    let (listen, http) = match role {
-        Role::Gateway => (&config.gateway.http, &config.scorer.http),
-        Role::Store => (&config.store.listen, &config.store.http),
+    let listen = match role {
+        Role::Gateway => &config.gateway.http,
+        Role::Store => &config.store.listen,
         _ => return None,
     };
     if config.access.private.is_some() {
@@ -55,8 +89,7 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
         return None;
     };
 
-    let has_index = role == Role::Gateway && config.epp.scorers.is_empty();
-    let open = open_ports(config, http, has_index);
+    let open = open_ports(config, role);
     if open.is_empty() {
         return None;
     }
@@ -74,20 +107,35 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
 }
 
 /// The name and address of each port that other machines can use without a key.
-fn open_ports(config: &Config, http: &ListenAddress, has_index: bool) -> Vec<String> {
+fn open_ports(config: &Config, role: Role) -> Vec<String> {
     let is_unguarded = config.access.clients.is_none();
     let mut open = Vec::new();
 
+    let http = match role {
+        Role::Standalone | Role::Gateway | Role::Scorer => &config.scorer.http,
+        Role::Epp => &config.epp.http,
+        Role::Ingestor => &config.ingest.http,
+        Role::Store => &config.store.http,
+    };
     if is_unguarded && !is_loopback(http.host()) {
         open.push(format!("HTTP ({http})"));
     }
-    if !has_index {
-        return open;
+
+    let is_plaintext_node = role == Role::Store && config.store.tls == StoreTls::default();
+    let raft = &config.store.listen;
+    if is_plaintext_node && !is_loopback(raft.host()) {
+        open.push(format!("gRPC ({raft})"));
     }
 
+    let has_scorer = role == Role::Scorer || runs_all_parts(config, role);
     let grpc = &config.scorer.grpc;
-    if is_unguarded && !is_loopback(grpc.host()) {
+    if has_scorer && is_unguarded && !is_loopback(grpc.host()) {
         open.push(format!("gRPC ({grpc})"));
+    }
+
+    let has_ingestor = role == Role::Ingestor || runs_all_parts(config, role);
+    if !has_ingestor {
+        return open;
     }
     for bind in open_sockets(config) {
         // An operator who has listed clients and named this socket knows that it is open.
@@ -96,6 +144,10 @@ fn open_ports(config: &Config, http: &ListenAddress, has_index: bool) -> Vec<Str
         }
     }
     open
+}
+
+fn runs_all_parts(config: &Config, role: Role) -> bool {
+    role == Role::Standalone || (role == Role::Gateway && config.epp.scorers.is_empty())
 }
 
 #[cfg(test)]
@@ -137,6 +189,29 @@ mod tests {
             let mut named = vec!["HTTP", "gRPC", "events"];
             named.retain(|name| seen.contains(name));
             assert_eq!(named.join(" "), expected, "{settings}");
+        }
+    }
+
+    #[test]
+    fn every_role_warns_of_ports_that_are_open_by_default() {
+        for (role, settings, expected) in [
+            (Role::Gateway, "", "HTTP gRPC events --private"),
+            (Role::Scorer, "", "HTTP gRPC"),
+            (Role::Store, "", "HTTP gRPC"),
+            (Role::Ingestor, "", "HTTP events"),
+            (
+                Role::Ingestor,
+                "access.clients=c epp.endpoints=e:1",
+                "events --bind",
+            ),
+            (Role::Ingestor, "access.clients=c", ""),
+            (Role::Epp, "epp.http=127.0.0.1:1", ""),
+            (Role::Standalone, "access.private=false", ""),
+        ] {
+            let text = warning(&config(settings), role).unwrap_or_default();
+            let mut named = vec!["HTTP", "gRPC", "events", "--private", "--bind"];
+            named.retain(|name| text.contains(name));
+            assert_eq!(named.join(" "), expected, "{role:?} {settings}");
         }
     }
 
