@@ -4,7 +4,7 @@
 #   kvatlas store    --config high-availability.yaml --node-id 1
 #   kvatlas ingestor --config high-availability.yaml
 #   kvatlas scorer   --config high-availability.yaml --model Qwen/Qwen3-32B
-#   kvatlas gateway  --config high-availability.yaml --http :8091
+#   kvatlas gateway  --config high-availability.yaml
 
 store:
   backend: raft

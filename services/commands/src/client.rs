@@ -257,7 +257,7 @@ impl AskArgs {
 }
 
 /// Another port of the host of `url`, or of this machine.
-fn url_with_port(url: Option<&str>, port: u16) -> String {
+pub(crate) fn url_with_port(url: Option<&str>, port: u16) -> String {
     let uri: ureq::http::Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
     let scheme = uri.scheme_str().unwrap_or("http");
     let host = uri.host().unwrap_or("127.0.0.1");

@@ -7,6 +7,7 @@ mod config;
 mod doctor;
 mod endpoints;
 mod forget;
+mod local_process;
 mod pool;
 mod progress;
 mod report;

@@ -13,7 +13,7 @@ use super::EngineAction;
 pub struct AskArgs {
     /// The HTTP address of a running KVAtlas process. `doctor`, `why`, `report` and `pool` work
     /// with any process. `forget` needs an ingestor (port 7501) or `kvatlas standalone`. Default:
-    /// port 8090 of this machine.
+    /// port 8090 of this machine. The first four commands also try the other default admin ports.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
     pub(crate) http: Option<String>,
     /// The scorer's gRPC address. Default: discovered through --http, or port 50051 of this

@@ -1,6 +1,7 @@
 //! The ports of roles, protected as section `access` says.
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -11,10 +12,10 @@ use common_server::access::{AccountOfToken, AllowedClients, Boundary, OperatorCa
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
 use common_server::http::with_json_errors;
-use common_server::listener::BoundPort;
+use common_server::listener::{BoundPort, PortError};
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
-use services_config::Config;
+use services_config::{Config, SECOND_ADMIN_PORT};
 use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -27,6 +28,42 @@ const DRAIN_CALLS: [&str; 2] = [
 
 pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
     bind(config, address, "http/1.1").await
+}
+
+/// Binds `scorer.http`, which is the admin port of both a scorer and a gateway. On a common host,
+/// the one that starts second moves aside. Neither can have another default, because probes and
+/// scrapers of released configurations expect each at this one.
+pub(crate) async fn bind_shared_http(config: &Config) -> Result<BoundPort> {
+    bind_http_or(config, &config.scorer.http, second_address(config)).await
+}
+
+/// `None` if the operator has chosen an address, or the process is not part of a cluster.
+fn second_address(config: &Config) -> Option<ListenAddress> {
+    let is_default = config.scorer.http == Config::default().scorer.http;
+    let is_in_cluster = !config.epp.scorers.is_empty();
+    (is_default && is_in_cluster).then(|| config.scorer.http.with_port(SECOND_ADMIN_PORT))
+}
+
+async fn bind_http_or(
+    config: &Config,
+    first: &ListenAddress,
+    second: Option<ListenAddress>,
+) -> Result<BoundPort> {
+    let bound = bind_http(config, first).await;
+    match second {
+        Some(second) if bound.as_ref().is_err_and(is_port_taken) => {
+            tracing::info!("{first} is taken, so the admin port is {second}");
+            bind_http(config, &second).await
+        }
+        _ => bound,
+    }
+}
+
+fn is_port_taken(error: &anyhow::Error) -> bool {
+    match error.downcast_ref::<PortError>() {
+        Some(PortError::Bind(failure)) => failure.source.kind() == ErrorKind::AddrInUse,
+        _ => false,
+    }
 }
 
 pub(crate) async fn bind_grpc(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
@@ -137,6 +174,30 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_default_admin_port_of_a_cluster_has_a_second_address() {
+        let mut config = Config::default();
+        assert_eq!(second_address(&config), None);
+
+        config.epp = serde_json::from_str(r#"{"scorers": ["s:1"]}"#).unwrap();
+        assert_eq!(second_address(&config), Some(ListenAddress::any(8091)));
+
+        config.scorer.http = ListenAddress::loopback(8090);
+        assert_eq!(second_address(&config), None);
+    }
+
+    #[tokio::test]
+    async fn a_taken_admin_port_gives_way_to_the_second_address() {
+        let config = Config::default();
+        let free = ListenAddress::loopback(0);
+        let holder = free.bind().await.unwrap();
+        let taken = free.with_port(holder.local_addr().unwrap().port());
+
+        assert!(bind_http_or(&config, &taken, None).await.is_err());
+        let moved = bind_http_or(&config, &taken, Some(free)).await.unwrap();
+        assert_ne!(moved.address().unwrap().port(), taken.port());
+    }
 
     #[test]
     fn changes_need_more_than_queries() {
