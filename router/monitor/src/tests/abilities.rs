@@ -191,3 +191,32 @@ async fn weights_that_are_replaced_in_place_are_noticed() {
     })
     .await;
 }
+
+/// The answers are those of `vllm/entrypoints/rl/online/api_router.py` in vLLM 0.36.
+#[tokio::test]
+async fn vllm_is_asked_for_its_weight_version_only_in_development_mode() {
+    let server = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
+    server.route("/health", 200, "");
+    server.route(
+        "/v1/models",
+        200,
+        r#"{"data": [{"id": "m", "root": "/a", "owned_by": "vllm"}]}"#,
+    );
+
+    server.route("/is_paused", 404, r#"{"detail": "Not Found"}"#);
+    let (engine, _task) = checked(&server, &[]).await;
+    until("the weights", || engine.has_known_weights()).await;
+    assert!(server.heads_of("/weight_info").is_empty());
+
+    server.route("/is_paused", 200, r#"{"is_paused": false}"#);
+    for (answer, version) in [
+        (r#"{"weight_version": "default"}"#, None),
+        (r#"{"weight_version": "7"}"#, Some("7")),
+    ] {
+        server.route("/weight_info", 200, answer);
+        let (engine, _task) = checked(&server, &[]).await;
+        until("the weights", || engine.has_known_weights()).await;
+        assert_eq!(engine.weights().version.as_deref(), version);
+        assert_eq!(engine.weights().root.as_deref(), Some("/a"));
+    }
+}
