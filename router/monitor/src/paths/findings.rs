@@ -20,13 +20,25 @@ impl Engines {
             .filter_map(|verdict| of_verdict(verdict, roster));
 
         // A sidecar may know the fields of other connectors.
+        if !self.shared.connector_trials.is_in_use.load(Relaxed) {
+            return of_paths.collect();
+        }
+
         let of_connectors = roster
             .prefill
             .iter()
-            .filter(|_| self.shared.connector_trials.is_in_use.load(Relaxed))
             .filter_map(|engine| Some((engine.endpoint.name.clone(), of_connector(engine)?)));
+        let of_decode_engines = roster.engines.iter().filter_map(|engine| {
+            Some((
+                engine.endpoint.name.clone(),
+                missing_connector(engine, roster)?,
+            ))
+        });
 
-        of_paths.chain(of_connectors).collect()
+        of_paths
+            .chain(of_connectors)
+            .chain(of_decode_engines)
+            .collect()
     }
 }
 
@@ -143,5 +155,33 @@ fn of_connector(engine: &Engine) -> Option<Diagnosis> {
         seen: format!("{name} gets no prompts, because {cause}"),
         expected: "a connector that takes NIXL's kv_transfer_params".to_owned(),
         advice,
+    })
+}
+
+/// A vLLM without a connector ignores `kv_transfer_params` and computes the prompt, so no request fails.
+fn missing_connector(decode: &Engine, roster: &Roster) -> Option<Diagnosis> {
+    let may_receive = decode.load()?.has_kv_store || decode.connector() == KvConnector::Nixl;
+    if may_receive || decode.kind() != Some(EngineKind::Vllm) {
+        return None;
+    }
+
+    // A prefill engine of the same version proves that NIXL would show in the metrics.
+    let models = decode.models()?;
+    let model = models.base_models().next()?;
+    let prefill = roster.prefill.iter().find(|prefill| {
+        prefill.connector() == KvConnector::Nixl
+            && prefill.lists(&model.id) == Some(true)
+            && prefill.has_version_of(decode)
+    })?;
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: "KV connectors of decode engines".to_owned(),
+        seen: format!(
+            "{} reports no NIXL connector, so it cannot read the KV cache of {} and computes prompts itself",
+            decode.endpoint.name, prefill.endpoint.name
+        ),
+        expected: "the same connector at prefill and decode engines".to_owned(),
+        advice: "start the decode engine with NixlConnector in --kv-transfer-config".to_owned(),
     })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineKind, KvConnector};
+use common_engine::{EngineKind, KvConnector, ModelList};
 use router_cost::Load;
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
@@ -270,4 +270,24 @@ fn an_incompatible_connector_is_never_asked() {
 
     assert!(!p.may_be_asked_for_prefill());
     assert!(seen(&engines).starts_with("p gets no prompts, because its MooncakeConnector"));
+}
+
+#[test]
+fn a_decode_engine_without_the_connector_of_its_prefill_engine_is_a_finding() {
+    let (engines, [p, _, a, b]) = pool(EngineKind::Vllm);
+    for (engine, model) in [(&p, "m"), (&a, "m"), (&b, "other")] {
+        let list = format!(r#"{{"data": [{{"id": "{model}"}}]}}"#);
+        engine.listed(ModelList::read(list.as_bytes()).unwrap());
+    }
+    assert_eq!(seen(&engines), "");
+
+    let with_nixl = || EngineLoad {
+        connector: KvConnector::Nixl,
+        ..idle()
+    };
+    p.sampled(with_nixl());
+    assert!(seen(&engines).starts_with("a reports no NIXL connector"));
+
+    a.sampled(with_nixl());
+    assert_eq!(seen(&engines), "");
 }
