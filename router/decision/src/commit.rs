@@ -110,6 +110,7 @@ impl Committer {
         let prefill = choice
             .prefill
             .map(|assignment| prefill(assignment, prefill_prompt()));
+        let prefill_engine = prefill.as_ref().map(|prefill| Arc::clone(&prefill.engine));
         let (sent_prefill, named_prefill) = if self.transfers_kv {
             (prefill, None)
         } else {
@@ -146,6 +147,7 @@ impl Committer {
             predicted: decode.predicted,
             fetch,
             expected_transfer,
+            prefill_engine,
             prefill: named_prefill,
             attempt: decode.attempt,
             in_flight: decode.in_flight,

@@ -56,6 +56,8 @@ pub(crate) struct Committed {
     pub(crate) fetch: Option<(u32, u32)>,
     pub(crate) expected_transfer: Option<ExpectedTransfer>,
 
+    /// The chosen prefill engine, whether the front end or a sidecar calls it.
+    pub(crate) prefill_engine: Option<Arc<Engine>>,
     /// The prefill engine that a header names.
     pub(crate) prefill: Option<Prefill>,
     /// `None` if the engine's model does not compute the request.

@@ -251,6 +251,7 @@ impl Ticket {
         if let Some(mut prefill) = self.prefill.take() {
             let predicted = prefill.computed(false);
             self.observer.on(RequestEvent::Prefilled {
+                engine: &prefill.engine,
                 predicted,
                 cached: None,
             });

@@ -39,6 +39,8 @@ struct Request {
     in_flight: InFlightGuard,
     /// `None` once the engine has computed or refused the prompt.
     pending_prefix: Option<PendingPrefix>,
+    /// For the report. Retries may replace or drop the chosen one.
+    prefill_engine: Option<Arc<Engine>>,
     /// The prefill engine that a header names, until the first token.
     prefill: Option<Prefill>,
     /// `None` if the engine's model does not compute the request, or the front end took the attempt.
@@ -92,6 +94,7 @@ impl Driver {
             engine: committed.engine,
             in_flight: committed.in_flight,
             pending_prefix: Some(committed.pending_prefix),
+            prefill_engine: committed.prefill_engine,
             prefill: committed.prefill,
             attempt: committed.attempt,
             has_progressed: false,
@@ -177,7 +180,12 @@ impl Request {
             }
             Effect::ForgetTransfer => self.forget_transfer(),
             Effect::ExpectTransferFrom(prefill) => self.expect_transfer_from(prefill),
-            Effect::NotePrefilled { predicted, cached } => {
+            Effect::NotePrefilled {
+                engine,
+                predicted,
+                cached,
+            } => {
+                self.prefill_engine = Some(Arc::clone(engine));
                 self.prediction.at_prefill = Some(PrefillTokens { predicted, cached });
                 self.in_flight.prefilled_elsewhere();
             }
@@ -226,6 +234,8 @@ impl Request {
             }
             Effect::Report(ending) => {
                 self.note_reply(ending);
+                let prefill = self.prefill_engine.as_ref().map(ToString::to_string);
+                self.summary.report.set_prefill(prefill);
                 self.summary
                     .report(ending, &self.engine, &self.prediction, &self.scorers);
             }
@@ -262,6 +272,7 @@ impl Request {
     }
 
     fn forget_prefill(&mut self) {
+        self.prefill_engine = None;
         self.prefill = None;
         self.prediction.at_prefill = None;
     }
@@ -290,6 +301,8 @@ impl Request {
     }
 
     fn expect_transfer_from(&mut self, prefill: &Arc<Engine>) {
+        self.prefill_engine = Some(Arc::clone(prefill));
+
         let held_tokens = self.prediction.reusable_at(&self.engine).unwrap_or(0);
         self.expected_transfer = Some(ExpectedTransfer::new(
             TransferKind::Prefill,

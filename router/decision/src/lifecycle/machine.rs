@@ -57,6 +57,7 @@ pub(super) enum Effect<'a> {
     /// The engine's cached tokens will show whether it has got this prefill engine's blocks.
     ExpectTransferFrom(&'a Arc<Engine>),
     NotePrefilled {
+        engine: &'a Arc<Engine>,
         predicted: Option<u32>,
         cached: Option<u64>,
     },
@@ -149,8 +150,16 @@ impl Machine {
             RequestEvent::NewAttempt(prompt) => emit(Effect::ReplaceAttempt(prompt)),
             RequestEvent::RankOptional => self.names_rank = false,
 
-            RequestEvent::Prefilled { predicted, cached } => {
-                emit(Effect::NotePrefilled { predicted, cached });
+            RequestEvent::Prefilled {
+                engine,
+                predicted,
+                cached,
+            } => {
+                emit(Effect::NotePrefilled {
+                    engine,
+                    predicted,
+                    cached,
+                });
             }
             RequestEvent::TransferDropped => emit(Effect::ForgetTransfer),
             RequestEvent::PrefilledUnannounced(engine) => emit(Effect::ExpectTransferFrom(engine)),

@@ -60,6 +60,7 @@ pub enum RequestEvent<'a> {
     /// A prefill engine has computed the prompt. The tokens that it was predicted to hold, and those
     /// that it reports as cached, stand for the request's.
     Prefilled {
+        engine: &'a Arc<Engine>,
         predicted: Option<u32>,
         cached: Option<u64>,
     },

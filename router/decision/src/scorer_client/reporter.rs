@@ -55,6 +55,17 @@ impl DecisionReport {
         self.decision().count_tokens()
     }
 
+    /// Names the prefill engine that the request has used in the end.
+    pub(crate) fn set_prefill(&self, prefill: Option<String>) {
+        let mut decision = self.decision();
+        if decision.prefill != prefill {
+            decision.prefill = prefill;
+            // Both claims were about the engine that was chosen to compute the prompt.
+            decision.has_exact_events = false;
+            decision.exact = false;
+        }
+    }
+
     /// Also marks the decision as sent, so that a scorer does not count its second report as a
     /// second request.
     fn encode_for_sending(&self) -> Bytes {

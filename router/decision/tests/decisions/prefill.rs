@@ -223,8 +223,10 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
         let at_prefill = || picker.decider.in_flight()(&picker.engine(PREFILL[1]));
         assert_eq!(at_prefill(), 1);
         let mut observer = routed.observer;
+        let predicted = prefill.computed(true);
         observer.on(RequestEvent::Prefilled {
-            predicted: prefill.computed(true),
+            engine: &prefill.engine,
+            predicted,
             cached: Some(7),
         });
         drop(prefill);
@@ -238,5 +240,11 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
         eventually("a result", || result().is_some()).await;
         let found = result().map(|it| (it.predicted_tokens, it.cached_tokens));
         assert_eq!(found, Some((Some(predicted), is_handed_over.then_some(7))));
+
+        let reported = scorer.last_decision().expect("a decision");
+        assert_eq!(
+            reported.prefill.as_deref(),
+            is_handed_over.then_some(PREFILL[1])
+        );
     }
 }

@@ -78,8 +78,10 @@ impl Sender<'_> {
         };
 
         wait.transferred();
+        let predicted = prefill.computed(true);
         self.routed.observer.on(RequestEvent::Prefilled {
-            predicted: prefill.computed(true),
+            engine: &prefill.engine,
+            predicted,
             cached: None,
         });
         drop(prefill);

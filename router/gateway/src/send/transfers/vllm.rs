@@ -67,8 +67,10 @@ impl Sender<'_> {
             Err(failed) => return *failed,
         };
 
+        let predicted = prefill.computed(true);
         self.routed.observer.on(RequestEvent::Prefilled {
-            predicted: prefill.computed(true),
+            engine: &prefill.engine,
+            predicted,
             cached: cached_tokens_in(&answer),
         });
         let Some(body) = bodies.decode(&answer, transfer_id) else {
