@@ -24,6 +24,8 @@ pub(super) struct PrefillRules {
     /// The least number of missing tokens that is worth a KV transfer.
     tokens_min: u32,
     always: bool,
+    /// With a threshold of 0, something else may choose the prefill engines.
+    is_turned_off: bool,
     /// The front end sends the request to both engines itself. Otherwise it names the prefill engine in
     /// a header, and a sidecar of the decode engine does the rest.
     transfers_kv: bool,
@@ -34,6 +36,7 @@ impl PrefillRules {
         Self {
             tokens_min: settings.prefill_tokens_min(),
             always: settings.always_prefill,
+            is_turned_off: settings.prefill_threshold == 0,
             transfers_kv: settings.transfers_kv,
         }
     }
@@ -81,7 +84,7 @@ impl PrefillRules {
         eligible: &Eligible,
         decode: &mut Assignment,
     ) -> Result<Option<Assignment>, Refused> {
-        if !self.is_wanted(request, decode) {
+        if !self.is_wanted(request, eligible, decode) {
             return Ok(None);
         }
         if request.route.headers.prefers(IF_AVAILABLE) {
@@ -127,7 +130,7 @@ impl PrefillRules {
         Ok(Some(prefill))
     }
 
-    fn is_wanted(&self, request: &Admitted<'_>, decode: &Assignment) -> bool {
+    fn is_wanted(&self, request: &Admitted<'_>, eligible: &Eligible, decode: &Assignment) -> bool {
         let engine = decode.engine();
         if !request.parsed.is_scored() || engine.peer().is_some() {
             return false;
@@ -135,7 +138,8 @@ impl PrefillRules {
 
         let is_worthwhile = decode.missing_tokens >= self.tokens_min;
         if !self.transfers_kv {
-            return is_worthwhile;
+            let chooses_prefill = !self.is_turned_off && !eligible.prefill.is_empty();
+            return is_worthwhile || (chooses_prefill && needs_prefill(engine));
         }
 
         match engine.kind() {

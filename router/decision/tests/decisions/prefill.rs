@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::EngineKind;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, row, rows};
+use crate::revisions::{HERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const DECODE: [&str; 2] = ["10.0.0.1:8000", "10.0.0.2:8000"];
@@ -246,5 +248,30 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
             reported.prefill.as_deref(),
             is_handed_over.then_some(PREFILL[1])
         );
+    }
+}
+
+#[tokio::test]
+async fn behind_a_sidecar_only_sglang_gets_a_prefill_engine_for_a_short_prompt() {
+    for (kind, prefill_threshold, expected) in [
+        (EngineKind::Sglang, 512, Some("10.0.1.1:8000")),
+        (EngineKind::Sglang, 0, None),
+        (EngineKind::Vllm, 512, None),
+    ] {
+        let view = PoolView {
+            endpoints: endpoints(0, "decode", &[HERE]),
+            prefill_endpoints: endpoints(1, "prefill", &[HERE]),
+            ..pool(Strategy::LoadOnly, &[])
+        };
+        let settings = PickerSettings {
+            prefill_threshold,
+            ..patient()
+        };
+        let picker = Picker::with(view, &[], settings);
+        picker.sampled(&EngineLoad::of(Load::default()));
+        list_roots(&picker, kind);
+
+        let routed = routed(&picker).await;
+        assert_eq!(prefill(&routed), expected, "{kind} {prefill_threshold}");
     }
 }
