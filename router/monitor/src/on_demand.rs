@@ -11,6 +11,9 @@
 //!
 //! Other engines with the same base model and role may then get requests for the adapter, except for
 //! those that refuse one.
+//!
+//! Pickers do not share the proof. Behind Envoy, step 2 needs the response headers. With the Pick API, it needs
+//! a report from a caller with the `write` permission.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,5 +1,8 @@
 //! Finds out whether the index may lack a prompt that an engine holds. The prompt is then also compared
 //! with the estimated routes of all pickers.
+//!
+//! For token IDs in the Pick API, and for engines that have published no event, that comparison is a second
+//! call to a scorer, with its own `epp.scorer_timeout`.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 

@@ -1,4 +1,7 @@
 //! Watches an engine for the sake of its open responses, and says when they are lost.
+//!
+//! An engine is checked until its last request ends. One that closes its port and sends this picker no token
+//! counts as lost, even if it still computes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
