@@ -114,7 +114,8 @@ pub struct PickerSettings {
     /// prefill](../guides/engines/disaggregated-prefill.md), if the pool has prefill engines. `0`
     /// means never.
     pub prefill_threshold: u32,
-    /// Send every prompt through a prefill engine. SGLang behind llm-d's sidecar requires this.
+    /// Send every prompt through a prefill engine. An SGLang decode engine behind a sidecar
+    /// then counts as unavailable while no prefill engine works.
     pub always_prefill: bool,
     /// Forward [client headers that control
     /// engines](api/gateway.md#headers-and-fields-that-name-other-hosts), such as
