@@ -1,5 +1,6 @@
 //! The process around the roles: configuration, telemetry, signals, the exit code.
 
+mod exposure;
 mod open_ports;
 pub(super) mod ports;
 
@@ -43,6 +44,9 @@ pub(crate) async fn run(
     let telemetry = common_server::telemetry::init(&config.telemetry, &role.name())?;
 
     let _open_ports_finding = open_ports::report(&config, role);
+    for warning in exposure::warnings(&config, role) {
+        tracing::warn!("{warning}");
+    }
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");
         tracing::warn!(
