@@ -225,10 +225,10 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
         let at_prefill = || picker.decider.in_flight()(&picker.engine(PREFILL[1]));
         assert_eq!(at_prefill(), 1);
         let mut observer = routed.observer;
-        let predicted = prefill.computed(true);
+        let predicted_at_prefill = prefill.computed(true);
         observer.on(RequestEvent::Prefilled {
             engine: &prefill.engine,
-            predicted,
+            predicted: predicted_at_prefill,
             cached: Some(7),
         });
         drop(prefill);
