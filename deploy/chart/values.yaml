@@ -142,16 +142,15 @@ store:
     limits: {memory: 8Gi}
   persistence: {size: 20Gi, storageClass: null}
   # `store.redis` of docs/reference/configuration.md, such as {urls: ["redis://redis:6379"]}: no nodes
-  # are started then.
+  # are started then. A new release gets its own `prefix` (docs/reference/helm-chart.md#redis).
   redis: {}
 
 # TLS and authentication between all processes, and for metrics and commands.
 access:
   # With false, a drain reaches all pickers only if config.epp.operator_networks has the pods' network.
   enabled: true
-  # Helm generates the certificate and tokens, and keeps them in the Secret RELEASE-access. Where it
-  # cannot look at the cluster, as in Argo CD, name a Secret of the same form
-  # (docs/guides/deploy/security.md#secure-a-helm-release).
+  # The chart generates the certificate and tokens once, and keeps them in the Secret RELEASE-access.
+  # To use your own, name a Secret of the same form (docs/guides/deploy/security.md#secure-a-helm-release).
   secret: ""
   # Service accounts as clients, with their permissions: {monitoring/grafana: ask}. With `secret`, list
   # them there too.

@@ -1,11 +1,7 @@
 {{- if and .Values.access.enabled (not .Values.access.secret) }}
-{{- $name := .Release.Name }}
-{{- $secret := printf "%s-access" $name }}
-{{- $kept := lookup "v1" "Secret" .Release.Namespace $secret }}
-{{- $accounts := "" }}
-{{- range $account, $right := .Values.access.serviceAccounts }}
-{{- $accounts = printf "%s# From access.serviceAccounts:\n%s service-account %s\n" $accounts $right $account }}
-{{- end }}
+{{- $secret := include "kvatlas.access" . }}
+{{- $kept := (lookup "v1" "Secret" .Release.Namespace $secret).data }}
+{{- $accounts := include "kvatlas.accountClients" . }}
 # The certificate that all processes show to each other, and who may ask them
 # (docs/guides/deploy/security.md). Made once, and kept by upgrades with all changes.
 apiVersion: v1
@@ -13,9 +9,29 @@ kind: Secret
 metadata:
   name: {{ $secret }}
 {{- if $kept }}
-{{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.data.clients) "" | trimSuffix "\n" }}
-data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept.data "clients" | toJson }}
+{{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.clients) "" | trimSuffix "\n" }}
+data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJson }}
+{{- else if include "kvatlas.seesCluster" . }}
+{{- include "kvatlas.newCredentials" . }}
 {{- else }}
+  annotations:
+    argocd.argoproj.io/sync-wave: "-2"
+    {{- /* Argo CD does not compare hooks, so a change of the accounts must show here to start a sync. */}}
+    checksum/service-accounts: {{ sha256sum $accounts | quote }}
+---
+{{ include "kvatlas.accessJob" . }}
+{{- end }}
+{{- end }}
+
+{{- /* The lines of `clients` for access.serviceAccounts. `kvatlas fill-secret` knows their comment too. */}}
+{{- define "kvatlas.accountClients" }}
+{{- range $account, $right := .Values.access.serviceAccounts }}
+{{- printf "# From access.serviceAccounts:\n%s service-account %s\n" $right $account }}
+{{- end }}
+{{- end }}
+
+{{- define "kvatlas.newCredentials" }}
+{{- $name := .Release.Name }}
 {{- $authority := genCA (printf "%s-kvatlas" $name) 3650 }}
 {{- $hosts := list (printf "%s.kvatlas" $name) "localhost" }}
 {{- range untilStep 1 10 1 }}
@@ -38,6 +54,5 @@ stringData:
     administer certificate {{ $name }}.kvatlas
     administer token operators {{ $token }}
     ask token metrics {{ $metrics }}
-    {{- with $accounts }}{{ trim . | nindent 4 }}{{ end }}
-{{- end }}
+    {{- with include "kvatlas.accountClients" . }}{{ trim . | nindent 4 }}{{ end }}
 {{- end }}

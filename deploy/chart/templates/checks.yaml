@@ -63,7 +63,7 @@
 
 {{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}
 {{- $pool := and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq $discovery "kubernetes")) }}
-{{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (lookup "v1" "Secret" .Release.Namespace "") }}
+{{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (include "kvatlas.seesCluster" .) }}
 {{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/reference/helm-chart.md#prerequisites), or set frontEnd=gateway, which needs none" }}
 {{- end }}
 {{- with and (eq .Values.size "small") .Values.small.persistence.enabled (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-epp" $name)) }}

@@ -8,6 +8,7 @@
 //!
 //! While a kind is unreadable, its last objects stay in use.
 
+mod access_secret;
 mod cluster;
 mod deletion_costs;
 mod driver;
@@ -24,6 +25,7 @@ use kube::config::InferConfigError;
 use kube::{Client, Config};
 use tokio::sync::{mpsc, watch};
 
+pub use access_secret::fill_secret;
 pub use deletion_costs::{DeletionCost, DeletionCosts};
 pub use token_review::TokenReviewer;
 

@@ -31,8 +31,8 @@ pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
 pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
-    AccessError, DeletionCost, DeletionCosts, KubernetesSettings, TokenReviewer, follow_kubernetes,
-    watched_resources,
+    AccessError, DeletionCost, DeletionCosts, KubernetesSettings, TokenReviewer, fill_secret,
+    follow_kubernetes, watched_resources,
 };
 pub use manifest::{
     ManifestMistake, ManifestMistakes, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,

@@ -221,6 +221,15 @@ pub enum ClientCommand {
     /// Print a shell completion script.
     #[command(after_help = "Add this to ~/.bashrc:  source <(kvatlas completion bash)")]
     Completion { shell: Shell },
+    /// Fill the Helm chart's Secret of credentials, unless it has some. The chart's Job runs this.
+    #[command(hide = true)]
+    FillSecret {
+        /// The Secret that the pods mount.
+        name: String,
+        /// The Secret with new credentials.
+        #[arg(long)]
+        seed: String,
+    },
 }
 
 #[derive(Debug, Args)]

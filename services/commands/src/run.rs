@@ -23,6 +23,10 @@ pub fn run_client_command(mut command: ClientCommand) -> LocalBoxFuture<'static,
             ClientCommand::Score(args) => score::run(args).await.map(succeeded),
             ClientCommand::Endpoints(args) => endpoints::run(args).await.map(succeeded),
             ClientCommand::Pool(args) => pool::run(args).await,
+            ClientCommand::FillSecret { name, seed } => {
+                let filled = router_discovery::fill_secret(name, seed).await;
+                filled.map(succeeded).map_err(anyhow::Error::msg)
+            }
         }
     })
 }

@@ -1,0 +1,66 @@
+{{/*
+Fills the Secret RELEASE-access where the chart cannot see whether it has credentials already.
+Each rendering puts new ones into a seed, and a Job copies them only into an empty Secret.
+
+The seed and the Job are hooks, which Argo CD leaves out of its comparison. Their waves come before the pods'.
+*/}}
+{{- define "kvatlas.accessJob" -}}
+{{- $name := include "kvatlas.access" . -}}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-seed
+  annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-2"}
+{{- include "kvatlas.newCredentials" . }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  annotations: {argocd.argoproj.io/sync-wave: "-2"}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  annotations: {argocd.argoproj.io/sync-wave: "-2"}
+rules:
+- {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-seed], verbs: [get]}
+- {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  annotations: {argocd.argoproj.io/sync-wave: "-2"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+- {kind: ServiceAccount, name: {{ $name }}}
+---
+{{- /* The Job has the image, the placement and the restrictions of all other pods. */}}
+{{- $role := dict "root" . "role" "access" "settings" .Values.small "ports" (dict "http" 8090) "grace" 1 }}
+{{- $pod := include "kvatlas.pod" $role | fromYaml }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}
+  annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-1"}
+spec:
+  {{- /* `kubectl apply` can neither change nor repeat a Job that still exists. */}}
+  ttlSecondsAfterFinished: 60
+  template:
+    metadata:
+      {{- /* Without the release's label, no Service selects the pod. A sidecar would keep it running. */}}
+      labels: {{ omit $pod.metadata.labels "app.kubernetes.io/instance" | toJson }}
+      annotations: {sidecar.istio.io/inject: "false", linkerd.io/inject: disabled}
+    spec:
+      restartPolicy: Never
+      serviceAccountName: {{ $name }}
+      {{- with pick $pod.spec "imagePullSecrets" "securityContext" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      containers:
+      - args: [fill-secret, {{ $name }}, --seed, {{ $name }}-seed]
+        resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
+        {{- pick (first $pod.spec.containers) "name" "image" "imagePullPolicy" "securityContext" | toYaml | nindent 8 }}
+{{- end }}
