@@ -8,9 +8,21 @@ tests:
   - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="qwen"}', values: 2 0x10}
   - {series: 'inference_pool_ready_pods{job="kvatlas",pod="b",name="qwen"}', values: 2x11}
   - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="llama"}', values: 2x11}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0+5x11}
   alert_rule_test:
   - {eval_time: 2m, alertname: KVAtlasNoEndpoints}
   - {eval_time: 3m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
+
+- name: an idle pool without engines is an alert only if they have failed
+  interval: 1m
+  input_series:
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="asleep"}', values: 0x10}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="asleep"}', values: 2x10}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 7x10}
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="b",name="dead"}', values: 0x10}
+  - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="silent"}', values: 2x10}
+  alert_rule_test:
+  - {eval_time: 10m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: dead}}]}
 
 - name: an engine that changes its fault stays one alert, and a start may take half an hour
   interval: 1m

@@ -42,21 +42,22 @@ spec:
       labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
       annotations: {summary: Prometheus cannot scrape any pod of {{ $service }}.}
     {{- end }}
-    {{- range include "kvatlas.queries" (list . "files/alerts.yaml") | fromJsonArray }}
+    {{- $group := first (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
+    {{- range include "kvatlas.queries" (list . $group.rules) | fromJsonArray }}
     - alert: {{ .alert }}
-      expr: {{ .expr | replace "OURS" $ours | toJson }}
+      expr: {{ .expr | replace `job="kvatlas"` $ours | toJson }}
       {{- with .for }}
       for: {{ . }}
       {{- end }}
       labels: {severity: warning, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}}
-      annotations: {summary: {{ toJson .summary }}}
+      annotations: {summary: {{ toJson .annotations.summary }}}
     {{- end }}
 ---
 {{- $panels := list }}
 {{- $source := dict "type" "prometheus" "uid" "${source}" }}
-{{- range $index, $panel := include "kvatlas.queries" (list . "files/panels.yaml") | fromJsonArray }}
+{{- range $index, $panel := include "kvatlas.queries" (list . (.Files.Get "files/panels.yaml" | fromYamlArray)) | fromJsonArray }}
 {{- $place := dict "w" 8 "h" 7 "x" (mod $index 3 | mul 8) "y" (div $index 3 | mul 7) }}
-{{- $target := dict "refId" "A" "expr" (replace "OURS" $ours $panel.expr) "legendFormat" $panel.legend }}
+{{- $target := dict "refId" "A" "expr" (replace `job="kvatlas"` $ours $panel.expr) "legendFormat" $panel.legend }}
 {{- $panels = append $panels (dict "id" (add1 $index) "type" "timeseries" "title" $panel.title "gridPos" $place
   "datasource" $source "targets" (list $target)
   "fieldConfig" (dict "defaults" (dict "unit" $panel.unit "min" 0) "overrides" list)) }}
@@ -74,11 +75,11 @@ data:
       "templating" (dict "list" (list $variable)) "panels" $panels | toPrettyJson | nindent 4 }}
 {{- end }}
 
-{{- /* The alerts or panels of a file as JSON, without those of pickers if the release routes nothing: (list $ FILE). */}}
+{{- /* Alerts or panels as JSON, without those of pickers if the release routes nothing: (list $ QUERIES). */}}
 {{- define "kvatlas.queries" }}
 {{- $root := index . 0 }}
 {{- $kept := list }}
-{{- range $root.Files.Get (index . 1) | fromYamlArray }}
+{{- range index . 1 }}
 {{- if not (and (eq $root.Values.frontEnd "none") (regexMatch "kvatlas_(epp|gateway)_|inference_" .expr)) }}
 {{- $kept = append $kept . }}
 {{- end }}
