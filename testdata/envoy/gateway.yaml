@@ -232,7 +232,7 @@ static_resources:
       type: STATIC
       connect_timeout: 1s
       # Fail-open needs health checks, and no panic routing to the one host that is down. They
-      # go to the ext_proc port: start the picker with --health-checking, or it counts as dead.
+      # go to the ext_proc port.
       common_lb_config: {healthy_panic_threshold: {value: 0}}
       circuit_breakers: *wide
       health_checks:

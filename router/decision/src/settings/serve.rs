@@ -76,7 +76,7 @@ impl Default for ServeSettings {
             tls: true,
             certificates: None,
             cert_reload_interval: secs(10),
-            health_on_ext_proc: false,
+            health_on_ext_proc: true,
             body_bytes_max: 16 << 20,
             buffered_bytes_max: 1 << 30,
             message_bytes_max: 16 << 20,

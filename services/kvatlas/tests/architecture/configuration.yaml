@@ -224,7 +224,7 @@ epp:
   serve:
     tls: true
     certificates: null
-    health_checking: false
+    health_checking: true
     body_bytes: 16MiB
     buffered_bytes: 1GiB
     message_bytes: 16MiB
