@@ -13,6 +13,14 @@ tests:
   - {eval_time: 2m, alertname: KVAtlasNoEndpoints}
   - {eval_time: 3m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
 
+- name: an empty pool is an alert even if requests are rare
+  interval: 1m
+  input_series:
+  - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="qwen"}', values: 0x10}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0 0 1x8}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
+
 - name: an idle pool without engines is an alert only if they have failed
   interval: 1m
   input_series:

@@ -14,7 +14,7 @@ groups:
   - alert: KVAtlasNoEndpoints
     expr: >-
       min by (name) (inference_pool_ready_pods{job="kvatlas"} == 0 and ignoring (name, state, status) (
-      rate(kvatlas_epp_responses_total{job="kvatlas",status="5xx"}[2m]) > 0
+      rate(kvatlas_epp_responses_total{job="kvatlas",status="5xx"}[5m]) > 0
       or kvatlas_epp_engines{job="kvatlas",state=~"failing|stalled|silent"} > 0))
     for: 2m
     annotations:
