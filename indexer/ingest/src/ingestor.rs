@@ -65,6 +65,7 @@ pub struct Monitor {
     requests: mpsc::Sender<MonitorRequest>,
     engines: watch::Sender<Arc<[PoolEngine]>>,
     followed: watch::Receiver<Arc<FollowedPool>>,
+    division: watch::Receiver<Division>,
     keep_originals: Arc<AtomicBool>,
 }
 
@@ -138,6 +139,10 @@ impl Monitor {
     #[must_use]
     pub fn pool(&self) -> Arc<FollowedPool> {
         Arc::clone(&self.followed.borrow())
+    }
+
+    pub(crate) fn other_ingestors(&self) -> usize {
+        self.division.borrow().other_ingestors()
     }
 
     /// Forgets a publisher that has no connection any more, and its findings. The store's entries
@@ -228,6 +233,7 @@ impl Ingestor {
                 requests,
                 engines,
                 followed,
+                division: divided.clone(),
                 keep_originals,
             };
             let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());

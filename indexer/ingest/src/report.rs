@@ -18,6 +18,9 @@ pub struct IngestReport {
     /// The engines of the pool that the ingestor follows.
     #[serde(default)]
     pub engines: Vec<ReportedEngine>,
+    /// How many other ingestors renew a lease in the store, and are not stopping.
+    #[serde(default)]
+    pub other_ingestors: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,6 +82,7 @@ impl IngestReport {
             publishers: publishers.iter().map(ReportedPublisher::of).collect(),
             silent_hosts,
             engines: pool.engines.iter().map(engine).collect(),
+            other_ingestors: monitor.other_ingestors(),
         }
     }
 }

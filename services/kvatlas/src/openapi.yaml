@@ -478,6 +478,7 @@ paths:
                   findings: {type: array, items: {type: object, properties: {kind: *text, subject: *text, seen: *text, expected: *text, advice: *text, count: *count}}}
                   publishers: {type: array, items: {type: object, properties: {publisher: *text, connections: *count, replaying: *flag, replayable: *flag, restarts: *count, lag: *countOrNull}}}
                   silent_peers: *texts
+                  other_ingestors: *count
                   engines: {type: array, items: {type: object, properties: {address: *text, can_publish: *flag, is_left_to_peer: *flag}}}
         default: *error
   /v1/store:

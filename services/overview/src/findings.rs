@@ -10,6 +10,7 @@ mod pool;
 mod processes;
 mod publishers;
 mod scorer;
+mod shared_store;
 mod trust;
 
 use std::collections::BTreeSet;
@@ -26,6 +27,7 @@ use router_admin::PoolListing;
 pub use self::pool::{examine_pool_troubles, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer};
 pub(crate) use self::publishers::address_of;
+pub use self::shared_store::SharedStoreCheck;
 use crate::cluster::{Backlog, PickerPools};
 use crate::learning::FleetLearning;
 

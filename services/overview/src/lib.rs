@@ -28,8 +28,8 @@ pub use dashboard::{
     dashboard_routes, is_dashboard_file,
 };
 pub use findings::{
-    Evidence, SILENT_AFTER_S, examine, examine_pool_troubles, examine_scorer, not_ready,
-    refuses_all_requests,
+    Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_troubles, examine_scorer,
+    not_ready, refuses_all_requests,
 };
 pub use history::HistoryCounter;
 pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};

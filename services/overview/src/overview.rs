@@ -16,7 +16,7 @@ use router_admin::PoolListing;
 use router_monitor::{EngineId, Served};
 use scorer_analytics::history::{EngineCounters, SAMPLE_S};
 use scorer_server::{Scorer, index_listing, index_stats};
-use tokio::time::{MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
@@ -24,7 +24,7 @@ use crate::cluster::{
     Phase, PoolParts, ProcessStatus, Processes, ScorerStatus, Status, merge_pools,
 };
 use crate::comparison::Comparison;
-use crate::findings::{self, Evidence, SILENT_AFTER_S, examine, not_ready};
+use crate::findings::{self, Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready};
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
 use crate::index_history::IndexHistory;
@@ -48,6 +48,8 @@ pub struct OverviewParts {
     pub scorer: Option<Arc<Scorer>>,
     /// Whether the scorers of `member` know the same cluster as `scorer`, and so can answer for it.
     pub is_one_of_several_scorers: bool,
+    /// Set for a scorer that follows one Redis store.
+    pub shared_store: Option<SharedStoreCheck>,
     pub ingestor: Option<Monitor>,
     pub pool: Option<PoolParts>,
     pub store_nodes: Arc<StoreNodes>,
@@ -200,6 +202,13 @@ impl Overview {
             .as_ref()
             .is_some_and(|(endpoints, _)| endpoints.is_empty());
 
+        let mut of_processes = findings::of_processes(processes, is_index_empty);
+        if let Some(check) = &self.parts.shared_store
+            && let Some((endpoints, _)) = &index
+        {
+            of_processes.extend(check.diagnose(processes, endpoints, Instant::now()));
+        }
+
         let pool = self.pools(processes, asking);
         let endpoints = pool.as_ref().map_or(&[][..], |pool| &pool.endpoints);
         let backlog = Backlog::of(processes, endpoints);
@@ -213,7 +222,7 @@ impl Overview {
         Ok(Evidence {
             index,
             ingestors,
-            of_processes: findings::of_processes(processes, is_index_empty),
+            of_processes,
             pool,
             awaits_candidates,
             backlog,
@@ -243,6 +252,10 @@ impl Overview {
             if let Ok(evidence) = self.evidence(&processes, None) {
                 Fleet::of(&evidence).note(last_second, &self.parts.counter.history);
                 if let Some((publishers, stats)) = &evidence.index {
+                    if let Some(check) = &self.parts.shared_store {
+                        check.note(&processes, publishers, Instant::now());
+                    }
+
                     let mut history = self.index_history.lock();
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
                 }

@@ -214,6 +214,10 @@ impl OtherLease {
 }
 
 impl Division {
+    pub(crate) fn other_ingestors(&self) -> usize {
+        self.leases.len()
+    }
+
     /// Whether an ingestor with a higher bid hears all these ranks of the endpoint.
     pub(crate) fn is_kept_by_another(&self, endpoint: &Endpoint, ranks: &[Rank]) -> bool {
         let own_bid = self.own.map(|own| own.bid_for(endpoint));

@@ -6,11 +6,12 @@ use std::time::UNIX_EPOCH;
 use axum::Router;
 use common_live::{Member, ScorerAddresses};
 use indexer_ingest::Monitor;
+use indexer_store::Backend;
 use scorer_server::Scorer;
 use services_config::{Config, Role};
 use services_overview::{
-    Comparison, DashboardSettings, Identity, Overview, OverviewParts, StoreNodes, dashboard_routes,
-    publish_status,
+    Comparison, DashboardSettings, Identity, Overview, OverviewParts, SharedStoreCheck, StoreNodes,
+    dashboard_routes, publish_status,
 };
 
 use super::Process;
@@ -52,6 +53,7 @@ pub(super) fn join(
         member,
         scorer: parts.scorer,
         is_one_of_several_scorers,
+        shared_store: shared_store_check(config, role),
         ingestor: parts.ingestor,
         pool: parts.picker.map(Picker::pool_parts),
         store_nodes: parts.store_nodes,
@@ -69,6 +71,18 @@ pub(super) fn routes(config: &Config, process: &Process, overview: &Arc<Overview
         host: host_name(),
     };
     dashboard_routes(overview, settings, process.roles.stop())
+}
+
+/// Only Redis can be shared by accident. Standalones share it on purpose, and do not report to each other.
+fn shared_store_check(config: &Config, role: Role) -> Option<SharedStoreCheck> {
+    let follows_one_redis =
+        config.store.backend == Backend::Redis && config.scorer.stores.is_empty();
+    if role != Role::Scorer || !follows_one_redis {
+        return None;
+    }
+
+    let prefix = config.store.redis.prefix.clone();
+    Some(SharedStoreCheck::new(prefix, config.cluster.clone()))
 }
 
 /// The process's streams to the scorers of `epp.scorers`. A picker has opened them already.
