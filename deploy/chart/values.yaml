@@ -141,8 +141,8 @@ store:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
   persistence: {size: 20Gi, storageClass: null}
-  # `store.redis` of docs/reference/configuration.md, such as {urls: ["redis://redis:6379"]}: no nodes
-  # are started then. A new release gets its own `prefix` (docs/reference/helm-chart.md#redis).
+  # `store.redis` of docs/reference/configuration.md, such as {urls: ["redis://redis:6379"], prefix: qwen}:
+  # no nodes are started then. Give each release its own prefix.
   redis: {}
 
 # TLS and authentication between all processes, and for metrics and commands.
@@ -152,6 +152,9 @@ access:
   # The chart generates the certificate and tokens once, and keeps them in the Secret RELEASE-access.
   # To use your own, name a Secret of the same form (docs/guides/deploy/security.md#secure-a-helm-release).
   secret: ""
+  # Set this with Argo CD or `helm template`, where the chart cannot see that Secret. A Job then
+  # fills it once (docs/reference/helm-chart.md#argo-cd-and-helm-template).
+  job: false
   # Service accounts as clients, with their permissions: {monitoring/grafana: ask}. With `secret`, list
   # them there too.
   serviceAccounts: {}

@@ -9,4 +9,5 @@ scorer:
       addresses: [east-1:7400, east-2:7400, east-3:7400]
     - cluster: west
       backend: redis
-      redis: {urls: ["redis://west-redis:6379"]}
+      # The prefix is the store.redis.prefix of that cluster's ingestors.
+      redis: {urls: ["redis://west-redis:6379"], prefix: west}

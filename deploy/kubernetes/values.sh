@@ -64,11 +64,11 @@ for group in a b; do
     "$group-store-3.$group-store:7400" "$group-scorer:50051" 'name: "qwen3-coder"'
 done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
-  'backend: redis' 'prefix: a' 'must allow ~{a}:*'
-# Without a cluster the release may exist already, so neither its prefix nor its credentials may change.
-gives 'size=replicated,store.redis.urls={redis://r}' '!prefix:' 'shares its store'
-gives access.enabled=true 'args: [fill-secret, q-access, --seed, q-access-seed]'
-gives access.enabled=true,access.secret=own '!q-access'
+  'backend: redis' 'prefix: a'
+gives 'size=replicated,store.redis.urls={redis://r}' 'backend: redis' '!prefix:'
+gives access.enabled=true metrics-token: '!kind: Job'
+gives access.enabled=true,access.job=true 'args: [fill-secret, q-access, --seed, q-access-seed]'
+gives access.enabled=true,access.job=true,access.secret=own '!q-access'
 VALUES=../chart/examples/autoscaling/values.yaml gives size=replicated --set=epp.pool.deletion_cost=true \
   'timeout: 10m' 'kind: ServiceMonitor' 'metadata.name":"monitoring"'
 VALUES=../chart/examples/prefill-decode/values.yaml gives size=replicated --set=gateway.hand_over=true
@@ -101,7 +101,7 @@ NAME="$(printf 'a%046d' 0)" gives size=replicated 'accepted: 46'
 
 # The objects that Argo CD compares: all but its hooks.
 compared() {
-  "${HELM:-helm}" template q ../chart --set image.repository=kvatlas,modelServers.matchLabels.app=engine |
+  "${HELM:-helm}" template q ../chart --set image.repository=kvatlas,modelServers.matchLabels.app=engine,access.job=true |
     awk '/^---$/ { is_hook = 0 } /argoproj.io\/hook/ { is_hook = 1 } !is_hook'
 }
 diff <(compared) <(compared) || { echo "two renderings of the same values differ" >&2; exit 1; }

@@ -19,6 +19,7 @@ models:
 - {name: Qwen/Qwen3-8B, source: Qwen/Qwen3-8B}
 - {name: Qwen/Qwen3-Coder-30B-A3B-Instruct, source: Qwen/Qwen3-Coder-30B-A3B-Instruct}
 
-# The release has three Raft nodes of its own. To keep all groups in one Redis Cluster instead:
+# The release has three Raft nodes of its own. To keep all groups in one Redis Cluster instead, give
+# each another prefix. Releases with the same prefix have the same store.
 # store:
 #   redis: {mode: cluster, urls: ["redis://redis:6379"], prefix: qwen}

@@ -3,6 +3,8 @@ Fills the Secret RELEASE-access where the chart cannot see whether it has creden
 Each rendering puts new ones into a seed, and a Job copies them only into an empty Secret.
 
 The seed and the Job are hooks, which Argo CD leaves out of its comparison. Their waves come before the pods'.
+
+It takes `access.job`, because an older image lacks the command, and not every installer may create Roles.
 */}}
 {{- define "kvatlas.accessJob" -}}
 {{- $name := include "kvatlas.access" . -}}
@@ -40,13 +42,14 @@ subjects:
 {{- /* The Job has the image, the placement and the restrictions of all other pods. */}}
 {{- $role := dict "root" . "role" "access" "settings" .Values.small "ports" (dict "http" 8090) "grace" 1 }}
 {{- $pod := include "kvatlas.pod" $role | fromYaml }}
+{{- /* `kubectl apply` can neither change nor repeat a Job that still exists, so other values give another name. */}}
+{{- $checksum := list .Release.Name .Chart .Values | toJson | sha256sum | trunc 8 }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}
+  name: {{ trunc 54 $name }}-{{ $checksum }}
   annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-1"}
 spec:
-  {{- /* `kubectl apply` can neither change nor repeat a Job that still exists. */}}
   ttlSecondsAfterFinished: 60
   template:
     metadata:

@@ -129,23 +129,3 @@ looks like an installation. A cluster returns a list even if it has no Secrets.
 {{- define "kvatlas.seesCluster" -}}
 {{- if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end }}
 {{- end }}
-
-{{/* The configuration file of the installed release, or nothing. */}}
-{{- define "kvatlas.installedConfig" -}}
-{{- lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-kvatlas" .Release.Name) | dig "data" "config.yaml" "" }}
-{{- end }}
-
-{{/*
-The prefix of the release's Redis keys, or nothing for the program's default. Another prefix is an
-empty store, so only a release that is known to have no data in Redis gets a new one.
-*/}}
-{{- define "kvatlas.redisPrefix" -}}
-{{- $installed := include "kvatlas.installedConfig" . | fromYaml }}
-{{- if eq (dig "store" "backend" "" $installed) "redis" }}
-{{- dig "store" "redis" "prefix" "" $installed }}
-{{- else if include "kvatlas.seesCluster" . }}
-{{- /* A prefix has at most 100 bytes, too few for all three names. */}}
-{{- $location := printf "%s/%s" ((.Values.fleet).cluster | default "") .Release.Namespace }}
-{{- printf "kvatlas-%s-%s" .Release.Name (sha256sum $location | trunc 8) }}
-{{- end }}
-{{- end }}

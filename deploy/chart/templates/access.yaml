@@ -11,7 +11,7 @@ metadata:
 {{- if $kept }}
 {{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.clients) "" | trimSuffix "\n" }}
 data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJson }}
-{{- else if include "kvatlas.seesCluster" . }}
+{{- else if or (not .Values.access.job) (include "kvatlas.seesCluster" .) }}
 {{- include "kvatlas.newCredentials" . }}
 {{- else }}
   annotations:

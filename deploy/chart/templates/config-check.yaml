@@ -6,7 +6,7 @@ and with a volume the old pod ends before the new one starts.
 {{- $access := include "kvatlas.access" . }}
 {{- $small := eq .Values.size "small" }}
 {{- $recreates := and $small .Values.small.persistence.enabled .Values.config }}
-{{- $installed := include "kvatlas.installedConfig" . }}
+{{- $installed := dig "data" "config.yaml" "" (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-kvatlas" $name)) }}
 {{- $changes := and (or .Values.config .Values.models (.Values.fleet).peers) (ne (trim $installed) (include "kvatlas.configFile" . | trim)) }}
 {{- if and $installed (or $recreates $changes)
   (or (not $access) (lookup "v1" "Secret" .Release.Namespace $access)) }}

@@ -68,11 +68,7 @@ store:
   data: /var/lib/kvatlas/index
   {{- else if .Values.store.redis }}
   backend: redis
-  {{- $redis := deepCopy .Values.store.redis }}
-  {{- with or $redis.prefix (include "kvatlas.redisPrefix" .) }}
-  {{- $_ := set $redis "prefix" . }}
-  {{- end }}
-  redis: {{ toJson $redis }}
+  redis: {{ toJson .Values.store.redis }}
   {{- else }}
   backend: raft
   data: /var/lib/kvatlas/index
