@@ -25,3 +25,7 @@ epp:
   # The network of the KVAtlas hosts, so that draining an engine reaches all gateways.
   # Every host in this network may add, drain and remove engines.
   operator_networks: [10.0.0.0/24]
+
+gateway:
+  # The scorer on the same host has port 8090.
+  admin_http: ":8091"

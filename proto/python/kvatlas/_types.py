@@ -40,7 +40,9 @@ class Request(Prompt, total=False):
     weights: Mapping[str, float]  # 0 to 1 for `gpu`, `cpu`, `disk`, `remote`.
     limit: int
     best_holders: int  # So many of the best beside the candidates, and no others.
-    seed: int  # Chooses among best holders that hold equally much. Random by default.
+    # Chooses among best holders that hold equally much. Set it to repeat a choice;
+    # with 0, the choice is random.
+    seed: int
     include_unmatched: bool
     include_token_ids: bool
     include_route_keys: bool

@@ -318,9 +318,15 @@ impl Gateway {
         let location = self.locate_object(&request).await?;
         request.may_list_models = !has_listed && location != Location::Nowhere;
 
-        let subset = self
+        let mut subset = self
             .subset(&mut request, allowed, location.engine())
             .await?;
+        // With `gateway.administration`, clients rely on naming their model at a shared engine.
+        let is_opened_by_key = *route == Route::Administration && !self.settings.administration;
+        if is_opened_by_key && let Some(allowed) = allowed {
+            subset = self.without_shared_engines(&subset, allowed)?;
+        }
+
         let (answer, mut routed) = self.send(&request, &subset, reached).await?;
         self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;

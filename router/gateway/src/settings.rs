@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 pub struct GatewaySettings {
     /// The listen address of the [OpenAI-compatible API](api/gateway.md).
     pub http: ListenAddress,
+    /// The listen address of `kvatlas gateway` for the dashboard, metrics and operator commands. If
+    /// unset, the gateway uses `scorer.http`.
+    pub admin_http: Option<ListenAddress>,
     /// The directory with `tls.crt` and `tls.key` for `gateway.http`. If unset, the gateway serves
     /// plain HTTP. Reloaded on change.
     pub certificates: Option<PathBuf>,
@@ -74,6 +77,7 @@ impl Default for GatewaySettings {
     fn default() -> Self {
         Self {
             http: ListenAddress::any(8080),
+            admin_http: None,
             certificates: None,
             keys: None,
             engine_key: None,

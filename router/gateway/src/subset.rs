@@ -60,6 +60,23 @@ impl Gateway {
         Subset::Only(entries)
     }
 
+    /// The engines of `subset` that have only allowed models. Never empty. Administration such as
+    /// `/sleep` acts on a whole engine, whichever model the request names.
+    pub(crate) fn without_shared_engines(
+        &self,
+        subset: &[EngineId],
+        allowed: &AllowedModels,
+    ) -> Result<Vec<EngineId>, Refused> {
+        let mut engines = engines_within(allowed, None, &self.engines.current());
+        engines.retain(|engine| subset.contains(engine));
+        if engines.is_empty() {
+            let message = "this API key may administer only engines whose models and adapters it \
+                           may all use: add the others to its `models`";
+            return Err(Refused::new(RefusedKind::Forbidden, message));
+        }
+        Ok(engines)
+    }
+
     fn has_same_models_everywhere(&self) -> bool {
         self.engines.same_models().is_some() && self.engines.current().peers.is_empty()
     }

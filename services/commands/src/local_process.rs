@@ -4,12 +4,16 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use router_admin::DrainAnswer;
-use services_config::{Config, SECOND_ADMIN_PORT};
+use services_config::Config;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cli::{AskArgs, ClientCommand, PoolAction};
 use crate::client::url_with_port;
+use crate::why::percent_encoded;
+
+/// The manual's `gateway.admin_http` for a gateway that shares its host with a scorer.
+const GATEWAY_BESIDE_SCORER_PORT: u16 = 8091;
 
 /// Changes nothing. A picker answers it, and any other process of a cluster refuses it with 409.
 const PROBE_PATH: &str = "/v1/pool/drains?endpoint=none&this_picker=true";
@@ -44,11 +48,11 @@ impl PortOwner {
 /// Sets `--http` if the command names no process, and another port than the usual one serves it.
 #[expect(clippy::print_stderr, reason = "the note is not part of the output")]
 pub(crate) async fn fill_in_address(command: &mut ClientCommand) {
-    let (ask, needed) = match command {
-        ClientCommand::Doctor(args) => (&mut args.ask, NeededProcess::Any),
-        ClientCommand::Why(args) => (&mut args.ask, NeededProcess::Any),
-        ClientCommand::Report(args) => (&mut args.ask, NeededProcess::Any),
-        ClientCommand::Pool(args) => (&mut args.ask, needed_for(args.action.as_ref())),
+    let (ask, action) = match command {
+        ClientCommand::Doctor(args) => (&mut args.ask, None),
+        ClientCommand::Why(args) => (&mut args.ask, None),
+        ClientCommand::Report(args) => (&mut args.ask, None),
+        ClientCommand::Pool(args) => (&mut args.ask, args.action.as_ref()),
         _ => return,
     };
     if ask.http.is_some() || ask.server.is_some() {
@@ -57,23 +61,53 @@ pub(crate) async fn fill_in_address(command: &mut ClientCommand) {
 
     let defaults = Config::default();
     let others = [
-        SECOND_ADMIN_PORT,
+        GATEWAY_BESIDE_SCORER_PORT,
         defaults.epp.http.port(),
         defaults.ingest.http.port(),
         defaults.store.http.port(),
     ];
-    if let Some(port) = better_port(defaults.scorer.http.port(), &others, needed).await {
+    if let Some(port) = port_for(action, ask, defaults.scorer.http.port(), &others).await {
         let url = url_with_port(None, port);
         eprintln!("kvatlas: asking {url}");
         ask.http = Some(url);
     }
 }
 
+/// `None` stands for the `usual` port.
+async fn port_for(
+    action: Option<&PoolAction>,
+    ask: &AskArgs,
+    usual: u16,
+    others: &[u16],
+) -> Option<u16> {
+    let port = better_port(usual, others, needed_for(action)).await;
+    let Some(PoolAction::Add { endpoint }) = action else {
+        return port;
+    };
+
+    // A drain ends where it began, because a picker would adopt a drained engine of another pool.
+    match better_port(usual, others, NeededProcess::Picker).await {
+        Some(picker) if !is_drained(endpoint, ask, port.unwrap_or(usual)).await => Some(picker),
+        _ => port,
+    }
+}
+
+async fn is_drained(endpoint: &str, ask: &AskArgs, port: u16) -> bool {
+    let endpoint: String = endpoint.bytes().map(percent_encoded).collect();
+    let process = url_with_port(None, port);
+    let url = format!("{process}/v1/pool/drains?endpoint={endpoint}");
+    let Ok((200, text)) = ask.get(&url).await else {
+        return false;
+    };
+
+    let answer = serde_json::from_str::<DrainAnswer>(&text);
+    answer.is_ok_and(|answer| answer.pool.endpoints.iter().any(|listed| listed.drained))
+}
+
 fn needed_for(action: Option<&PoolAction>) -> NeededProcess {
     match action {
         Some(PoolAction::Remove { .. } | PoolAction::Engines(_)) => NeededProcess::Picker,
         Some(PoolAction::Drain { this_picker, .. }) if *this_picker => NeededProcess::Picker,
-        // `add` goes where `drain` went. A picker would adopt a drained engine of another pool.
         Some(PoolAction::Add { .. } | PoolAction::Drain { .. }) | None => NeededProcess::Any,
     }
 }
@@ -146,5 +180,18 @@ mod tests {
         assert_eq!(better_port(scorer, &others, Any).await, None);
         assert_eq!(better_port(foreign, &others, Picker).await, None);
         assert_eq!(better_port(closed, &[foreign], Any).await, None);
+
+        let add = PoolAction::Add {
+            endpoint: "new:8000".to_owned(),
+        };
+        let ask = AskArgs::default();
+        assert_eq!(
+            port_for(Some(&add), &ask, scorer, &others).await,
+            Some(picker)
+        );
+        assert_eq!(
+            port_for(Some(&add), &ask, closed, &[scorer]).await,
+            Some(scorer)
+        );
     }
 }

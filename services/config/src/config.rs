@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use common_server::config::{HumanDuration, Mistakes, Sources};
+use common_server::config::{HumanDuration, ListenAddress, Mistakes, Sources};
 use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
 use indexer_store::StoreTls;
@@ -106,6 +106,21 @@ impl Config {
         PickerSettings {
             model_names: models::names(&self.models),
             ..self.epp.clone()
+        }
+    }
+
+    /// Where `role` serves metrics, health checks and operators' commands.
+    pub fn admin_address(&self, role: Role) -> &ListenAddress {
+        match role {
+            Role::Gateway => self
+                .gateway
+                .admin_http
+                .as_ref()
+                .unwrap_or(&self.scorer.http),
+            Role::Standalone | Role::Scorer => &self.scorer.http,
+            Role::Epp => &self.epp.http,
+            Role::Ingestor => &self.ingest.http,
+            Role::Store => &self.store.http,
         }
     }
 

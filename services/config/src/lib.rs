@@ -14,7 +14,7 @@ pub use access::AccessSection;
 pub use config::{Config, ConfigArgs, load};
 pub use models::{EngineSection, HubSection, ModelSection};
 pub use reload::ConfigFile;
-pub use role::{Role, SECOND_ADMIN_PORT};
+pub use role::Role;
 pub use store::StoreSection;
 pub use wiring::policy_model::{PolicyConflict, add_policy_model, follow_policy_model};
 pub use wiring::pools::{configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy};

@@ -2,9 +2,6 @@
 
 use clap::ValueEnum;
 
-/// The admin port of a scorer or a gateway whose default port the other one has taken.
-pub const SECOND_ADMIN_PORT: u16 = 8091;
-
 /// A way to run the binary. Each needs other settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Role {

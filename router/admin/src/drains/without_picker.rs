@@ -55,7 +55,8 @@ pub fn drain_routes(member: Arc<Member>, operators: Vec<IpNet>, pools: Router) -
 
 async fn administer() -> HttpError {
     let advice = "this process has no pool of its own, so it cannot send commands to engines. Ask a \
-        gateway or a picker: --http http://GATEWAY:8090, or --http http://PICKER:9090\n";
+        gateway or a picker: --http http://GATEWAY:8090 (its gateway.admin_http if that is set, \
+        such as 8091), or --http http://PICKER:9090\n";
     (StatusCode::CONFLICT, advice.to_owned())
 }
 

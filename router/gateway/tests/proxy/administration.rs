@@ -148,3 +148,23 @@ async fn a_key_opens_administration_only_for_its_own_client() {
     }
     assert_eq!(engine.count(), 4);
 }
+
+#[tokio::test]
+async fn naming_its_model_does_not_let_a_key_administer_a_shared_engine() {
+    let engine = TestEngine::start("a", good).await;
+    engine.route("/v1/models", 200, r#"{"data":[{"id":"a"},{"id":"b"}]}"#);
+
+    let closed = GatewaySettings::default;
+    for (key, settings, expected) in [
+        ("k administration=true models=a", closed(), "403"),
+        ("k administration=true models=a,b", closed(), "200"),
+        ("k models=a", open(), "200"),
+    ] {
+        let gateway = TestGateway::with(&[engine.address], keys(key), settings).await;
+        gateway.engines.asked().await;
+        let answer = gateway
+            .ask("POST /sleep", "x-api-key: k\r\n", r#"{"model":"a"}"#)
+            .await;
+        assert_eq!(&answer[9..12], expected, "{key}: {answer}");
+    }
+}

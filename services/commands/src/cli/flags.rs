@@ -331,7 +331,15 @@ const FLAGS: &[Flag] = &[
         help: "The scorer's gRPC listen address",
     },
     Flag {
-        commands: "standalone gateway scorer",
+        commands: "gateway",
+        name: "http",
+        value_name: "ADDR:PORT",
+        setting: "gateway.admin_http",
+        arity: One(text),
+        help: "Listen address for the dashboard, HTTP queries, metrics and health checks",
+    },
+    Flag {
+        commands: "standalone scorer",
         name: "http",
         value_name: "ADDR:PORT",
         setting: "scorer.http",
@@ -609,6 +617,8 @@ mod tests {
             ("store.backend", r#""raft""#),
         ]);
         assert_eq!(settings_of("kvatlas scorer --store a:1"), expected);
+        let expected = owned([("gateway.admin_http", r#"":1""#)]);
+        assert_eq!(settings_of("kvatlas gateway --http :1"), expected);
     }
 
     #[test]

@@ -145,7 +145,7 @@ pub(super) fn apply(matches: &ArgMatches, flags: &mut RoleFlags) -> Result<(), c
     let metrics_host = value("prometheus-host");
     let metrics_port = value("prometheus-port");
     if let Some(address) = listen_address(metrics_host, metrics_port, defaults.scorer.http.port()) {
-        flags.set("scorer.http", &address);
+        flags.set("gateway.admin_http", &address);
     }
 
     if value("pd-disaggregation").is_some() || value("vllm-pd-disaggregation").is_some() {

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings};
-use super::process::ports::{bind_shared_http, bound_url};
+use super::process::ports::{bind_admin, bound_url};
 use super::scorer::Tokenizers;
 use super::warm_up::{WarmUp, wait_briefly};
 use super::{Process, Reloads, standalone};
@@ -42,7 +42,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorers = Scorers::start(picker_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;
 
-    let http = bind_shared_http(config).await?;
+    let http = bind_admin(config, Role::Gateway).await?;
     let http_url = bound_url(&http)?;
     let parts = RoleParts {
         picker: Some(&gateway.picker),

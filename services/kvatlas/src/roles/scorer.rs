@@ -34,7 +34,7 @@ use super::Process;
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
 use super::picker::routes_without_picker;
-use super::process::ports::{answer_http, bind_grpc, bind_shared_http, bound_url};
+use super::process::ports::{answer_http, bind_admin, bind_grpc, bound_url};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 
@@ -49,7 +49,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         stores.push(OpenStore::remote(&source, &process.metrics).await?);
     }
 
-    let http = bind_shared_http(config).await?;
+    let http = bind_admin(config, Role::Scorer).await?;
     let http_port = http.address()?.port();
     let role = ScorerRole::build(config, stores, http, process).await?;
 

@@ -34,7 +34,7 @@ use super::ingestor::{IngestorRole, follow_engines};
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
-use super::process::ports::bind_http;
+use super::process::ports::bind_admin;
 use super::scorer::{ScorerRole, Tokenizers};
 use super::warm_up::{WarmUp, wait_briefly};
 
@@ -133,7 +133,7 @@ impl Standalone {
         ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
 
         let ingestor_gate = process.readiness.gate("ingestor");
-        let http = bind_http(config, &config.scorer.http).await?;
+        let http = bind_admin(config, front_end.role()).await?;
         let http_port = http.address()?.port();
         let store_nodes = Arc::default();
         let (http, store) = open_store(config, http, &ingestor_gate, &store_nodes, process).await?;

@@ -236,6 +236,7 @@ epp:
     test_endpoint_selection: false
 gateway:
   http: :8080
+  admin_http: null
   certificates: null
   keys: null
   engine_key: null

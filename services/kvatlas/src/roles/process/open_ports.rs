@@ -24,9 +24,10 @@ pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
         }
     }
 
+    let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
     let finding = finding(config, role);
     if finding.is_none()
-        && let Some(warning) = warning(config, role)
+        && let Some(warning) = warning(config, role, is_in_pod)
     {
         tracing::warn!("{warning}");
     }
@@ -45,10 +46,10 @@ fn open_sockets(config: &Config) -> impl Iterator<Item = &BindSettings> {
 
 /// Ports are open by default because released configurations rely on it. That is no finding, since
 /// a firewall may protect them.
-fn warning(config: &Config, role: Role) -> Option<String> {
+fn warning(config: &Config, role: Role, is_in_pod: bool) -> Option<String> {
     let has_clients = config.access.clients.is_some();
-    // The chart lists clients and no endpoints. Its NetworkPolicy protects the socket for events.
-    let is_like_chart = has_clients && config.epp.endpoints.is_empty();
+    // The chart lists clients, and its NetworkPolicy protects the socket for events.
+    let is_like_chart = has_clients && is_in_pod;
     let open = open_ports(config, role);
     if config.access.private.is_some() || is_like_chart || open.is_empty() {
         return None;
@@ -111,12 +112,7 @@ fn open_ports(config: &Config, role: Role) -> Vec<String> {
     let is_unguarded = config.access.clients.is_none();
     let mut open = Vec::new();
 
-    let http = match role {
-        Role::Standalone | Role::Gateway | Role::Scorer => &config.scorer.http,
-        Role::Epp => &config.epp.http,
-        Role::Ingestor => &config.ingest.http,
-        Role::Store => &config.store.http,
-    };
+    let http = config.admin_address(role);
     if is_unguarded && !is_loopback(http.host()) {
         open.push(format!("HTTP ({http})"));
     }
@@ -204,15 +200,32 @@ mod tests {
                 "access.clients=c epp.endpoints=e:1",
                 "events --bind",
             ),
-            (Role::Ingestor, "access.clients=c", ""),
+            (Role::Ingestor, "access.clients=c", "events --bind"),
+            (
+                Role::Ingestor,
+                "access.clients=c epp.manifests=[m]",
+                "events --bind",
+            ),
+            (
+                Role::Gateway,
+                "epp.scorers=s:1 gateway.admin_http=127.0.0.1:1",
+                "",
+            ),
             (Role::Epp, "epp.http=127.0.0.1:1", ""),
             (Role::Standalone, "access.private=false", ""),
         ] {
-            let text = warning(&config(settings), role).unwrap_or_default();
+            let text = warning(&config(settings), role, false).unwrap_or_default();
             let mut named = vec!["HTTP", "gRPC", "events", "--private", "--bind"];
             named.retain(|name| text.contains(name));
             assert_eq!(named.join(" "), expected, "{role:?} {settings}");
         }
+    }
+
+    #[test]
+    fn a_pod_warns_unless_it_lists_clients() {
+        let in_pod = |settings| warning(&config(settings), Role::Ingestor, true);
+        assert_eq!(in_pod("access.clients=c"), None);
+        assert!(in_pod("").is_some());
     }
 
     #[test]

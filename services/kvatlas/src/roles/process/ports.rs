@@ -1,7 +1,6 @@
 //! The ports of roles, protected as section `access` says.
 
 use std::convert::Infallible;
-use std::io::ErrorKind;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -15,7 +14,7 @@ use common_server::http::with_json_errors;
 use common_server::listener::{BoundPort, PortError};
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
-use services_config::{Config, SECOND_ADMIN_PORT};
+use services_config::{Config, Role};
 use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -30,40 +29,18 @@ pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Resul
     bind(config, address, "http/1.1").await
 }
 
-/// Binds `scorer.http`, which is the admin port of both a scorer and a gateway. On a common host,
-/// the one that starts second moves aside. Neither can have another default, because probes and
-/// scrapers of released configurations expect each at this one.
-pub(crate) async fn bind_shared_http(config: &Config) -> Result<BoundPort> {
-    bind_http_or(config, &config.scorer.http, second_address(config)).await
-}
-
-/// `None` if the operator has chosen an address, or the process is not part of a cluster.
-fn second_address(config: &Config) -> Option<ListenAddress> {
-    let is_default = config.scorer.http == Config::default().scorer.http;
-    let is_in_cluster = !config.epp.scorers.is_empty();
-    (is_default && is_in_cluster).then(|| config.scorer.http.with_port(SECOND_ADMIN_PORT))
-}
-
-async fn bind_http_or(
-    config: &Config,
-    first: &ListenAddress,
-    second: Option<ListenAddress>,
-) -> Result<BoundPort> {
-    let bound = bind_http(config, first).await;
-    match second {
-        Some(second) if bound.as_ref().is_err_and(is_port_taken) => {
-            tracing::info!("{first} is taken, so the admin port is {second}");
-            bind_http(config, &second).await
+/// A gateway's error names its setting, because a scorer on the same host has the same default.
+pub(crate) async fn bind_admin(config: &Config, role: Role) -> Result<BoundPort> {
+    let bound = bind_http(config, config.admin_address(role)).await;
+    bound.map_err(|error| {
+        let is_about_address =
+            matches!(error.downcast_ref::<PortError>(), Some(PortError::Bind(_)));
+        if role == Role::Gateway && is_about_address {
+            error.context("the gateway's admin port (set gateway.admin_http or --http to move it)")
+        } else {
+            error
         }
-        _ => bound,
-    }
-}
-
-fn is_port_taken(error: &anyhow::Error) -> bool {
-    match error.downcast_ref::<PortError>() {
-        Some(PortError::Bind(failure)) => failure.source.kind() == ErrorKind::AddrInUse,
-        _ => false,
-    }
+    })
 }
 
 pub(crate) async fn bind_grpc(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
@@ -175,28 +152,19 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_the_default_admin_port_of_a_cluster_has_a_second_address() {
-        let mut config = Config::default();
-        assert_eq!(second_address(&config), None);
-
-        config.epp = serde_json::from_str(r#"{"scorers": ["s:1"]}"#).unwrap();
-        assert_eq!(second_address(&config), Some(ListenAddress::any(8091)));
-
-        config.scorer.http = ListenAddress::loopback(8090);
-        assert_eq!(second_address(&config), None);
-    }
-
     #[tokio::test]
-    async fn a_taken_admin_port_gives_way_to_the_second_address() {
-        let config = Config::default();
+    async fn a_gateway_beside_a_scorer_needs_its_own_admin_port() {
         let free = ListenAddress::loopback(0);
-        let holder = free.bind().await.unwrap();
-        let taken = free.with_port(holder.local_addr().unwrap().port());
+        let scorer = free.bind().await.unwrap();
+        let mut config = Config::default();
+        config.scorer.http = free.with_port(scorer.local_addr().unwrap().port());
 
-        assert!(bind_http_or(&config, &taken, None).await.is_err());
-        let moved = bind_http_or(&config, &taken, Some(free)).await.unwrap();
-        assert_ne!(moved.address().unwrap().port(), taken.port());
+        let error = bind_admin(&config, Role::Gateway).await.err().unwrap();
+        assert!(error.to_string().contains("gateway.admin_http"), "{error}");
+
+        config.gateway.admin_http = Some(free);
+        assert!(bind_admin(&config, Role::Gateway).await.is_ok());
+        assert!(bind_admin(&config, Role::Scorer).await.is_err());
     }
 
     #[test]
