@@ -10,8 +10,8 @@ store:
   backend: redis
   redis:
     urls: ["redis://redis:6379"]
-    # Each deployment needs its own. Changing it starts an empty store; the default is kvatlas.
-    prefix: qwen
+    # Deployments that share a Redis need different prefixes. A new prefix starts an empty store.
+    prefix: kvatlas
     # With Sentinels:  mode: sentinel, master: mymaster, urls: their addresses
     # With a cluster:  mode: cluster, urls: some of its nodes
     # password_file: /etc/kvatlas/redis-password

@@ -9,5 +9,4 @@ scorer:
       addresses: [east-1:7400, east-2:7400, east-3:7400]
     - cluster: west
       backend: redis
-      # The prefix is the store.redis.prefix of that cluster's ingestors.
-      redis: {urls: ["redis://west-redis:6379"], prefix: west}
+      redis: {urls: ["redis://west-redis:6379"]}
