@@ -187,8 +187,7 @@ impl Keys {
     /// `clients` has one key per line, each with or without attributes. `engines` has one key.
     ///
     /// # Errors
-    /// If a file cannot be read, or is empty. A wrong line is a finding, and so is a file of
-    /// clients' keys that has only comments.
+    /// If a file cannot be read, or has no line with a key. A wrong line is a finding.
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
@@ -197,8 +196,7 @@ impl Keys {
         };
 
         if let Some(path) = &keys.clients_file {
-            let table = keys.load(path).map_err(|source| unusable(path, source))?;
-            keys.refresh(path, Ok(table));
+            keys.refresh(path, Ok(keys.load_at_start(path)?));
         }
         if let (EngineKey::File(file), Some(path)) = (&keys.engines, engines) {
             file.read().map_err(|source| unusable(&path, source))?;
@@ -209,7 +207,7 @@ impl Keys {
     /// For a check before a start. Returns a note on a line that is probably meant otherwise.
     ///
     /// # Errors
-    /// As [`Self::read`], and for a wrong line or a file of comments.
+    /// As [`Self::read`], and for a wrong line.
     pub fn check_files(
         clients: Option<PathBuf>,
         engines: Option<PathBuf>,
@@ -217,12 +215,9 @@ impl Keys {
         let keys = Self::read(None, engines)?;
         let Some(path) = clients else { return Ok(None) };
 
-        let table = keys.load(&path).map_err(|source| unusable(&path, source))?;
+        let table = keys.load_at_start(&path)?;
         match table.wrong {
             Some(wrong) => Err(unusable(&path, io::Error::other(wrong))),
-            None if table.owners.is_empty() => {
-                Err(unusable(&path, io::Error::other(ONLY_COMMENTS)))
-            }
             None => Ok(table.doubtful),
         }
     }
@@ -245,6 +240,15 @@ impl Keys {
                 self.refresh(path, table);
             }
         }
+    }
+
+    /// A gateway that would admit nobody does not start, so that a rollout stops at it.
+    fn load_at_start(&self, path: &Path) -> Result<KeyTable, KeysError> {
+        let table = self.load(path).map_err(|source| unusable(path, source))?;
+        if table.owners.is_empty() && table.wrong.is_none() {
+            return Err(unusable(path, io::Error::other(ONLY_COMMENTS)));
+        }
+        Ok(table)
     }
 
     fn load(&self, path: &Path) -> io::Result<KeyTable> {
@@ -449,11 +453,10 @@ mod tests {
         let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
         assert_eq!(found.unwrap().seen, ONLY_COMMENTS);
 
-        let restarted = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
-        for keys in [keys, restarted] {
-            assert!(keys.check(&mut headers()).is_err());
-            assert!(keys.check(&mut HeaderMap::new()).is_err());
-        }
+        assert!(keys.check(&mut headers()).is_err());
+        assert!(keys.check(&mut HeaderMap::new()).is_err());
+
+        assert!(Keys::read(Some(path.clone()), None).is_err());
         assert!(Keys::check_files(Some(path), None).is_err());
     }
 }
