@@ -66,9 +66,9 @@ pub enum OpenError {
     #[error("{path} is a file; put a backup into a directory of its own, and name the directory")]
     NotADirectory { path: PathBuf },
     #[error(
-        "{path} is a snapshot of a node of `kvatlas store`, not a backup; recover from the node's directory, which also has the log"
+        "{path} is a store's own snapshot, not a backup; name the store's directory, which also has the later changes"
     )]
-    NodeSnapshot { path: PathBuf },
+    OwnSnapshot { path: PathBuf },
     #[error(
         "{path} belongs to a node of `kvatlas store`; use another directory, empty or with a backup from the node's /v1/store/backup"
     )]
@@ -107,7 +107,7 @@ pub fn read_directory(
     source: &Path,
     settings: &HistorySettings,
 ) -> Result<Option<History>, OpenError> {
-    if source.is_file() || files::list(source, FileKind::Snapshot)?.is_empty() {
+    if source.is_file() || !files::has_journal(source)? {
         return read_backup(source, settings);
     }
 
@@ -124,8 +124,8 @@ fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<Histo
     let Some((revision, path)) = snapshot::find_backup(source)? else {
         return Ok(None);
     };
-    if files::is_raft_snapshot(&path) {
-        return Err(OpenError::NodeSnapshot { path });
+    if files::is_own_snapshot(&path)? {
+        return Err(OpenError::OwnSnapshot { path });
     }
 
     let progress = LoadProgress::default();
@@ -145,6 +145,10 @@ fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), Op
         let (revision, state) = history.state();
         snapshot::write(directory, &state, revision)
             .map_err(io_error("restore the backup in", directory))?;
+        tracing::info!(
+            directory = %directory.display(), revision = revision.0,
+            "the directory had no store, so its newest backup was restored"
+        );
     }
     Ok(())
 }

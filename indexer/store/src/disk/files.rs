@@ -34,17 +34,18 @@ pub(super) fn list(
 ) -> Result<Vec<(Revision, PathBuf)>, OpenError> {
     let mut found = Vec::new();
     for path in paths(directory)? {
-        let name = file_name(&path);
-        let number = name
-            .strip_prefix(kind.prefix())
-            .and_then(|rest| rest.strip_suffix(".kva"));
-        if let Some(revision) = number.and_then(|digits| digits.parse().ok()) {
-            found.push((Revision(revision), path));
+        if let Some(revision) = revision_in_name(&path, kind) {
+            found.push((revision, path));
         }
     }
 
     found.sort();
     Ok(found)
+}
+
+pub(super) fn revision_in_name(path: &Path, kind: FileKind) -> Option<Revision> {
+    let rest = file_name(path).strip_prefix(kind.prefix())?;
+    rest.strip_suffix(".kva")?.parse().ok().map(Revision)
 }
 
 pub(super) fn paths(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
@@ -77,9 +78,23 @@ pub(super) fn is_raft_node(directory: &Path) -> bool {
     directory.join("marker").is_file() && directory.join("sled").is_dir()
 }
 
-pub(super) fn is_raft_snapshot(file: &Path) -> bool {
-    let folder = file.parent().filter(|folder| folder.ends_with("snapshots"));
-    folder.and_then(Path::parent).is_some_and(is_raft_node)
+/// An embedded store's directory has one, and a directory of backups has none.
+pub(super) fn has_journal(directory: &Path) -> Result<bool, OpenError> {
+    Ok(!list(directory, FileKind::Journal)?.is_empty())
+}
+
+/// Whether the file is part of a Raft node or an embedded store, whose later changes it lacks.
+pub(super) fn is_own_snapshot(file: &Path) -> Result<bool, OpenError> {
+    let file = file.canonicalize().map_err(io_error("find", file))?;
+    let Some(folder) = file.parent() else {
+        return Ok(false);
+    };
+    if folder.ends_with("snapshots") && folder.parent().is_some_and(is_raft_node) {
+        return Ok(true);
+    }
+
+    let is_named_by_store = revision_in_name(&file, FileKind::Snapshot).is_some();
+    Ok(is_named_by_store && has_journal(folder)?)
 }
 
 /// The lock of a directory. The system releases it when the process ends.

@@ -191,8 +191,13 @@ pub(super) fn find_backup(source: &Path) -> Result<Option<(Revision, PathBuf)>, 
     let backups = paths
         .into_iter()
         .filter(|path| path.is_file())
-        .filter_map(|path| header_revision(&path, MAGIC).map(|revision| (revision, path)));
+        .filter_map(|path| backup_revision(&path).map(|revision| (revision, path)));
     Ok(backups.max())
+}
+
+/// A file with a snapshot's name counts even without a header, so that its damage is reported.
+fn backup_revision(path: &Path) -> Option<Revision> {
+    header_revision(path, MAGIC).or_else(|| files::revision_in_name(path, FileKind::Snapshot))
 }
 
 /// Removes what an interrupted snapshot left behind.

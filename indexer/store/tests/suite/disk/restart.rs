@@ -177,8 +177,18 @@ async fn a_backup_of_any_name_is_read_and_restored() {
     std::fs::write(node.path().join("marker"), "").expect("written");
     let of_node = node.path().join("snapshots/1.kva");
     std::fs::copy(&file, &of_node).expect("copied");
-    let read = read_directory(&of_node, &HistorySettings::default());
-    assert!(matches!(read, Err(OpenError::NodeSnapshot { .. })));
+    let of_store = source.path().join("snapshot-1.kva");
+    std::fs::copy(&file, &of_store).expect("copied");
+    for snapshot in [of_node, of_store] {
+        let read = read_directory(&snapshot, &HistorySettings::default());
+        assert!(matches!(read, Err(OpenError::OwnSnapshot { .. })));
+    }
+
+    let archive = tempfile::tempdir().expect("a directory");
+    std::fs::write(archive.path().join("snapshot-0.kva"), "older").expect("written");
+    std::fs::copy(&file, archive.path().join("today.kva")).expect("copied");
+    let newest = read_directory(archive.path(), &HistorySettings::default()).expect("read");
+    assert_eq!(newest.expect("a backup").revision(), store.revision());
 
     let restored = open(directory.path()).expect("opens");
     assert!(file.exists(), "the backup stays");
