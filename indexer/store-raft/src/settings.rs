@@ -89,7 +89,8 @@ pub struct RaftTuning {
     #[serde(with = "human_duration")]
     pub append_timeout: Duration,
     /// How long a node may lag behind the leader, or be cut off from it, before the node stops
-    /// streaming changes to scorers.
+    /// streaming changes to scorers. Above 5 s, a scorer that reloads can take such a node's older
+    /// index.
     #[serde(with = "human_duration")]
     pub contact_max: Duration,
 }

@@ -178,7 +178,7 @@ impl Replica {
     }
 
     /// Whether the store keeps offering revisions older than the replica's. It was then emptied or
-    /// restored from a backup, and the replica takes its next snapshot at any revision.
+    /// given an older disk, and the replica takes its next snapshot at any revision.
     pub fn store_went_back(&self) -> bool {
         let refusals = &self.freshness.refusals_in_a_row;
         refusals.load(Ordering::Relaxed) >= follow::WENT_BACK_THRESHOLD

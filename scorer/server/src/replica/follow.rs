@@ -137,8 +137,8 @@ fn refused(replica: &Replica, back: &RevisionWentBack) {
             offered = back.to.0,
             answered_from = back.from.0,
             "the store went back: {WENT_BACK_THRESHOLD} times in a row it has offered an older \
-             history than was answered from, as after a restore. The scorer loads that history in \
-             {LAGGING_MAX:?}"
+             history than was answered from, as from an older copy of its disk. The scorer loads \
+             that history in {LAGGING_MAX:?}"
         );
     }
 }
