@@ -24,10 +24,9 @@ pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
         }
     }
 
-    let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
     let finding = finding(config, role);
     if finding.is_none()
-        && let Some(warning) = warning(config, role, is_in_pod)
+        && let Some(warning) = warning(config, role)
     {
         tracing::warn!("{warning}");
     }
@@ -46,10 +45,10 @@ fn open_sockets(config: &Config) -> impl Iterator<Item = &BindSettings> {
 
 /// Ports are open by default because released configurations rely on it. That is no finding, since
 /// a firewall may protect them.
-fn warning(config: &Config, role: Role, is_in_pod: bool) -> Option<String> {
+fn warning(config: &Config, role: Role) -> Option<String> {
     let has_clients = config.access.clients.is_some();
     // The chart lists clients, and its NetworkPolicy protects the socket for events.
-    let is_like_chart = has_clients && is_in_pod;
+    let is_like_chart = has_clients && config.epp.is_in_kubernetes();
     let open = open_ports(config, role);
     if config.access.private.is_some() || is_like_chart || open.is_empty() {
         return None;
@@ -214,7 +213,7 @@ mod tests {
             (Role::Epp, "epp.http=127.0.0.1:1", ""),
             (Role::Standalone, "access.private=false", ""),
         ] {
-            let text = warning(&config(settings), role, false).unwrap_or_default();
+            let text = warning(&config(settings), role).unwrap_or_default();
             let mut named = vec!["HTTP", "gRPC", "events", "--private", "--bind"];
             named.retain(|name| text.contains(name));
             assert_eq!(named.join(" "), expected, "{role:?} {settings}");
@@ -222,10 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_warns_unless_it_lists_clients() {
-        let in_pod = |settings| warning(&config(settings), Role::Ingestor, true);
-        assert_eq!(in_pod("access.clients=c"), None);
-        assert!(in_pod("").is_some());
+    fn in_kubernetes_a_list_of_clients_is_enough() {
+        let warns = |settings| warning(&config(settings), Role::Ingestor).is_some();
+        assert!(warns("epp.kubernetes=true"));
+        assert!(!warns("epp.kubernetes=true access.clients=c"));
     }
 
     #[test]
