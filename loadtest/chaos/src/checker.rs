@@ -84,7 +84,8 @@ impl Checker {
     }
 
     /// False if the scorer restarted during the call. Otherwise checks the first half of I4: the
-    /// revision never goes back.
+    /// revision does not go back. A scorer would follow a whole store that runs on older copies of its
+    /// disks, but no fault here causes that.
     fn same_process(&self, seen: &mut Seen, revision: u64) -> bool {
         if self.starts.load(Ordering::SeqCst) != seen.starts {
             return false;

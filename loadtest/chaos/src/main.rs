@@ -8,7 +8,7 @@
 //! | invariant | checked |
 //! |---|---|
 //! | I2, I7 | at the end, scorers have exactly the blocks of the caches and of the acknowledged appends |
-//! | I4 | in every answer, an acknowledged append is visible from its revision on, and revisions never go back |
+//! | I4 | in every answer, an acknowledged append is visible from its revision on, and revisions do not go back, since no fault puts the whole store on older disks |
 //! | I8, I9 | in every answer, by prompts that only one incarnation of an engine runs |
 //! | I21 | at the end, scorers converge on the cache of a warm engine whose replay is too short for an outage |
 //! | availability | in `rolling-restart`, `lost-disks` and `upgrade`, no call fails if callers try the next scorer |

@@ -7,14 +7,15 @@ use proto_api::v1;
 use tokio::time::Instant;
 
 /// A scorer stops being live 5 s after it has last heard its store. So if a live scorer has an older
-/// revision for longer than this, the store itself has gone back, as after a restore.
+/// revision for longer than this, the store itself has gone back, as on an older copy of its disk.
+/// A store that passes the known revision sooner cannot be told from a scorer that has caught up.
 const WENT_BACK_AFTER: Duration = Duration::from_secs(10);
 
 /// The drains of one cluster.
 #[derive(Debug, Default)]
 pub(super) struct KnownSet {
     set: Option<v1::DrainSet>,
-    /// Since when the newest live scorer has had other drains, at an older revision.
+    /// Since when the newest live scorer has had an older revision, or other drains at the same one.
     differs_since: Option<Instant>,
     /// How often the store has gone back, or has begun another history.
     pub(super) restores: u64,
@@ -35,7 +36,9 @@ impl KnownSet {
 
         let known = self.set.as_ref();
         let is_newer = known.is_none_or(|known| best.revision > known.revision);
-        let differs = best.is_live && known.is_some_and(|known| known.drains != best.drains);
+        let is_older = known.is_some_and(|known| best.revision < known.revision);
+        let has_other_drains = known.is_some_and(|known| known.drains != best.drains);
+        let differs = best.is_live && (is_older || has_other_drains);
         self.differs_since = differs.then(|| self.differs_since.unwrap_or(now));
 
         let has_gone_back = self
@@ -47,7 +50,10 @@ impl KnownSet {
 
         // A store without a history has no drains to lose.
         let histories = known.and_then(|known| known.history).zip(best.history);
-        if !is_newer || histories.is_some_and(|(before, after)| before != 0 && before != after) {
+        let is_other_history =
+            histories.is_some_and(|(before, after)| before != 0 && before != after);
+        let has_lost_changes = !is_newer && has_other_drains;
+        if has_lost_changes || is_other_history {
             self.restores += 1;
         }
         self.set = Some(best.clone());
@@ -111,6 +117,17 @@ mod tests {
             known.restores
         });
         assert_eq!(restores, [0, 0, 1, 1, 1]);
+    }
+
+    #[test]
+    fn the_next_drain_counts_at_once_after_a_store_went_back_with_equal_drains() {
+        let counts = counts([
+            (0, &[set(900, true, 1)]),
+            (1, &[set(2, true, 1)]),
+            (11, &[set(3, true, 1)]),
+            (12, &[set(4, true, 2)]),
+        ]);
+        assert_eq!(counts, [1, 1, 1, 2]);
     }
 
     #[test]

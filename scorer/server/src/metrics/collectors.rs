@@ -64,7 +64,8 @@ const GAUGES: [ReplicaMetric; 13] = [
     ),
     (
         "store_went_back",
-        "1 while the store keeps offering an older revision than the scorer has",
+        "1 for a few seconds before the scorer reloads from a store that went back; alert on \
+         kvatlas_scorer_snapshots_refused_total instead",
         |replica, _| u64::from(replica.store_went_back()),
     ),
     (
