@@ -13,7 +13,7 @@ mod queue;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_live::DrainStore;
 use futures::future::{BoxFuture, join_all};
@@ -25,7 +25,7 @@ use proto_api::{
 use proto_model::{
     Ancestry, Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Timestamp,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::drains::Drains;

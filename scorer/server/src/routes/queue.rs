@@ -4,14 +4,14 @@
 //! calls are batched. Two batches may be in flight, which is enough to keep a store busy.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use indexer_store::{Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Revision};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::RouteError;
@@ -105,7 +105,7 @@ impl Queue {
             TrySendError::Closed(_) => RouteError::Stopping,
         })?;
 
-        match timeout_at(until.into(), answer).await {
+        match timeout_at(until, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(RouteError::Stopping),
             Err(_) => Err(RouteError::Timeout),
@@ -156,7 +156,7 @@ impl QueueWorker {
 
     /// Collects a batch: `first` and the commands that arrive within [`GATHER`].
     async fn gather(&mut self, first: Job) -> Vec<Job> {
-        let until = tokio::time::Instant::now() + GATHER;
+        let until = Instant::now() + GATHER;
         let mut bytes = first.weight;
         let mut jobs = vec![first];
         while jobs.len() < BATCH_MAX && bytes < BATCH_BYTES {
@@ -174,6 +174,9 @@ const BACKOFF: Backoff = Backoff {
     min: Duration::from_millis(10),
     max: Duration::from_millis(250),
 };
+
+/// A try that begins with less time left would end after the caller's deadline, since timers fire late.
+const TRY_TIME_MIN: Duration = Duration::from_millis(10);
 
 /// Appends the batch, and retries while the error is retryable and some caller's deadline has not
 /// passed. Retrying the same batch is safe, because its commands are idempotent.
@@ -198,11 +201,11 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
         failures += 1;
 
         let pause = BACKOFF.delay(failures);
-        let next = Instant::now() + pause;
+        let next_reply = Instant::now() + pause + TRY_TIME_MIN;
         let is_final = !error.retryable();
         for call in &mut waiting {
             // Reply before the caller's deadline, so that the caller learns the cause.
-            if let Some(late) = call.take_if(|waiting| is_final || waiting.until <= next) {
+            if let Some(late) = call.take_if(|waiting| is_final || waiting.until <= next_reply) {
                 let failure = RouteError::StoreFailed(error.to_string());
                 let _ = late.done.send(Err(failure));
             }

@@ -129,6 +129,8 @@ async fn a_store_that_stays_away_is_told_before_the_caller_gives_up() {
     let store = Moody::new(1000);
     store.failures.lock().extend(vec![away(); 1000]);
     let (_world, routes) = routes(&store).await;
+    // The answer comes just before the deadline, which a busy machine would overshoot.
+    tokio::time::pause();
     let timeout = Some(Duration::from_millis(500));
     let failure = routes.record(route(1, 3), timeout).await.expect_err("away");
     assert_eq!(failure.kind, FailureKind::Unavailable);
