@@ -285,6 +285,8 @@ async fn a_publisher_that_there_is_no_room_for_is_a_finding() {
 async fn one_connection_cannot_fill_the_table_of_publishers() {
     let mut config = bound();
     config.publishers = 100;
+    // The first connection closes while its messages still wait for the store.
+    config.batch_delay = std::time::Duration::from_millis(200);
     let rig = Rig::start(config).await;
     let connect = || TcpStream::connect(rig.ingestor.bound_addresses()[0]).expect("listening");
     let messages = |numbers: std::ops::Range<u32>| {
@@ -308,12 +310,13 @@ async fn one_connection_cannot_fill_the_table_of_publishers() {
     modest.write_all(&messages(200..201)).expect("taken");
     let known = || async { rig.ingestor.publishers().await.len() == 65 };
     eventually(known, || "there is room for another client's".to_owned()).await;
-    // Publishers without a connection make room.
+    // Publishers without a connection make room, once the store has their messages.
     drop(greedy);
     let mut next = connect();
     let gone = || async {
         let views = rig.ingestor.publishers().await;
-        views.iter().filter(|view| view.connections == 0).count() == 64
+        let closed = views.iter().filter(|view| view.connections == 0);
+        closed.filter(|view| view.lag() == 0).count() == 64
     };
     eventually(gone, || "the first connection is closed".to_owned()).await;
     next.write_all(&messages(201..251)).expect("taken");
