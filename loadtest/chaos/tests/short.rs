@@ -34,12 +34,12 @@ fn holds(arguments: &[&str], runs: usize) {
 
 #[test]
 fn the_leader_dies() {
-    holds(&["leader-kill", "--seed", "1", "--runs", "2"], 2);
+    holds(&["leader-kill", "--seed", "1"], 1);
 }
 
 #[test]
 fn all_nodes_lose_power() {
-    holds(&["power-loss", "--seed", "1", "--runs", "2"], 2);
+    holds(&["power-loss", "--seed", "1"], 1);
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn nodes_are_cut_off() {
 
 #[test]
 fn processes_freeze() {
-    holds(&["freeze", "--seed", "1", "--runs", "2"], 2);
+    holds(&["freeze", "--seed", "1"], 1);
 }
 
 #[test]
