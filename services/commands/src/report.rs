@@ -40,8 +40,9 @@ fn as_text(savings: &Savings) -> String {
     let period = span(Duration::from_secs(savings.seconds));
     if savings.models.is_empty() {
         return format!(
-            "no request has ended, and no engine has announced a block, in the last {period}; \
-             if engines have work, `kvatlas doctor` says what is missing\n"
+            "no request has ended, and no block has entered the index, in the last {period}. \
+             If engines have work, run `kvatlas doctor`. While it says `learning the caches`, their \
+             blocks wait for a prompt: run `kvatlas score --chat FILE` once for each system prompt\n"
         );
     }
 

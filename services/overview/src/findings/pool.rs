@@ -77,7 +77,7 @@ fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
         expected: "one state at all pickers of its pool".to_owned(),
         advice:
             "check the network between these pickers and the endpoint, and whether it was added or \
-                 drained at only some of them"
+                 drained at only some of them; an engine in epp.endpoints reaches all pickers and ingestors"
                 .to_owned(),
     })
 }

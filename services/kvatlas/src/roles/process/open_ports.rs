@@ -223,8 +223,8 @@ mod tests {
     #[test]
     fn in_kubernetes_a_list_of_clients_is_enough() {
         let warns = |settings| warning(&config(settings), Role::Ingestor).is_some();
-        assert!(warns("epp.kubernetes=true"));
-        assert!(!warns("epp.kubernetes=true access.clients=c"));
+        assert!(warns("epp.pool.name=p"));
+        assert!(!warns("epp.pool.name=p access.clients=c"));
     }
 
     #[test]
