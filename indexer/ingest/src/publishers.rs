@@ -191,6 +191,7 @@ impl Publishers {
                 }
 
                 context.metrics.replay_messages.inc();
+                known.replayed = Some(received.sequence);
                 let pending = known.translator.translate(*received, context);
                 known.sequencer.replayed(run, pending);
             }

@@ -14,9 +14,9 @@ const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits a few seconds at most. `pooled` is the number of engines in the pool, and `configured` the
-/// number of engines in `ingest.connect` that have a replay socket.
-pub async fn wait_for_replays(monitor: &Monitor, pooled: usize, configured: usize) {
+/// Waits a few seconds at most, and returns whether the store has all replays. `pooled` is the number
+/// of engines in the pool, and `configured` the number in `ingest.connect` that have a replay socket.
+pub async fn wait_for_replays(monitor: &Monitor, pooled: usize, configured: usize) -> bool {
     let all_described = async {
         while monitor.pool().engines.len() < pooled {
             sleep(POLL_INTERVAL).await;
@@ -30,16 +30,21 @@ pub async fn wait_for_replays(monitor: &Monitor, pooled: usize, configured: usiz
             sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(REPLAY_TIMEOUT, all_replayed).await.is_err() {
-        tracing::info!("not all engines have replayed their events yet; serving begins");
-    }
+    timeout(REPLAY_TIMEOUT, all_replayed).await.is_ok()
 }
 
 async fn has_all_replays(monitor: &Monitor, configured: usize) -> bool {
     let expected = configured + monitor.pool().replayed.len();
     let publishers = monitor.publishers().await;
     let replayable = publishers.iter().filter(|view| view.replayable).count();
-    replayable >= expected && !publishers.iter().any(is_fetching)
+    let is_under_way = |view| is_fetching(view) || is_storing(view);
+    replayable >= expected && !publishers.iter().any(is_under_way)
+}
+
+/// A replay ends when its last message has arrived, which may be several batches before the store has it.
+fn is_storing(view: &PublisherView) -> bool {
+    let next = view.cursor.map_or(0, |cursor| cursor.next);
+    view.replayed.is_some_and(|last| last >= next)
 }
 
 /// A publisher that the store has at message 0 was found empty, so it has nothing to fetch.

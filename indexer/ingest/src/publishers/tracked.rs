@@ -40,6 +40,8 @@ pub struct PublisherView {
     pub silent_for: Option<Duration>,
     /// The newest live sequence.
     pub heard: Option<u64>,
+    /// The last sequence that a replay has brought.
+    pub replayed: Option<u64>,
     /// Its position, as the store last reported it.
     pub cursor: Option<Cursor>,
     /// Whether a replay is wanted or runs.
@@ -98,6 +100,7 @@ pub(crate) struct TrackedPublisher {
     pub(crate) contradictions: u32,
     /// The newest live sequence, and when it came.
     pub(crate) heard: Option<(u64, Instant)>,
+    pub(crate) replayed: Option<u64>,
     /// Whether the store refused it when it was last asked.
     pub(crate) refused: bool,
     /// Whether a stopping ingestor has read its last connection to the end.
@@ -152,6 +155,7 @@ impl TrackedPublisher {
             last_sender: None,
             contradictions: 0,
             heard: None,
+            replayed: None,
             refused: false,
             is_drained: false,
             had_replay: false,
@@ -275,6 +279,7 @@ impl TrackedPublisher {
             named_by: self.connections.iter().map(|(_, remote)| *remote).collect(),
             silent_for: self.heard.map(|(_, received_at)| received_at.elapsed()),
             heard: self.heard.map(|(sequence, _)| sequence),
+            replayed: self.replayed,
             cursor: self.sequencer.cursor(),
             replaying: self.sequencer.recovering(),
             replayable: self.replay.is_some(),

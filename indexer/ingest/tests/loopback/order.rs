@@ -1,6 +1,9 @@
 //! Joining, leaving, losing, repeating: the index equals what the engine holds,
 //! or says that it cannot know.
 
+use std::time::Duration;
+
+use indexer_ingest::wait_for_replays;
 use proto_model::Trust;
 use serde_json::json;
 
@@ -57,6 +60,26 @@ async fn a_late_joiner_with_replay_knows_everything_though_the_engine_is_idle() 
         engine.store(&mut peers, true).await;
         rig.expect(&engine, Trust::Exact).await;
     }
+}
+
+#[tokio::test]
+async fn the_wait_for_replays_ends_when_the_store_has_them() {
+    let mut peers = Peers::start().await;
+    let mut engine = Engine::new("late", 1);
+    let (address, replay) = open(&mut peers, &engine, Some("new")).await;
+    for _ in 0..20 {
+        engine.store(&mut peers, true).await;
+    }
+
+    let mut settings = connected(&engine, &address, replay.as_deref());
+    settings.batch_delay = Duration::from_millis(200);
+    let rig = Rig::start(settings).await;
+    let monitor = rig.ingestor.monitor();
+    let replayed = || wait_for_replays(&monitor, 0, 1);
+    eventually(replayed, || "the replay ends".to_owned()).await;
+
+    let stored = rig.cursor(&engine).map(|cursor| cursor.next);
+    assert_eq!(stored, Some(20));
 }
 
 #[tokio::test]
@@ -192,12 +215,7 @@ async fn a_reconnect_fetches_what_was_published_meanwhile() {
     engine.store(&mut peers, true).await;
     first.expect(&engine, Trust::Exact).await;
     let store = std::sync::Arc::clone(&first.store);
-    assert!(
-        first
-            .ingestor
-            .shutdown(std::time::Duration::from_secs(10))
-            .await
-    );
+    assert!(first.ingestor.shutdown(Duration::from_secs(10)).await);
     for _ in 0..10 {
         engine.store(&mut peers, true).await;
     }

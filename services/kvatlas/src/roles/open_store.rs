@@ -14,6 +14,7 @@ use indexer_store::{
 };
 use indexer_store_raft::{StatusClient, learn_members};
 use indexer_store_redis::LazyRedis;
+use proto_model::Revision;
 use services_config::Config;
 use services_overview::StoreNodes;
 
@@ -135,6 +136,11 @@ impl OpenStore {
         .context("store.redis")?;
 
         Ok(Self::new(source.cluster.clone(), store))
+    }
+
+    /// `None` for a store in another process.
+    pub(crate) fn revision(&self) -> Option<Revision> {
+        self.embedded.as_ref().map(|store| store.revision())
     }
 
     pub(crate) fn is_embedded(&self) -> bool {

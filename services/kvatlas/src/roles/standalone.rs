@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use axum::Router;
 use common_server::admin::ReadyGate;
 use common_server::listener::BoundPort;
 use indexer_ingest::{Monitor, wait_for_replays};
@@ -22,7 +21,7 @@ use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_admin::PoolAdmin;
 use router_decision::Scorers;
-use scorer_server::MoreServices;
+use scorer_server::{MoreServices, Replica};
 use services_config::{Config, Role};
 use services_overview::{Comparison, StoreNodes};
 
@@ -109,7 +108,7 @@ pub(crate) struct Standalone {
     config: Config,
     role: Role,
     http_port: u16,
-    store_routes: Router,
+    store: OpenStore,
     store_nodes: Arc<StoreNodes>,
     scorer: ScorerRole,
     ingestor: IngestorRole,
@@ -137,7 +136,6 @@ impl Standalone {
         let http_port = http.address()?.port();
         let store_nodes = Arc::default();
         let (http, store) = open_store(config, http, &ingestor_gate, &store_nodes, process).await?;
-        let store_routes = store.routes();
 
         let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
         if matches!(front_end, FrontEnd::ExtProc) && !config.epp.endpoints.is_empty() {
@@ -149,7 +147,7 @@ impl Standalone {
         let own_replica = store.is_embedded().then(|| Arc::clone(replica));
         let ingestor = IngestorRole::start(
             ingest_settings,
-            store,
+            store.clone(),
             own_replica,
             &process.metrics,
             ingestor_gate,
@@ -175,7 +173,7 @@ impl Standalone {
             config: config.clone(),
             role: front_end.role(),
             http_port,
-            store_routes,
+            store,
             store_nodes,
             scorer,
             ingestor,
@@ -215,7 +213,7 @@ impl Standalone {
         let routes = self
             .ingestor
             .routes()
-            .merge(self.store_routes)
+            .merge(self.store.routes())
             .merge(picker_routes)
             .merge(overview::routes(config, process, &overview));
         self.scorer.spawn(process, routes, picker_services);
@@ -232,7 +230,9 @@ impl Standalone {
                     .await;
             }
             Some(PickerRole::Gateway(gateway)) => {
-                refill_index(config, &monitor, self.pooled_engines, process).await;
+                let refilled =
+                    refill_index(config, &monitor, self.pooled_engines, &self.store, &replica);
+                process.draining.run_until_cancelled(refilled).await;
                 gateway.spawn(process);
             }
             None => process.stop_after_drain(std::future::ready(())),
@@ -308,7 +308,8 @@ async fn refill_index(
     config: &Config,
     ingestor: &Monitor,
     pooled_engines: usize,
-    process: &Process,
+    store: &OpenStore,
+    replica: &Replica,
 ) {
     if !is_index_in_memory(config) {
         return;
@@ -319,8 +320,14 @@ async fn refill_index(
         .iter()
         .filter(|engine| engine.replay.is_some())
         .count();
-    let replayed = wait_for_replays(ingestor, pooled_engines, with_replay);
-    process.draining.run_until_cancelled(replayed).await;
+    if !wait_for_replays(ingestor, pooled_engines, with_replay).await {
+        tracing::info!("not all engines have replayed their events yet; serving begins");
+        return;
+    }
+
+    if let Some(revision) = store.revision() {
+        replica.reached(revision).await;
+    }
 }
 
 /// A picker with its front end.
