@@ -72,11 +72,11 @@ def conversations(run: Run) -> None:
     run.expect_no_findings("at the end")
 
 
-def gateway_restart(run: Run) -> None:
-    run.front_end.start()
+def front_end_restart(run: Run, *, envoy: bool = False) -> None:
+    run.front_end.start(envoy=envoy)
     run.expect_exact("before the restart", run.traffic.send(16))
     run.front_end.stop()
-    run.front_end.start()
+    run.front_end.start(envoy=envoy)
     run.expect_exact("after the restart", run.traffic.send(24))
     run.expect_no_findings("at the end")
 
@@ -185,7 +185,8 @@ class Scenario:
 def scenarios_of(kind: str, own: dict[str, Callable[[Run], None]]) -> dict[str, Scenario]:
     common: dict[str, Callable[[Run], None]] = {
         "conversations": conversations,
-        "gateway-restart": gateway_restart,
+        "gateway-restart": front_end_restart,
+        "envoy-restart": lambda run: front_end_restart(run, envoy=True),
         "engine-restart": engine_restart,
         "pause": pause,
         "envoy-pause": lambda run: pause(run, envoy=True),

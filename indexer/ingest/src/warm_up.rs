@@ -1,4 +1,4 @@
-//! Lets a gateway wait until the engines' replays have filled its index.
+//! Lets a picker wait until the engines' replays have filled its index.
 //!
 //! An in-memory index is empty after a restart, so conversations would move to other engines.
 

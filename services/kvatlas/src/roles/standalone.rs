@@ -219,6 +219,12 @@ impl Standalone {
         self.scorer.spawn(process, routes, picker_services);
         self.ingestor.spawn(config, process);
 
+        if self.picker.is_some() {
+            let refilled =
+                refill_index(config, &monitor, self.pooled_engines, &self.store, &replica);
+            process.draining.run_until_cancelled(refilled).await;
+        }
+
         // With a picker, the other roles keep running until its last response has ended.
         match self.picker {
             Some(PickerRole::Epp(epp, warm_up)) => {
@@ -229,12 +235,7 @@ impl Standalone {
                     .run_until_cancelled(wait_briefly(is_warm))
                     .await;
             }
-            Some(PickerRole::Gateway(gateway)) => {
-                let refilled =
-                    refill_index(config, &monitor, self.pooled_engines, &self.store, &replica);
-                process.draining.run_until_cancelled(refilled).await;
-                gateway.spawn(process);
-            }
+            Some(PickerRole::Gateway(gateway)) => gateway.spawn(process),
             None => process.stop_after_drain(std::future::ready(())),
         }
 
@@ -303,7 +304,7 @@ fn connect_pool_to_ingestor(
 }
 
 /// Waits until the engines' replays have filled an in-memory index. Meanwhile clients wait in the
-/// backlog of the gateway's port.
+/// backlog of the front end's port.
 async fn refill_index(
     config: &Config,
     ingestor: &Monitor,
