@@ -229,7 +229,11 @@ impl Reloader {
             &self.overridden(&edited),
         );
         let changed = differences(&self.running, &running).join(", ");
-        tracing::info!(changed, "configuration reloaded");
+        if changed.is_empty() {
+            tracing::info!("configuration reloaded; no setting of this process has changed");
+        } else {
+            tracing::info!(changed, "configuration reloaded");
+        }
 
         self.running = running;
         Ok(())
