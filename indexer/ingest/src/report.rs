@@ -47,6 +47,9 @@ pub struct ReportedPublisher {
     pub replaying: bool,
     /// Whether the publisher's history can be fetched at all.
     pub replayable: bool,
+    /// Whether the ingestor connected to it as an engine of its pool.
+    #[serde(default)]
+    pub is_pooled: bool,
     /// Restarts noticed.
     pub restarts: u64,
     /// Messages received but not yet in the store.
@@ -107,6 +110,7 @@ impl ReportedPublisher {
             connections: view.connections,
             replaying: view.replaying,
             replayable: view.replayable,
+            is_pooled: view.is_pooled,
             restarts: view.restarts,
             lag: view.lag(),
         }

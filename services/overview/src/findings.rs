@@ -86,7 +86,11 @@ pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
 
     found.extend_from_slice(&evidence.of_processes);
     let is_index_known = evidence.index.is_some();
-    found.extend(ingestors::diagnose(&evidence.ingestors, is_index_known));
+    found.extend(ingestors::diagnose(
+        &evidence.ingestors,
+        evidence.pool.as_ref(),
+        is_index_known,
+    ));
     found.extend(evidence.pool.iter().flat_map(pool::diagnose));
     found.extend(backlog::diagnose(&evidence.backlog));
     found

@@ -48,6 +48,8 @@ pub struct PublisherView {
     pub replaying: bool,
     /// Whether it has a replay address.
     pub replayable: bool,
+    /// Whether the ingestor connected to it as an engine of its pool.
+    pub is_pooled: bool,
     pub restarts: u64,
     /// Messages given up as lost.
     pub lost: u64,
@@ -283,6 +285,7 @@ impl TrackedPublisher {
             cursor: self.sequencer.cursor(),
             replaying: self.sequencer.recovering(),
             replayable: self.replay.is_some(),
+            is_pooled: self.is_pooled,
             restarts: self.restarts,
             lost: self.lost,
             unreadable: self.translator.unreadable(),

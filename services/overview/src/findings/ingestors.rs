@@ -1,12 +1,14 @@
 //! Checks of the ingestors' reports.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
+use router_admin::PoolListing;
 
-use super::publishers::PublisherContext;
+use super::publishers::{PublisherContext, address_of};
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
 const EXPLAINS_TRUST: [&str; 5] = [
@@ -69,7 +71,11 @@ pub(super) fn publisher_context(
 }
 
 /// The ingestors' findings, and the publishers that are connected to none of them.
-pub(super) fn diagnose(reports: &[Arc<IngestReport>], is_index_known: bool) -> Vec<Diagnosis> {
+pub(super) fn diagnose(
+    reports: &[Arc<IngestReport>],
+    pool: Option<&PoolListing>,
+    is_index_known: bool,
+) -> Vec<Diagnosis> {
     let mut found = Vec::new();
 
     // Several ingestors may subscribe to the same engine, and then have the same findings.
@@ -100,7 +106,8 @@ pub(super) fn diagnose(reports: &[Arc<IngestReport>], is_index_known: bool) -> V
     }
 
     let context = publisher_context(reports, false);
-    for &publisher in &context.disconnected {
+    let removed = removed_publishers(reports, pool);
+    for &publisher in context.disconnected.difference(&removed) {
         if !context.may_be_idle(publisher) {
             found.push(Diagnosis {
                 level: Level::Warning,
@@ -116,9 +123,37 @@ pub(super) fn diagnose(reports: &[Arc<IngestReport>], is_index_known: bool) -> V
     found
 }
 
+/// The publishers whose engines have left the pools of all ingestors and pickers. An ingestor closes
+/// such a connection itself, and the entries expire after `ingest.forget_after`.
+fn removed_publishers<'a>(
+    reports: &'a [Arc<IngestReport>],
+    pool: Option<&PoolListing>,
+) -> BTreeSet<&'a str> {
+    let as_published = |address: SocketAddr| {
+        SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
+    };
+
+    let mut listed = BTreeSet::new();
+    for engine in reports.iter().flat_map(|report| &report.engines) {
+        listed.insert(as_published(engine.address));
+    }
+    for endpoint in pool.iter().flat_map(|pool| &pool.endpoints) {
+        listed.insert(as_published(endpoint.address));
+    }
+
+    reports
+        .iter()
+        .flat_map(|report| &report.publishers)
+        .filter(|reported| reported.is_pooled)
+        .map(|reported| reported.publisher.as_str())
+        .filter(|publisher| !listed.contains(address_of(publisher)))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use indexer_ingest::{ReportedFinding, ReportedPublisher};
+    use indexer_ingest::{ReportedEngine, ReportedFinding, ReportedPublisher};
+    use serde_json::json;
 
     use super::*;
 
@@ -130,6 +165,7 @@ mod tests {
                 connections: *connections,
                 replaying: false,
                 replayable: false,
+                is_pooled: false,
                 restarts: 0,
                 lag: 0,
             });
@@ -154,8 +190,8 @@ mod tests {
             ..IngestReport::default()
         });
         let reports = reports.map(Arc::new);
-        assert_eq!(diagnose(&reports, false).len(), 1);
-        assert_eq!(diagnose(&reports, true), []);
+        assert_eq!(diagnose(&reports, None, false).len(), 1);
+        assert_eq!(diagnose(&reports, None, true), []);
         assert_eq!(
             publisher_context(&reports, false).with_losses,
             BTreeSet::from(["a"])
@@ -163,9 +199,34 @@ mod tests {
     }
 
     #[test]
+    fn an_engine_that_was_removed_from_every_pool_is_no_finding() {
+        let followed = "c/10.0.0.1:8000#0";
+        let routed = "c/10.0.0.2:8000#0";
+        let removed = "c/10.0.0.3:8000#0";
+
+        let mut report = report(&[(followed, 0), (routed, 0), (removed, 0)]);
+        for publisher in &mut report.publishers {
+            publisher.is_pooled = true;
+        }
+        report.engines.push(ReportedEngine {
+            address: address_of(followed).parse().unwrap(),
+            can_publish: true,
+            is_left_to_other: false,
+        });
+        let endpoint = json!({"name": "e", "address": address_of(routed), "url": "",
+            "listed_by": "operator", "drained": false, "requests": 0});
+        let pool = json!({"endpoints": [endpoint], "troubles": []});
+        let pool: PoolListing = serde_json::from_value(pool).unwrap();
+
+        let found = diagnose(&[Arc::new(report)], Some(&pool), true);
+        let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
+        assert_eq!(subjects, [followed, routed]);
+    }
+
+    #[test]
     fn a_publisher_is_gone_only_if_no_ingestor_hears_it() {
         let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
-        let found = diagnose(&reports.map(Arc::new), false);
+        let found = diagnose(&reports.map(Arc::new), None, false);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
         assert_eq!(subjects, ["b"]);
     }
