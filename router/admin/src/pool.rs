@@ -28,6 +28,8 @@ pub struct PoolAdmin {
     pub decider: Arc<Decider>,
     pub drains: Arc<DrainFollower>,
     pub engines: Arc<Engines>,
+    /// Whether an ingestor in this process follows the pool, and so indexes added engines.
+    pub has_ingestor: bool,
     /// The networks from which the pool may be changed.
     pub operators: Vec<IpNet>,
 }

@@ -14,6 +14,10 @@ use crate::pool::PoolAdmin;
 const STORE_UNHEARD: &str = "the command has taken effect only at this picker, because no scorer \
     tells it the store's drains. If the endpoint is drained for all pickers, repeat the command later";
 
+const ADDED_ONLY_HERE: &str = "the engine is added only to this process, until it exits. Other \
+    gateways and pickers are not told, and neither are the ingestors that index its cache. To add it \
+    everywhere, list it in epp.endpoints of their configuration files, or in the pool's manifests";
+
 impl PoolAdmin {
     pub async fn drain(
         &self,
@@ -51,6 +55,8 @@ impl PoolAdmin {
 
     /// Adds an endpoint here, or ends its drain everywhere.
     pub async fn add(&self, id: &str) -> Result<PoolListing, PoolControlError> {
+        let listed_before = self.control.list();
+
         // A pod that is not ready is in no list. As an operator's endpoint it would stay for good.
         let stored = self.stored_drains(id, &[]);
         let is_discovered = stored.iter().any(|drain| drain.target.is_discovered_as(id));
@@ -69,6 +75,15 @@ impl PoolAdmin {
             troubles.push(format!(
                 "{id} is not listed at present, so no endpoint is added and only its drain ends"
             ));
+        }
+
+        let is_new = |listed: &ListedEndpoint| {
+            listed_before
+                .iter()
+                .all(|known| known.endpoint.address != listed.endpoint.address)
+        };
+        if !self.has_ingestor && added.iter().any(is_new) {
+            troubles.push(ADDED_ONLY_HERE.to_owned());
         }
 
         if added.iter().any(|listed| listed.endpoint.is_terminating) {

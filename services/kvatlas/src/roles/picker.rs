@@ -83,6 +83,7 @@ impl Picker {
             control: pool.control.clone(),
             decider: Arc::clone(&decider),
             engines: Arc::clone(&pool.engines),
+            has_ingestor: pool.ingestor.is_some(),
             operators: section.operator_networks.clone(),
         });
 

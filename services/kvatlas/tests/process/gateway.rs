@@ -91,6 +91,7 @@ fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
     ready(&gateway.at("http"));
     let added = run(&["pool", "add", &engine(), "--http", &gateway.at("http")]);
     assert!(added.status.success());
+    assert!(!text(&added.stdout).contains("epp.endpoints"));
     gateway.logged("--model q=DIRECTORY");
 }
 

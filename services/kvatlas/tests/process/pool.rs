@@ -47,6 +47,7 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
         code == Some(0) && said.contains("two") && !said.contains("drain"),
         "{said}"
     );
+    assert!(said.contains("list it in epp.endpoints"), "{said}");
     let (code, said) = change("drain", &first);
     assert!(
         code == Some(0) && said.contains("drained") && said.contains("requests"),

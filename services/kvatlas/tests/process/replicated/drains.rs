@@ -353,6 +353,7 @@ fn adding_at_a_picker_that_hears_no_scorer_says_so() {
 
     let said = pool(&asked, &["add", &engine.address]);
     assert!(said.contains("only at this picker"), "{said}");
+    assert!(!said.contains("epp.endpoints"), "{said}");
 }
 
 #[test]
