@@ -312,7 +312,7 @@ paths:
                     trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
                   learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
                     properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
-                  hint: &hint {type: [string, "null"], description: "Why the index knows no engine's cache, where that is no finding"}
+                  hint: &hint {type: [string, "null"], description: "Why the index lacks engines' caches, where that is no finding"}
                   own_part_only: &ownPartOnly {type: [string, "null"], description: "Set if the response covers only this process. It says why no scorer responded"}
         default: *error
   /v1/overview:

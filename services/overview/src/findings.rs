@@ -29,13 +29,18 @@ pub(crate) use self::processes::{of_processes, reaches_no_scorer};
 pub(crate) use self::publishers::address_of;
 pub use self::shared_store::SharedStoreCheck;
 use crate::cluster::{Backlog, PickerPools};
-use crate::learning::FleetLearning;
+use crate::learning::{FleetLearning, waits_for_prompts};
 
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
 
 const AWAITS_CANDIDATES: &str = "Engines are added when a Pick call names them as candidates. Score \
     adds none, so for Score alone name each engine with --endpoint.";
+
+const AWAITS_PROMPTS: &str = "Blocks are waiting because KVAtlas missed the KV events of their prefix, \
+    usually a system prompt. KVAtlas learns a prefix from the prompts that it routes or scores. If it \
+    only observes the engines, start it with the tokenizer (--model NAME), and run `kvatlas score \
+    --chat FILE` with one request body for each system prompt.";
 
 /// What findings are made from.
 #[derive(Default)]
@@ -59,9 +64,12 @@ impl Evidence {
         FleetLearning::of(endpoints, self.pool.as_ref())
     }
 
-    /// Why the index knows no engine's cache, in setups that may be meant that way and so have no finding.
+    /// Why the index lacks engines' caches, in setups that may be meant that way and so have no finding.
     pub fn hint(&self) -> Option<String> {
         let (endpoints, _) = self.index.as_ref()?;
+        if endpoints.iter().any(waits_for_prompts) {
+            return Some(AWAITS_PROMPTS.to_owned());
+        }
         if endpoints.iter().any(|endpoint| endpoint.incarnation > 0) {
             return None;
         }
@@ -174,6 +182,7 @@ pub fn not_ready(waiting: NotReady) -> Diagnosis {
 #[cfg(test)]
 mod tests {
     use proto_api::ReplicaState;
+    use proto_api::v1::{LearningInfo, LearningPhase, MediumBlocks};
     use serde_json::json;
 
     use super::*;
@@ -204,6 +213,35 @@ mod tests {
         };
         assert_eq!(examine(&evidence), []);
         assert!(evidence.hint().unwrap().contains("Pick"));
+    }
+
+    #[test]
+    fn an_observer_is_told_to_score_prompts_while_most_blocks_wait() {
+        let hint = |phase: LearningPhase, listed: u64| {
+            let endpoint = EndpointInfo {
+                incarnation: 1,
+                parked: 100,
+                blocks: Some(MediumBlocks {
+                    gpu: listed,
+                    ..Default::default()
+                }),
+                learning: Some(LearningInfo {
+                    phase: phase.into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let evidence = Evidence {
+                index: Some((vec![endpoint], StatsResponse::default())),
+                ..Evidence::default()
+            };
+            evidence.hint()
+        };
+
+        let advice = hint(LearningPhase::Linking, 0).unwrap();
+        assert!(advice.contains("kvatlas score --chat"), "{advice}");
+        assert_eq!(hint(LearningPhase::Linking, 1000), None);
+        assert_eq!(hint(LearningPhase::Done, 0), None);
     }
 
     #[test]

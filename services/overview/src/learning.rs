@@ -120,6 +120,16 @@ pub fn learning_progress(endpoint: &EndpointInfo, sizes: &CacheSizes) -> Option<
     Some(format!("{phase}: {blocks}, {} waiting", endpoint.parked))
 }
 
+/// Whether most of the engine's known blocks follow a prefix that only a prompt can reveal.
+pub(crate) fn waits_for_prompts(endpoint: &EndpointInfo) -> bool {
+    let is_learning = matches!(
+        phase_of(endpoint),
+        LearningPhase::Checking | LearningPhase::Linking
+    );
+    let listed = endpoint.blocks.unwrap_or_default().gpu;
+    is_learning && endpoint.parked > listed
+}
+
 pub(crate) fn phase_of(endpoint: &EndpointInfo) -> LearningPhase {
     match &endpoint.learning {
         Some(learning) => learning.phase(),
