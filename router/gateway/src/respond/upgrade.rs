@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use router_decision::{End, RequestEvent, ResponseObserver};
+use router_monitor::Engine;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -57,15 +58,19 @@ pub(crate) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue
 /// would also lock out the clients of an engine that only has a second name for its model.
 pub(crate) fn warn_of_unchecked_models(answer: &EngineAnswer, allowed: &AllowedModels) {
     let engine = &answer.upstream.engine;
-    let is_tunnel = answer.response.status() == StatusCode::SWITCHING_PROTOCOLS;
 
-    if is_tunnel && engine.peer().is_none() && !allowed.has_all_of(engine) {
+    if opens_other_models(answer.response.status(), engine, allowed) {
         tracing::warn!(
             %engine,
             "a WebSocket can reach models of this engine that its API key does not allow: \
              serve them on other engines, or add them to the API key's `models`"
         );
     }
+}
+
+fn opens_other_models(status: StatusCode, engine: &Engine, allowed: &AllowedModels) -> bool {
+    let is_tunnel = status == StatusCode::SWITCHING_PROTOCOLS;
+    is_tunnel && engine.peer().is_none() && !allowed.has_all_of(engine)
 }
 
 impl Gateway {
@@ -115,5 +120,27 @@ impl Gateway {
             drop(permit);
         });
         Response::from_parts(head, ResponseBody::Own(Full::default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use common_engine::ModelList;
+
+    use super::*;
+
+    #[test]
+    fn only_a_websocket_to_an_engine_with_other_models_gets_a_warning() {
+        let engine = Engine::at("127.0.0.1:8000".parse().unwrap());
+        let warns = |status: StatusCode, models: &str| {
+            opens_other_models(status, &engine, &AllowedModels::of(models))
+        };
+        let tunnel = StatusCode::SWITCHING_PROTOCOLS;
+        assert!(warns(tunnel, "q,sql"), "the engine's models are unknown");
+
+        engine.listed(ModelList::read(br#"{"data": [{"id": "q"}, {"id": "sql"}]}"#).unwrap());
+        assert!(warns(tunnel, "q"));
+        assert!(!warns(tunnel, "q,sql"));
+        assert!(!warns(StatusCode::OK, "q"));
     }
 }
