@@ -133,12 +133,19 @@ fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<Histo
     Ok(Some(History::new(state, revision, settings.clone())))
 }
 
-/// Gives a directory without a store the first snapshot from a backup in it. The backup stays.
+/// Gives a directory without a store the first snapshot from its newest backup. The backup stays.
 fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), OpenError> {
-    for kind in [FileKind::Snapshot, FileKind::Journal] {
-        if !files::list(directory, kind)?.is_empty() {
-            return Ok(());
-        }
+    if files::has_journal(directory)? {
+        return Ok(());
+    }
+    let Some((newest, _)) = snapshot::find_backup(directory)? else {
+        return Ok(());
+    };
+
+    // A backup that has a snapshot's name is read in place.
+    let snapshots = files::list(directory, FileKind::Snapshot)?;
+    if snapshots.iter().any(|(revision, _)| *revision >= newest) {
+        return Ok(());
     }
 
     if let Some(history) = read_backup(directory, settings)? {

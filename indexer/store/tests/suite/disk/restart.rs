@@ -190,6 +190,10 @@ async fn a_backup_of_any_name_is_read_and_restored() {
     let newest = read_directory(archive.path(), &HistorySettings::default()).expect("read");
     assert_eq!(newest.expect("a backup").revision(), store.revision());
 
+    let from_archive = open(archive.path()).expect("the newest backup opens");
+    from_archive.append(&batch(0, 0)).await.expect("appended");
+    assert_eq!(content(&from_archive).await, content(&store).await);
+
     let restored = open(directory.path()).expect("opens");
     assert!(file.exists(), "the backup stays");
     // The newest message, as a replay brings it, confirms the publisher.
