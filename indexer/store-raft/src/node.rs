@@ -80,10 +80,8 @@ impl Node {
         if health.ended().is_some() {
             return Some(reason);
         }
-        if let Some(refusal) = self.not_admitted.lock().as_ref()
-            && self.is_new()
-        {
-            return Some(format!("{reason}; through store.peers: {refusal}"));
+        if self.is_new() && !health.removed() {
+            return Some(format!("{reason}; {}", self.advice_for_new_node()));
         }
         if let Some(silent) = self.majority_lost() {
             return Some(majority_lost(silent));
@@ -92,6 +90,19 @@ impl Node {
             return Some("this node is a member of a store, and waits for its leader".to_owned());
         }
         Some(reason)
+    }
+
+    fn advice_for_new_node(&self) -> String {
+        let advice = if self.cluster.settings.bootstrap {
+            "start all nodes of store.peers, and they create the store or admit this node"
+        } else {
+            "run `kvatlas store init`, or join an existing store"
+        };
+
+        match self.not_admitted.lock().as_ref() {
+            Some(refusal) => format!("{advice}; through store.peers: {refusal}"),
+            None => advice.to_owned(),
+        }
     }
 
     /// This node's own status.

@@ -24,6 +24,9 @@ pub struct RaftSettings {
     /// joins through them by itself, and looks there for members that have moved. As the leader it
     /// admits them. [`set_peers`](crate::RaftStore::set_peers) replaces them in a running node.
     pub peers: BTreeMap<NodeId, String>,
+    /// Whether the caller runs [`bootstrap`](crate::bootstrap()), so that no operator has to create
+    /// the store.
+    pub bootstrap: bool,
     /// The addresses of further nodes that this node admits as the leader.
     pub member_pattern: Option<MemberPattern>,
     /// The directory that the node keeps its log and snapshots in.
@@ -164,6 +167,7 @@ impl RaftSettings {
             node_id,
             advertise: advertise.into(),
             peers: BTreeMap::new(),
+            bootstrap: false,
             member_pattern: None,
             data: data.into(),
             disk: DiskSettings::default(),

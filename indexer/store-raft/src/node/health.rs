@@ -276,11 +276,7 @@ impl NodeHealth {
             return Some("this node's state differs from the leader's, and is replaced".into());
         }
         if state.cluster.is_none() {
-            return Some(
-                "this node belongs to no store yet; run `kvatlas store init`, or join an \
-                         existing store"
-                    .into(),
-            );
+            return Some("this node belongs to no store yet".into());
         }
 
         let Some(last) = state.caught_up_at else {

@@ -41,6 +41,7 @@ pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
 
     let mut settings = RaftSettings::new(node_id, advertise, data);
     settings.peers = section.members().collect();
+    settings.bootstrap = section.bootstrap;
     settings.member_pattern = section.member_pattern.clone();
     settings.history = history_settings(&section.source());
     settings.history.ring_bytes = section.history.as_usize();

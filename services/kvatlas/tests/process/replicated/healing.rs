@@ -99,10 +99,13 @@ fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
     cluster.nodes[2].role.kill();
     restart_empty(&mut cluster, 0);
     let url = cluster.nodes[0].role.at("http");
-    wait_for("a request for admission", || {
+    let said = wait_for("a request for admission", || {
         let (_, said) = http("GET", &format!("{url}/readyz"));
-        said.contains("through store.peers").then_some(())
+        said.contains("through store.peers").then_some(said)
     });
+    assert!(said.contains("start all nodes of store.peers"), "{said}");
+    assert!(!said.contains("store init"), "{said}");
+
     for at in [1, 2] {
         restart_empty(&mut cluster, at);
     }
