@@ -20,8 +20,10 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tonic::{Request, Status};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
+use crate::addresses::{first_listening, is_listening, scorer_url, url_with_port};
 use crate::cli::AskArgs;
 use crate::progress::Progress;
+use crate::table::escaped;
 
 /// The largest accepted response, sized for the endpoint list of a whole fleet.
 const ANSWER_LIMIT: usize = 64 << 20;
@@ -52,6 +54,14 @@ impl Interceptor for AddToken {
     }
 }
 
+/// The response of `/v1/ports`.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct PortsAnswer {
+    grpc: Option<u16>,
+    scorers: Vec<String>,
+}
+
 impl AskArgs {
     pub(crate) fn http_url(&self) -> String {
         let usual = || url_with_port(None, Config::default().scorer.http.port());
@@ -63,29 +73,53 @@ impl AskArgs {
         self.http.is_some() || self.server.is_none()
     }
 
-    /// With only `--http`, that process is asked for its gRPC port. The usual port of this machine
-    /// applies if the process has none, like a picker, and with a warning if it does not answer.
+    /// Without `--server`, the process at the HTTP address is asked for its gRPC port or its scorers.
+    /// The usual port of this machine is the fallback, because it may be forwarded to a scorer.
     pub(crate) async fn grpc_url(&self) -> Result<String> {
         if let Some(server) = &self.server {
             return Ok(server.clone());
         }
         let usual = url_with_port(None, Config::default().scorer.grpc.port());
-        let Some(http) = &self.http else {
+        if self.http.is_none() && is_listening(&usual).await {
             return Ok(usual);
-        };
+        }
 
+        let http = self.http_url();
         let text = match self.get(&format!("{http}/v1/ports")).await {
             Ok((status @ (401 | 403), text)) => bail!("{http} answers {status}: {}", text.trim()),
             Ok((_, text)) => text,
+            Err(_) if self.http.is_none() => return Ok(usual),
             Err(error) => {
                 eprintln!("kvatlas: {error} Asking {usual}");
                 return Ok(usual);
             }
         };
 
-        let ports: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        let port = serde_json::from_value::<u16>(ports["grpc"].clone());
-        Ok(port.map_or(usual, |port| url_with_port(Some(http), port)))
+        let ports: PortsAnswer = serde_json::from_str(&text).unwrap_or_default();
+        if let Some(port) = ports.grpc {
+            return Ok(url_with_port(Some(&http), port));
+        }
+
+        let scorer = self.reachable_scorer(&ports.scorers, &http).await;
+        if scorer.is_none() && !ports.scorers.is_empty() {
+            let scorers = escaped(&ports.scorers.join(", "));
+            eprintln!("kvatlas: cannot reach the scorers of {http} ({scorers}). Asking {usual}");
+        }
+        Ok(scorer.unwrap_or(usual))
+    }
+
+    /// The URL of one of the `scorers` that the process at `http` names.
+    async fn reachable_scorer(&self, scorers: &[String], http: &str) -> Option<String> {
+        let mut urls: Vec<String> = scorers
+            .iter()
+            .map(|scorer| scorer_url(scorer, http))
+            .collect();
+
+        // A token that was given for a TLS address must not cross the network in plaintext.
+        if self.token_file.is_some() && http.starts_with("https://") {
+            urls.retain(|url| url.starts_with("https://"));
+        }
+        first_listening(&urls).await
     }
 
     /// `None` if the process does not answer, or knows no pool.
@@ -205,7 +239,7 @@ impl AskArgs {
         let _progress = Progress::of(format!("connecting to {url}"));
         let channel = endpoint.connect().await.map_err(|error| {
             let otherwise =
-                "is a gateway, standalone or scorer running there? --server names another address";
+                "is a gateway, standalone or scorer running there? --config FILE, --http or --server names another address";
             not_reached(url, &with_causes(&error), otherwise)
         })?;
         Ok(InterceptedService::new(channel, AddToken(token)))
@@ -254,14 +288,6 @@ impl AskArgs {
         let tls = TlsConfig::builder().root_certs(RootCerts::from(authorities));
         Ok(tls.build())
     }
-}
-
-/// Another port of the host of `url`, or of this machine.
-pub(crate) fn url_with_port(url: Option<&str>, port: u16) -> String {
-    let uri: ureq::http::Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
-    let scheme = uri.scheme_str().unwrap_or("http");
-    let host = uri.host().unwrap_or("127.0.0.1");
-    format!("{scheme}://{host}:{port}")
 }
 
 /// A connection error with advice: about TLS if that may be the reason, else `otherwise`.

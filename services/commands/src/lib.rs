@@ -1,13 +1,14 @@
 //! The command line, and the commands that run once and exit.
 
+mod addresses;
 mod cli;
 mod client;
 mod compat;
 mod config;
 mod doctor;
 mod endpoints;
+mod find_process;
 mod forget;
-mod local_process;
 mod pool;
 mod progress;
 mod report;

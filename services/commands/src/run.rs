@@ -6,11 +6,11 @@ use anyhow::Result;
 use futures::future::LocalBoxFuture;
 
 use crate::cli::{Cli, ClientCommand, StoreAction};
-use crate::{config, doctor, endpoints, forget, local_process, pool, report, score, store, why};
+use crate::{config, doctor, endpoints, find_process, forget, pool, report, score, store, why};
 
 pub fn run_client_command(mut command: ClientCommand) -> LocalBoxFuture<'static, Result<ExitCode>> {
     Box::pin(async move {
-        local_process::fill_in_address(&mut command).await;
+        find_process::fill_in_address(&mut command).await?;
 
         let succeeded = |()| ExitCode::SUCCESS;
         match command {

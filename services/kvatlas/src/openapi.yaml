@@ -388,10 +388,10 @@ paths:
       responses: {"200": {description: The findings, content: {application/json: {schema: {type: object, properties: {findings: *diagnoses}}}}}, default: *error}
   /v1/ports:
     get:
-      tags: [scorer]
+      tags: [every process]
       operationId: ports
-      summary: The gRPC port
-      responses: {"200": {description: The port, content: {application/json: {schema: {type: object, properties: {grpc: *countOrNull}}}}}, default: *error}
+      summary: The gRPC port of this process's scorer, or else the addresses in `epp.scorers`
+      responses: {"200": {description: The port, content: {application/json: {schema: {type: object, properties: {grpc: *countOrNull, scorers: *texts}}}}}, default: *error}
   /v1/pool:
     get:
       tags: [picker]

@@ -7,19 +7,24 @@ use clap::{Args, Subcommand};
 use common_server::config::host_port;
 
 use super::EngineAction;
+use crate::addresses::url_of;
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AskArgs {
-    /// The HTTP address of a running KVAtlas process. `doctor`, `why`, `report` and `pool` work
-    /// with any process. `forget` needs an ingestor (port 7501) or `kvatlas standalone`. Default:
-    /// port 8090 of this machine. The first four commands also try the other default admin ports.
+    /// The HTTP address of any running KVAtlas process. Only `forget` needs an ingestor (port
+    /// 7501) or `kvatlas standalone`. Default: port 8090 of this machine. All commands but `forget`
+    /// also try the other default admin ports.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
     pub(crate) http: Option<String>,
     /// The scorer's gRPC address. Default: discovered through --http, or port 50051 of this
     /// machine.
     #[arg(long, global = true, env = "KVATLAS_SERVER", value_name = "URL", value_parser = url)]
     pub(crate) server: Option<String>,
+    /// The deployment's configuration file, which supplies the defaults of --http and --ca.
+    // KVATLAS_CONFIG is not read, because `doctor` must work while that file has a mistake.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
     /// The CA certificate (PEM file) that verifies https:// addresses. Default: the system's CAs.
     #[arg(long, global = true, env = "KVATLAS_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
@@ -183,11 +188,7 @@ pub struct DoctorArgs {
 
 /// Accepts what [`host_port::tidy`] does. Paths can be appended to the result.
 fn url(text: &str) -> Result<String, Infallible> {
-    let text = host_port::plain(text);
-    if text.contains("://") {
-        return Ok(text);
-    }
-    Ok(format!("http://{text}"))
+    Ok(url_of(text))
 }
 
 /// An endpoint as the index names it, also from its URL.

@@ -57,7 +57,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     );
 
     let page = overview::routes(config, process, &overview);
-    process.serve_http(http, gateway.picker.routes().merge(page));
+    process.serve_http(config, http, gateway.picker.routes().merge(page));
     let grpc = gateway.picker.serve_grpc(config, process).await?;
 
     let listen = gateway.url()?;

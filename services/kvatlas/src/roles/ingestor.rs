@@ -65,7 +65,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let page = overview::routes(config, process, &overview);
     let routes = ingestor.routes().merge(indexer_ingest::claims_route());
-    process.serve_http(http, routes.merge(page));
+    process.serve_http(config, http, routes.merge(page));
     if config.epp.is_used() {
         let following = pool_engines::follow_pool(
             config.clone(),

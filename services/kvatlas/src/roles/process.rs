@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use axum::Router;
+use axum::routing::get;
+use axum::{Json, Router};
 use common_server::admin::{self, Readiness, ReadyGate};
 use common_server::drain::{Roles, ServeError, cancel_on_signal};
 use common_server::listener::BoundPort;
@@ -178,9 +179,15 @@ impl Process {
             .merge(admin::openapi(include_str!("../openapi.yaml")))
     }
 
-    /// Serves metrics, probes and `more` until the roles stop.
-    pub(crate) fn serve_http(&mut self, port: BoundPort, more: Router) {
-        let served = answer_http(port, self.routes().merge(more), self.roles.stop());
+    /// Serves metrics, probes and `more` until the roles stop, for a process without a scorer.
+    pub(crate) fn serve_http(&mut self, config: &Config, port: BoundPort, more: Router) {
+        // Commands that need a scorer ask this route where to find one.
+        let ports = Json(serde_json::json!({ "grpc": null, "scorers": config.epp.scorers }));
+        let routes = self
+            .routes()
+            .route("/v1/ports", get(move || async move { ports }));
+
+        let served = answer_http(port, routes.merge(more), self.roles.stop());
         self.roles.spawn("HTTP", served);
     }
 

@@ -71,7 +71,11 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     });
 
     let page = overview::routes(config, process, &overview);
-    process.serve_http(http, indexer_store_raft::http_routes(&node).merge(page));
+    process.serve_http(
+        config,
+        http,
+        indexer_store_raft::http_routes(&node).merge(page),
+    );
     process.spawn_until_stop("readiness", report_readiness(gate, Arc::clone(&node)));
 
     let stop = process.roles.stop();

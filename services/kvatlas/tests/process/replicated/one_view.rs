@@ -164,6 +164,10 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
     let roles = "gateway 2 ready; ingestor 2 ready; scorer 2 ready; store 2 ready";
     deployment.all_print(&["doctor"], &[roles]);
 
+    let store_node = deployment.store.nodes[0].role.at("http");
+    let listed = run(&["endpoints", "--http", &store_node]);
+    assert!(listed.status.success(), "{}", text(&listed.stderr));
+
     for url in deployment.urls() {
         wait_for("both requests in the report", || {
             let report = parsed(&run(&["report", "--json", "--http", &url]));

@@ -1,0 +1,127 @@
+//! The URLs at which the commands look for processes.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use common_server::config::host_port;
+use services_config::{Config, Role};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use ureq::http::Uri;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An address without a scheme is plaintext.
+pub(crate) fn url_of(address: &str) -> String {
+    let address = host_port::plain(address);
+    if address.contains("://") {
+        return address;
+    }
+    format!("http://{address}")
+}
+
+/// Another port of the host of `url`, or of this machine.
+pub(crate) fn url_with_port(url: Option<&str>, port: u16) -> String {
+    let uri: Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
+    let scheme = uri.scheme_str().unwrap_or("http");
+    let host = uri.host().unwrap_or("127.0.0.1");
+    format!("{scheme}://{host}:{port}")
+}
+
+/// The admin port of `role`, if the role runs on this machine.
+pub(crate) fn admin_url(config: &Config, role: Role) -> String {
+    let has_tls = config.access.certificate.is_some();
+    let scheme = if has_tls { "https" } else { "http" };
+
+    let address = config.admin_address(role);
+    match address.host() {
+        "" | "0.0.0.0" | "::" => format!("{scheme}://127.0.0.1:{}", address.port()),
+        _ => format!("{scheme}://{address}"),
+    }
+}
+
+/// The admin ports that a configuration file leads to. Its scorers come first, because a process
+/// on this machine may belong to another deployment.
+pub(crate) fn configured_urls(config: &Config) -> Vec<String> {
+    let mut urls = Vec::new();
+    for scorer in &config.epp.scorers {
+        let grpc_url = url_of(scorer);
+        urls.push(url_with_port(Some(&grpc_url), config.scorer.http.port()));
+    }
+
+    urls.push(admin_url(config, Role::Gateway));
+    urls.push(admin_url(config, Role::Scorer));
+    urls
+}
+
+/// The URL of a scorer that the process at `process_url` names. A loopback address means the host
+/// of that process.
+pub(crate) fn scorer_url(scorer: &str, process_url: &str) -> String {
+    let url = url_of(scorer);
+    let uri: Uri = url.parse().unwrap_or_default();
+    let process: Uri = process_url.parse().unwrap_or_default();
+
+    match uri.port_u16() {
+        Some(port) if is_loopback(&uri) && !is_loopback(&process) => {
+            url_with_port(Some(process_url), port)
+        }
+        _ => url,
+    }
+}
+
+fn is_loopback(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+pub(crate) async fn first_listening(urls: &[String]) -> Option<String> {
+    for url in urls {
+        if is_listening(url).await {
+            return Some(url.clone());
+        }
+    }
+    None
+}
+
+/// `url` has a port and no path.
+pub(crate) async fn is_listening(url: &str) -> bool {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Ok(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use common_server::config::ListenAddress;
+
+    use super::*;
+
+    #[test]
+    fn a_configuration_leads_to_its_scorers_and_then_to_this_machine() {
+        let mut config = Config::default();
+        config.epp.scorers = vec!["a:50051".to_owned(), "https://b:50051".to_owned()];
+        config.scorer.http = ListenAddress::any(1);
+        config.gateway.admin_http = Some(ListenAddress::loopback(2));
+
+        let expected = [
+            "http://a:1",
+            "https://b:1",
+            "http://127.0.0.1:2",
+            "http://127.0.0.1:1",
+        ];
+        assert_eq!(configured_urls(&config), expected);
+
+        config.access.certificate = Some("tls.crt".into());
+        assert_eq!(admin_url(&config, Role::Scorer), "https://127.0.0.1:1");
+    }
+
+    #[test]
+    fn a_scorer_on_loopback_is_on_the_host_of_the_process_that_names_it() {
+        assert_eq!(scorer_url("a:1", "http://b:2"), "http://a:1");
+        assert_eq!(scorer_url("127.0.0.1:1", "http://b:2"), "http://b:1");
+        assert_eq!(
+            scorer_url("[::1]:1", "http://localhost:2"),
+            "http://[::1]:1"
+        );
+    }
+}

@@ -1,0 +1,243 @@
+//! Finds the process that a command without `--http` asks, from `--config` or at the default ports
+//! of this machine.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use router_admin::DrainAnswer;
+use services_config::{Config, ConfigArgs, Role};
+
+use crate::addresses::{admin_url, configured_urls, first_listening, is_listening, url_with_port};
+use crate::cli::{AskArgs, ClientCommand, PoolAction};
+use crate::why::percent_encoded;
+
+/// The manual's `gateway.admin_http` for a gateway that shares its host with a scorer.
+const GATEWAY_BESIDE_SCORER_PORT: u16 = 8091;
+
+/// Changes nothing. A picker answers it, and any other process of a cluster refuses it with 409.
+const PROBE_PATH: &str = "/v1/pool/drains?endpoint=none&this_picker=true";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NeededProcess {
+    Any,
+    Picker,
+}
+
+/// What listens at a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PortOwner {
+    Nobody,
+    Picker,
+    OtherRole,
+    /// Another program, an older release, or a process that needs TLS.
+    Unknown,
+}
+
+impl PortOwner {
+    fn serves(self, needed: NeededProcess) -> bool {
+        match self {
+            Self::Picker => true,
+            Self::OtherRole => needed == NeededProcess::Any,
+            Self::Nobody | Self::Unknown => false,
+        }
+    }
+}
+
+/// Sets `--http` if the command names no process, and another address than the default serves it.
+#[expect(clippy::print_stderr, reason = "the note is not part of the output")]
+pub(crate) async fn fill_in_address(command: &mut ClientCommand) -> Result<()> {
+    let uses_grpc = matches!(
+        command,
+        ClientCommand::Endpoints(_) | ClientCommand::Score(_)
+    );
+    let needs_ingestor = matches!(command, ClientCommand::Forget(_));
+    let (ask, action) = match command {
+        ClientCommand::Doctor(args) => (&mut args.ask, None),
+        ClientCommand::Why(args) => (&mut args.ask, None),
+        ClientCommand::Report(args) => (&mut args.ask, None),
+        ClientCommand::Score(args) => (&mut args.ask, None),
+        ClientCommand::Forget(args) => (&mut args.ask, None),
+        ClientCommand::Endpoints(ask) => (ask, None),
+        ClientCommand::Pool(args) => (&mut args.ask, args.action.as_ref()),
+        _ => return Ok(()),
+    };
+
+    let config = load_config(ask)?;
+    if ask.ca.is_none() {
+        ask.ca.clone_from(&config.access.ca);
+    }
+    if ask.http.is_some() || ask.server.is_some() {
+        return Ok(());
+    }
+
+    let mut url = admin_url(&config, Role::Scorer);
+    if ask.config.is_some() {
+        let mut candidates = configured_urls(&config);
+        if needs_ingestor {
+            candidates.insert(0, admin_url(&config, Role::Ingestor));
+        }
+        url = first_listening(&candidates).await.unwrap_or(url);
+    } else if uses_grpc && is_listening(&url_with_port(None, config.scorer.grpc.port())).await {
+        return Ok(());
+    }
+
+    // The probe cannot tell an ingestor from other roles.
+    if !needs_ingestor {
+        let others = other_local_urls(&config);
+        url = url_for(action, ask, &url, &others).await.unwrap_or(url);
+    }
+
+    if ask.config.is_some() || url != ask.http_url() {
+        eprintln!("kvatlas: asking {url}");
+        ask.http = Some(url);
+    }
+    Ok(())
+}
+
+fn load_config(ask: &AskArgs) -> Result<Config> {
+    if ask.config.is_none() {
+        return Ok(Config::default());
+    }
+
+    let source = ConfigArgs {
+        config: ask.config.clone(),
+        overrides: Vec::new(),
+    };
+    services_config::load(&source, Vec::new(), None)
+}
+
+fn other_local_urls(config: &Config) -> [String; 5] {
+    [
+        admin_url(config, Role::Gateway),
+        url_with_port(None, GATEWAY_BESIDE_SCORER_PORT),
+        admin_url(config, Role::Epp),
+        admin_url(config, Role::Ingestor),
+        admin_url(config, Role::Store),
+    ]
+}
+
+/// `None` stands for the `usual` URL.
+async fn url_for(
+    action: Option<&PoolAction>,
+    ask: &AskArgs,
+    usual: &str,
+    others: &[String],
+) -> Option<String> {
+    let url = better_url(usual, others, needed_for(action)).await;
+    let Some(PoolAction::Add { endpoint }) = action else {
+        return url;
+    };
+
+    // A drain ends where it began, because a picker would adopt a drained engine of another pool.
+    let process = url.as_deref().unwrap_or(usual);
+    let picker = better_url(usual, others, NeededProcess::Picker).await;
+    if picker.is_some() && !is_drained(endpoint, ask, process).await {
+        return picker;
+    }
+    url
+}
+
+async fn is_drained(endpoint: &str, ask: &AskArgs, process: &str) -> bool {
+    let endpoint: String = endpoint.bytes().map(percent_encoded).collect();
+    let url = format!("{process}/v1/pool/drains?endpoint={endpoint}");
+    let Ok((200, text)) = ask.get(&url).await else {
+        return false;
+    };
+
+    let answer = serde_json::from_str::<DrainAnswer>(&text);
+    answer.is_ok_and(|answer| answer.pool.endpoints.iter().any(|listed| listed.drained))
+}
+
+fn needed_for(action: Option<&PoolAction>) -> NeededProcess {
+    match action {
+        Some(PoolAction::Remove { .. } | PoolAction::Engines(_)) => NeededProcess::Picker,
+        Some(PoolAction::Drain { this_picker, .. }) if *this_picker => NeededProcess::Picker,
+        Some(PoolAction::Add { .. } | PoolAction::Drain { .. }) | None => NeededProcess::Any,
+    }
+}
+
+/// The first of `others` that serves the command, if the `usual` URL is known not to.
+async fn better_url(usual: &str, others: &[String], needed: NeededProcess) -> Option<String> {
+    let owner = probe(usual).await;
+    if owner == PortOwner::Unknown || owner.serves(needed) {
+        return None;
+    }
+
+    for url in others {
+        if probe(url).await.serves(needed) {
+            return Some(url.clone());
+        }
+    }
+    None
+}
+
+async fn probe(process: &str) -> PortOwner {
+    if !is_listening(process).await {
+        return PortOwner::Nobody;
+    }
+
+    // The port may be another program's, as 9090 is for Prometheus, so it gets no token.
+    let anonymous = AskArgs::default();
+    let url = format!("{process}{PROBE_PATH}");
+    match anonymous
+        .http_within(PROBE_TIMEOUT, "GET", &url, None)
+        .await
+    {
+        Ok((200, text)) if serde_json::from_str::<DrainAnswer>(&text).is_ok() => PortOwner::Picker,
+        Ok((409, _)) => PortOwner::OtherRole,
+        _ => PortOwner::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::http::StatusCode;
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::NeededProcess::{Any, Picker};
+    use super::*;
+
+    async fn url_that_answers(status: StatusCode, body: &'static str) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let routes = Router::new().fallback(move || async move { (status, body) });
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        url_with_port(None, port)
+    }
+
+    #[tokio::test]
+    async fn a_command_leaves_the_usual_port_only_for_a_process_that_serves_it() {
+        let listing = r#"{"endpoints": [], "troubles": []}"#;
+        let picker = url_that_answers(StatusCode::OK, listing).await;
+        let scorer = url_that_answers(StatusCode::CONFLICT, "no pool").await;
+        let foreign = url_that_answers(StatusCode::OK, "<html>").await;
+
+        let not_listening = TcpSocket::new_v4().unwrap();
+        not_listening.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let closed = url_with_port(None, not_listening.local_addr().unwrap().port());
+
+        let others = [&closed, &foreign, &scorer, &picker].map(String::clone);
+        assert_eq!(first_listening(&others).await.unwrap(), foreign);
+        assert_eq!(better_url(&closed, &others, Any).await.unwrap(), scorer);
+        assert_eq!(better_url(&scorer, &others, Picker).await.unwrap(), picker);
+        assert_eq!(better_url(&scorer, &others, Any).await, None);
+        assert_eq!(better_url(&foreign, &others, Picker).await, None);
+        assert_eq!(better_url(&closed, &[foreign], Any).await, None);
+
+        let add = PoolAction::Add {
+            endpoint: "new:8000".to_owned(),
+        };
+        let ask = AskArgs::default();
+        assert_eq!(
+            url_for(Some(&add), &ask, &scorer, &others).await,
+            Some(picker)
+        );
+        let only_scorer = [scorer.clone()];
+        assert_eq!(
+            url_for(Some(&add), &ask, &closed, &only_scorer).await,
+            Some(scorer)
+        );
+    }
+}
