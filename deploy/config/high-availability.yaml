@@ -3,7 +3,7 @@
 #
 #   kvatlas store    --config high-availability.yaml --node-id 1
 #   kvatlas ingestor --config high-availability.yaml
-#   kvatlas scorer   --config high-availability.yaml --model Qwen/Qwen3-32B
+#   kvatlas scorer   --config high-availability.yaml
 #   kvatlas gateway  --config high-availability.yaml
 
 store:
@@ -29,3 +29,7 @@ epp:
 gateway:
   # The scorer on the same host has port 8090.
   admin_http: ":8091"
+
+# The scorers download the tokenizer from Hugging Face. `source` can also be a directory.
+models:
+- {name: Qwen/Qwen3-32B, source: Qwen/Qwen3-32B}
