@@ -133,7 +133,7 @@ fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<Histo
     Ok(Some(History::new(state, revision, settings.clone())))
 }
 
-/// Gives a directory without a store the first snapshot from its newest backup. The backup stays.
+/// Gives a directory without a store the first snapshot from its newest backup.
 fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), OpenError> {
     if files::has_journal(directory)? {
         return Ok(());

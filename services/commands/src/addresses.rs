@@ -1,5 +1,6 @@
 //! The URLs at which the commands look for processes.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -29,28 +30,36 @@ pub(crate) fn url_with_port(url: Option<&str>, port: u16) -> String {
 }
 
 /// The admin port of `role`, if the role runs on this machine.
-pub(crate) fn admin_url(config: &Config, role: Role) -> String {
-    let has_tls = config.access.certificate.is_some();
-    let scheme = if has_tls { "https" } else { "http" };
+fn local_admin_url(config: &Config, role: Role) -> String {
+    // Certificates name `localhost` more often than its address.
+    let (scheme, this_machine) = match config.access.certificate {
+        Some(_) => ("https", "localhost"),
+        None => ("http", "127.0.0.1"),
+    };
 
     let address = config.admin_address(role);
     match address.host() {
-        "" | "0.0.0.0" | "::" => format!("{scheme}://127.0.0.1:{}", address.port()),
+        "" | "0.0.0.0" | "::" => format!("{scheme}://{this_machine}:{}", address.port()),
         _ => format!("{scheme}://{address}"),
     }
 }
 
-/// The admin ports that a configuration file leads to. Its scorers come first, because a process
-/// on this machine may belong to another deployment.
-pub(crate) fn configured_urls(config: &Config) -> Vec<String> {
+/// The admin ports that a configuration file leads to, beginning with those of `preferred`. A file
+/// that names scorers leads only to their hosts, because this machine may run another deployment.
+pub(crate) fn configured_urls(config: &Config, preferred: Role) -> Vec<String> {
     let mut urls = Vec::new();
-    for scorer in &config.epp.scorers {
-        let grpc_url = url_of(scorer);
-        urls.push(url_with_port(Some(&grpc_url), config.scorer.http.port()));
+    for role in [preferred, Role::Scorer, Role::Gateway] {
+        if config.epp.scorers.is_empty() {
+            urls.push(local_admin_url(config, role));
+        }
+        for scorer in &config.epp.scorers {
+            let port = config.admin_address(role).port();
+            urls.push(url_with_port(Some(&url_of(scorer)), port));
+        }
     }
 
-    urls.push(admin_url(config, Role::Gateway));
-    urls.push(admin_url(config, Role::Scorer));
+    let mut seen = HashSet::new();
+    urls.retain(|url| seen.insert(url.clone()));
     urls
 }
 
@@ -61,9 +70,9 @@ pub(crate) fn scorer_url(scorer: &str, process_url: &str) -> String {
     let uri: Uri = url.parse().unwrap_or_default();
     let process: Uri = process_url.parse().unwrap_or_default();
 
-    match uri.port_u16() {
-        Some(port) if is_loopback(&uri) && !is_loopback(&process) => {
-            url_with_port(Some(process_url), port)
+    match (uri.host(), process.host()) {
+        (Some(host), Some(process_host)) if is_loopback(&uri) && !is_loopback(&process) => {
+            url.replacen(host, process_host, 1)
         }
         _ => url,
     }
@@ -97,28 +106,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_leads_to_its_scorers_and_then_to_this_machine() {
+    fn a_configuration_leads_to_the_hosts_of_its_scorers_or_else_to_this_machine() {
         let mut config = Config::default();
         config.epp.scorers = vec!["a:50051".to_owned(), "https://b:50051".to_owned()];
         config.scorer.http = ListenAddress::any(1);
-        config.gateway.admin_http = Some(ListenAddress::loopback(2));
+        config.gateway.admin_http = Some(ListenAddress::any(2));
+        assert_eq!(
+            configured_urls(&config, Role::Gateway),
+            ["http://a:2", "https://b:2", "http://a:1", "https://b:1"]
+        );
 
-        let expected = [
-            "http://a:1",
-            "https://b:1",
-            "http://127.0.0.1:2",
-            "http://127.0.0.1:1",
-        ];
-        assert_eq!(configured_urls(&config), expected);
-
+        config.epp.scorers.clear();
         config.access.certificate = Some("tls.crt".into());
-        assert_eq!(admin_url(&config, Role::Scorer), "https://127.0.0.1:1");
+        assert_eq!(
+            configured_urls(&config, Role::Scorer),
+            ["https://localhost:1", "https://localhost:2"]
+        );
     }
 
     #[test]
     fn a_scorer_on_loopback_is_on_the_host_of_the_process_that_names_it() {
         assert_eq!(scorer_url("a:1", "http://b:2"), "http://a:1");
         assert_eq!(scorer_url("127.0.0.1:1", "http://b:2"), "http://b:1");
+        assert_eq!(scorer_url("https://[::1]:1", "http://b:2"), "https://b:1");
         assert_eq!(
             scorer_url("[::1]:1", "http://localhost:2"),
             "http://[::1]:1"

@@ -100,26 +100,25 @@ impl AskArgs {
             return Ok(url_with_port(Some(&http), port));
         }
 
-        let scorer = self.reachable_scorer(&ports.scorers, &http).await;
-        if scorer.is_none() && !ports.scorers.is_empty() {
-            let scorers = escaped(&ports.scorers.join(", "));
+        let scorers = self.scorer_urls(&ports.scorers, &http);
+        if let Some(scorer) = first_listening(&scorers).await {
+            return Ok(scorer);
+        }
+        if !scorers.is_empty() {
+            let scorers = escaped(&scorers.join(", "));
             eprintln!("kvatlas: cannot reach the scorers of {http} ({scorers}). Asking {usual}");
         }
-        Ok(scorer.unwrap_or(usual))
+        Ok(usual)
     }
 
-    /// The URL of one of the `scorers` that the process at `http` names.
-    async fn reachable_scorer(&self, scorers: &[String], http: &str) -> Option<String> {
-        let mut urls: Vec<String> = scorers
+    /// The URLs of the `scorers` that the process at `http` names. A token never goes to one of
+    /// them in plaintext.
+    fn scorer_urls(&self, scorers: &[String], http: &str) -> Vec<String> {
+        scorers
             .iter()
             .map(|scorer| scorer_url(scorer, http))
-            .collect();
-
-        // A token that was given for a TLS address must not cross the network in plaintext.
-        if self.token_file.is_some() && http.starts_with("https://") {
-            urls.retain(|url| url.starts_with("https://"));
-        }
-        first_listening(&urls).await
+            .filter(|url| self.token_file.is_none() || url.starts_with("https://"))
+            .collect()
     }
 
     /// `None` if the process does not answer, or knows no pool.

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use router_admin::DrainAnswer;
 use services_config::{Config, ConfigArgs, Role};
 
-use crate::addresses::{admin_url, configured_urls, first_listening, is_listening, url_with_port};
+use crate::addresses::{configured_urls, first_listening, is_listening, url_with_port};
 use crate::cli::{AskArgs, ClientCommand, PoolAction};
 use crate::why::percent_encoded;
 
@@ -63,32 +63,29 @@ pub(crate) async fn fill_in_address(command: &mut ClientCommand) -> Result<()> {
         _ => return Ok(()),
     };
 
-    let config = load_config(ask)?;
-    if ask.ca.is_none() {
-        ask.ca.clone_from(&config.access.ca);
-    }
-    if ask.http.is_some() || ask.server.is_some() {
-        return Ok(());
-    }
-
-    let mut url = admin_url(&config, Role::Scorer);
-    if ask.config.is_some() {
-        let mut candidates = configured_urls(&config);
-        if needs_ingestor {
-            candidates.insert(0, admin_url(&config, Role::Ingestor));
+    let named = ask.http.clone().or_else(|| ask.server.clone());
+    let found = if ask.config.is_some() {
+        let config = load_config(ask)?;
+        ask.ca = ask.ca.take().or_else(|| config.access.ca.clone());
+        if let Some(url) = named {
+            eprintln!("kvatlas: asking {url}, which a flag or a variable names");
+            return Ok(());
         }
-        url = first_listening(&candidates).await.unwrap_or(url);
-    } else if uses_grpc && is_listening(&url_with_port(None, config.scorer.grpc.port())).await {
-        return Ok(());
-    }
 
-    // The probe cannot tell an ingestor from other roles.
-    if !needs_ingestor {
-        let others = other_local_urls(&config);
-        url = url_for(action, ask, &url, &others).await.unwrap_or(url);
-    }
+        let role = match needed_for(action) {
+            _ if needs_ingestor => Role::Ingestor,
+            NeededProcess::Picker => Role::Gateway,
+            NeededProcess::Any => Role::Scorer,
+        };
+        Some(url_from_config(&config, role).await?)
+    } else if named.is_some() || needs_ingestor {
+        // The probe cannot tell an ingestor from other roles.
+        None
+    } else {
+        url_on_this_machine(action, ask, uses_grpc).await
+    };
 
-    if ask.config.is_some() || url != ask.http_url() {
+    if let Some(url) = found {
         eprintln!("kvatlas: asking {url}");
         ask.http = Some(url);
     }
@@ -96,10 +93,6 @@ pub(crate) async fn fill_in_address(command: &mut ClientCommand) -> Result<()> {
 }
 
 fn load_config(ask: &AskArgs) -> Result<Config> {
-    if ask.config.is_none() {
-        return Ok(Config::default());
-    }
-
     let source = ConfigArgs {
         config: ask.config.clone(),
         overrides: Vec::new(),
@@ -107,14 +100,36 @@ fn load_config(ask: &AskArgs) -> Result<Config> {
     services_config::load(&source, Vec::new(), None)
 }
 
-fn other_local_urls(config: &Config) -> [String; 5] {
-    [
-        admin_url(config, Role::Gateway),
-        url_with_port(None, GATEWAY_BESIDE_SCORER_PORT),
-        admin_url(config, Role::Epp),
-        admin_url(config, Role::Ingestor),
-        admin_url(config, Role::Store),
-    ]
+async fn url_from_config(config: &Config, role: Role) -> Result<String> {
+    let urls = configured_urls(config, role);
+    first_listening(&urls).await.with_context(|| {
+        format!(
+            "nothing listens at the admin ports that --config leads to ({}); start the \
+             deployment, or name one of its processes with --http",
+            urls.join(", ")
+        )
+    })
+}
+
+/// `None` stands for the command's default address.
+async fn url_on_this_machine(
+    action: Option<&PoolAction>,
+    ask: &AskArgs,
+    uses_grpc: bool,
+) -> Option<String> {
+    let defaults = Config::default();
+    if uses_grpc && is_listening(&url_with_port(None, defaults.scorer.grpc.port())).await {
+        return None;
+    }
+
+    let other_ports = [
+        GATEWAY_BESIDE_SCORER_PORT,
+        defaults.epp.http.port(),
+        defaults.ingest.http.port(),
+        defaults.store.http.port(),
+    ];
+    let others = other_ports.map(|port| url_with_port(None, port));
+    url_for(action, ask, &ask.http_url(), &others).await
 }
 
 /// `None` stands for the `usual` URL.

@@ -17,8 +17,7 @@ pub struct ModelSection {
     /// Other names of the same model.
     pub aliases: Vec<String>,
     /// The location of the tokenizer and chat template. Give a Hugging Face model name, or a
-    /// directory as a path that is absolute or begins with a dot. Without a tokenizer, only token
-    /// IDs and block keys can be scored.
+    /// directory as a path that is absolute or begins with a dot.
     pub source: Option<String>,
     /// The branch, tag or commit on the Hugging Face Hub, like vLLM's `--revision` and
     /// `--tokenizer-revision`. Default: `main`.

@@ -39,8 +39,8 @@ const AWAITS_CANDIDATES: &str = "Engines are added when a Pick call names them a
 
 const AWAITS_PROMPTS: &str = "Blocks are waiting because KVAtlas missed the KV events of their prefix, \
     usually a system prompt. KVAtlas learns a prefix from the prompts that it routes or scores. If it \
-    only observes the engines, start it with the tokenizer (--model NAME), and run `kvatlas score \
-    --chat FILE` with one request body for each system prompt.";
+    only observes the engines, start it with the tokenizer (--model NAME), and run kvatlas score \
+    --chat FILE with one request body for each system prompt.";
 
 /// What findings are made from.
 #[derive(Default)]

@@ -207,6 +207,25 @@ fn doctor_says_that_nothing_answers() {
 }
 
 #[test]
+fn a_command_finds_its_process_through_the_configuration_file() {
+    let standalone = Running::start(&[]);
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let path = file.path().to_str().expect("UTF-8");
+    let list_endpoints = |admin_address: &str| {
+        fs::write(path, format!("scorer:\n  http: {admin_address}\n")).expect("written");
+        run(&["endpoints", "--json", "--config", path])
+    };
+
+    let listed = list_endpoints(standalone.http.trim_start_matches("http://"));
+    assert_eq!(parsed(&listed), json!([]));
+
+    let refused = list_endpoints("127.0.0.1:1");
+    let said = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(2), "{said}");
+    assert!(said.contains("(http://127.0.0.1:1)"), "{said}");
+}
+
+#[test]
 fn the_index_survives_a_restart_on_disk() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().to_str().expect("UTF-8");
