@@ -19,6 +19,7 @@ APIS = ("/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/message
 WORDS = "river stone market winter garden letter window horse silver bridge candle forest".split()
 REPLY_TOKENS = 6
 LEASE_SECONDS = 30
+ABORTED_TRANSFERS = 12
 SECONDS_AFTER_A_DEATH = 5
 
 
@@ -169,15 +170,24 @@ def vllm_lease(run: Run) -> None:
 
 
 def reads_an_aborted_transfer(prefill: Server, decode: Server) -> bool:
-    """Hands a prompt over without KVAtlas, and leaves the decode engine while its scheduler stands still."""
-    asked = question(prefill, APIS[0], streamed=False)
-    to_prefill = {**asked.body, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-    transfer = ask(prefill.address, asked.path, to_prefill)["kv_transfer_params"]
+    """Hands prompts over without KVAtlas, and leaves the decode engine while its scheduler stands still.
+
+    On waking, the scheduler races the thread that reads first the requests and then their aborts. Each further
+    request gives it another chance to begin a transfer.
+    """
+    bodies = []
+    for _ in range(ABORTED_TRANSFERS):
+        asked = question(prefill, APIS[0], streamed=False, words=10)
+        to_prefill = {**asked.body, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+        transfer = ask(prefill.address, asked.path, to_prefill)["kv_transfer_params"]
+        bodies.append({**asked.body, "kv_transfer_params": transfer})
     before = total(decode, "nixl_bytes_transferred_sum")
 
     stall(decode)
     try:
-        call(decode.address, asked.path, {**asked.body, "kv_transfer_params": transfer}, timeout=3)
+        with ThreadPoolExecutor(len(bodies)) as pool:
+            for body in bodies:
+                pool.submit(call, decode.address, APIS[0], body, timeout=3)
         time.sleep(3)
     finally:
         decode.signal(signal.SIGCONT)
