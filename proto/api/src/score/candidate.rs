@@ -88,6 +88,12 @@ impl Candidate {
         (!self.any_cluster).then(|| self.endpoint.cluster())
     }
 
+    /// `None` if it matches every rank.
+    #[must_use]
+    pub fn rank(&self) -> Option<Rank> {
+        self.rank
+    }
+
     #[must_use]
     pub fn has_ip_address(&self) -> bool {
         Self::host_of(self.address()).parse::<IpAddr>().is_ok()

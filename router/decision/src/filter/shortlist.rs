@@ -318,7 +318,9 @@ impl<'a> Shortlist<'a> {
 
     fn listed_of<'g>(&self, group: &'g Group) -> Vec<&'g Arc<Engine>> {
         if group.is_large() && !self.is_whole {
-            self.listed.iter().filter_map(|id| group.get(*id)).collect()
+            let mut engines = Vec::with_capacity(self.listed.len());
+            engines.extend(self.listed.iter().filter_map(|id| group.get(*id)));
+            engines
         } else {
             group.engines.iter().collect()
         }

@@ -5,13 +5,14 @@ use std::hash::{BuildHasher, RandomState};
 
 use hashbrown::HashMap;
 use proto_api::host_and_port;
+use smallvec::SmallVec;
 
 /// Slots in the directory, by a keyed hash of host and [`Port`]. A query visits dozens of publishers
 /// that are in no CPU cache, so every pointer on the way to one costs a cache miss.
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     hasher: RandomState,
-    slots: HashMap<u64, Vec<usize>>,
+    slots: HashMap<u64, SmallVec<[usize; 2]>>,
 }
 
 #[derive(Hash)]

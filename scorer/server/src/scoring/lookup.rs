@@ -92,8 +92,10 @@ impl<'a> IndexQuery<'a> {
     ) -> Vec<Self> {
         let named = |content: &Content| {
             let directory = content.directory();
-            let known = candidates.known(&directory).into_iter();
-            known.flat_map(&holders).flatten().collect()
+            let known = candidates.known(&directory);
+            let mut filter = HolderFilter::with_capacity(known.len());
+            filter.extend(known.into_iter().flat_map(&holders).flatten());
+            filter
         };
         let query = |content: &'a Arc<Content>| Self {
             content,

@@ -286,18 +286,21 @@ impl<'a> CandidateSet<'a> {
             return directory.publishers().collect();
         }
 
-        let is_named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
         if directory.len() <= SCAN_RATIO * self.len() {
+            let is_named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
             return directory.publishers().filter(is_named).collect();
         }
 
-        let mut listed = HashSet::new();
-        self.candidates
-            .iter()
-            .flat_map(|candidate| directory.at_address(candidate.address()))
-            .filter(|known| listed.insert(std::ptr::from_ref(*known)))
-            .filter(is_named)
-            .collect()
+        let mut listed = HashSet::with_capacity(self.len());
+        let mut named = Vec::with_capacity(self.len());
+        for candidate in self.candidates {
+            for known in directory.at_address(candidate.address()) {
+                if candidate.matches_cluster_and_rank(&known.name) && listed.insert(known.slot) {
+                    named.push(known);
+                }
+            }
+        }
+        named
     }
 
     /// The names of the candidates whose flag in `seen` is false. An alias of several addresses is

@@ -27,8 +27,10 @@ pub(crate) struct BestHolders<'a> {
 struct Holding {
     /// Matched tokens, weighted by medium.
     worth: f64,
-    /// Orders equal matches: the query's own candidates first, and then at random.
-    tie: (bool, u32),
+    /// Whether it belongs to the query's own candidates, which come first among equal matches.
+    is_named: bool,
+    /// Orders the remaining ties at random.
+    tie: u32,
     blocks: u32,
     endpoint: Endpoint,
 }
@@ -43,7 +45,7 @@ struct Rating {
 }
 
 pub(crate) struct BestCandidates {
-    /// The query's candidates, followed by the best holders.
+    /// The query's candidates, followed by the best holders that they lack.
     pub(crate) candidates: Vec<Candidate>,
     /// The matched blocks of the next best holder.
     pub(crate) unlisted_blocks: u32,
@@ -139,7 +141,7 @@ impl<'a> BestHolders<'a> {
         // The sort is stable, so the named ones stay first among equals.
         runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
 
-        let mut listed = HashSet::new();
+        let mut listed = HashSet::with_capacity(self.query.best_holders.min(directory.len()) + 1);
         let mut tied = Vec::<Holder>::new();
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
             let (rating, _) = equal[0];
@@ -161,7 +163,8 @@ impl<'a> BestHolders<'a> {
                 {
                     self.found.push(Holding {
                         worth: rating.worth,
-                        tie: (!rating.is_named, self.ties.random()),
+                        is_named: rating.is_named,
+                        tie: self.ties.random(),
                         blocks: rating.blocks,
                         endpoint: known.name.endpoint.clone(),
                     });
@@ -171,19 +174,29 @@ impl<'a> BestHolders<'a> {
     }
 
     pub(crate) fn into_candidates(mut self) -> BestCandidates {
-        let order = |a: &Holding, b: &Holding| b.worth.total_cmp(&a.worth).then(a.tie.cmp(&b.tie));
-        self.found.sort_by(order);
+        self.found.sort_by(|a, b| {
+            b.worth
+                .total_cmp(&a.worth)
+                .then(b.is_named.cmp(&a.is_named))
+                .then(a.tie.cmp(&b.tie))
+        });
 
         // An endpoint may have matched in several lookups.
-        let mut listed = HashSet::new();
+        let mut listed = HashSet::with_capacity(self.found.len());
         let mut best = self
             .found
             .iter()
             .filter(|holding| listed.insert(&holding.endpoint));
 
         let mut candidates = self.query.candidates.clone();
-        let asked_for = best.by_ref().take(self.query.best_holders);
-        candidates.extend(asked_for.map(|holding| Candidate::from(holding.endpoint.clone())));
+        // A holder that the query names is not added again, unless its other ranks would be missing.
+        let names_ranks = candidates.iter().any(|named| named.rank().is_some());
+        for holding in best.by_ref().take(self.query.best_holders) {
+            if !holding.is_named || names_ranks {
+                candidates.push(Candidate::from(holding.endpoint.clone()));
+            }
+        }
+
         BestCandidates {
             candidates,
             unlisted_blocks: best.next().map_or(0, |next| next.blocks),
