@@ -40,6 +40,13 @@ async fn the_best_holders_come_with_all_their_ranks_beside_the_candidates() {
     assert_eq!(reusable(&answer), expected.map(|(at, n)| (at.into(), n)));
     assert_eq!(answer.unknown_candidates, ["unknown"]);
     assert_eq!(answer.unlisted_blocks, Some(10));
+
+    for name in ["a", "a#0"] {
+        let answer = best(&world, 1, 0, &[name.into()]).await;
+        let both_ranks = [("a#0".into(), 36), ("a#1".into(), 4)];
+        assert_eq!(reusable(&answer), both_ranks, "{name}");
+    }
+
     let all = best(&world, 4, 0, &[]).await;
     assert_eq!((all.endpoints.len(), all.unlisted_blocks), (5, Some(0)));
     assert_eq!(best(&world, 0, 0, &[]).await.unlisted_blocks, None);
