@@ -1,0 +1,130 @@
+"""The engines under the routers: vLLMs that this command starts, or the user's own."""
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from engines import FREE_PORTS, vllm
+from figures import Counters, cache_config
+from install import Installation
+from model import template_with_tools
+from processes import Failure, Server, ask, call, wait_for
+
+NARROW_MODEL = "narrow"
+FIRST_PORT = 8020
+CACHE_BLOCKS = 258
+CONTEXT_TOKENS = 6144
+# A router that joins replays the end of the run before its own, and a short replay keeps that cheap.
+REPLAY_MESSAGES = 64
+
+
+@dataclass(frozen=True)
+class EventSockets:
+    events: str
+    replay: str | None
+
+
+@dataclass(frozen=True)
+class Fleet:
+    addresses: list[str]
+    model: str
+    tokenizer: str
+    block_tokens: int
+    # The sum over all engines.
+    cache_tokens: int
+
+    @staticmethod
+    def at(addresses: list[str], tokenizer: str | None) -> "Fleet":
+        """Asks running engines what they serve. The default tokenizer is the one that they have loaded."""
+        caches = [cache_config(metrics(address)) for address in addresses]
+        card = ask(addresses[0], "/v1/models")["data"][0]
+        cache_tokens = sum(cache.blocks * cache.block_tokens for cache in caches)
+        return Fleet(addresses, card["id"], tokenizer or card["root"], caches[0].block_tokens, cache_tokens)
+
+    def counters(self) -> list[Counters]:
+        return [Counters.of(metrics(address)) for address in self.addresses]
+
+    def event_sockets(self) -> list[EventSockets]:
+        return [event_sockets(address) for address in self.addresses]
+
+    def empty_caches(self) -> None:
+        for address in self.addresses:
+            empty_cache(address)
+            # vLLM publishes a reset only with its next request. This prompt is too short to be cached.
+            ask(address, "/v1/completions", {"model": self.model, "prompt": "a", "max_tokens": 1})
+
+
+def metrics(address: str) -> str:
+    status, text = call(address, "/metrics")
+    if status != 200 or "vllm:cache_config_info" not in text:
+        raise Failure(f"{address}/metrics has no metrics of vLLM (status {status}): {text[:200]}")
+    return str(text)
+
+
+def empty_cache(address: str) -> None:
+    def is_empty() -> bool:
+        status, text = call(address, "/reset_prefix_cache", {})
+        if status != 200:
+            raise Failure(f"{address}/reset_prefix_cache answered {status}. Start vLLM with VLLM_SERVER_DEV_MODE=1.")
+        # vLLM refuses while requests hold blocks. Older releases answer without a body.
+        return not text or bool(json.loads(text)["success"])
+
+    wait_for(f"the reset of the cache of {address}, which must have no other clients", is_empty)
+
+
+def event_sockets(address: str) -> EventSockets:
+    status, text = call(address, "/kv_event_sources")
+    ranks = list(json.loads(text).values()) if status == 200 else []
+    if len(ranks) != 1 or not ranks[0]["enable_kv_cache_events"]:
+        raise Failure(
+            f"{address}/kv_event_sources answered {status}: {text[:200]}. Expected the KV events of one rank. "
+            "Start vLLM 0.31 or newer with --kv-events-config, or choose only routers that need no events."
+        )
+
+    def at_engine(socket: str) -> str:
+        return f"tcp://{address.rpartition(':')[0]}:{urlsplit(socket).port}"
+
+    replay = ranks[0].get("replay_endpoint")
+    return EventSockets(at_engine(ranks[0]["endpoint"]), at_engine(replay) if replay else None)
+
+
+def local_engines(installation: Installation, count: int, usage_details: bool) -> list[Server]:
+    # These flags replace the live suite's. vllm-router needs the routes of --enable-scale-out for its token IDs.
+    flags = f"""--load-format dummy --served-model-name {NARROW_MODEL} --enable-scale-out --disable-uvicorn-access-log
+        --num-gpu-blocks-override {CACHE_BLOCKS} --max-model-len {CONTEXT_TOKENS}"""
+    if not usage_details:
+        flags += " --no-enable-prompt-tokens-details"
+
+    events = {**FREE_PORTS, "buffer_steps": REPLAY_MESSAGES}
+    engines = [vllm(installation, f"routers-{n}", FIRST_PORT + n, events, flags) for n in range(count)]
+    model = narrow_model(installation)
+    for engine in engines:
+        engine.command += ["--model", str(model)]
+    return engines
+
+
+def narrow_model(installation: Installation) -> Path:
+    """Returns the folder of a model with two narrow layers and a real tokenizer. vLLM draws its weights."""
+    folder = Path(installation.root, "routers/model")
+    folder.mkdir(parents=True, exist_ok=True)
+    for file in ("tokenizer.json", "special_tokens_map.json"):
+        shutil.copyfile(installation.weights / file, folder / file)
+
+    changes: dict[str, dict[str, object]] = {
+        "config.json": {
+            "num_hidden_layers": 2,
+            "hidden_size": 32,
+            "intermediate_size": 64,
+            "num_attention_heads": 1,
+            "num_key_value_heads": 1,
+            "tie_word_embeddings": False,
+        },
+        "generation_config.json": {"temperature": 0},
+        # With this class vLLM follows tokenizer.json, as it does for Qwen3 and Llama 3.
+        "tokenizer_config.json": {"tokenizer_class": "PreTrainedTokenizerFast", "chat_template": template_with_tools()},
+    }
+    for file, changed in changes.items():
+        (folder / file).write_text(json.dumps(json.loads((installation.weights / file).read_text()) | changed))
+    return folder
