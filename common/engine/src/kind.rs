@@ -75,6 +75,8 @@ pub struct MetricNames {
     pub usage: [&'static str; 2],
     /// The counter of prompt tokens that came from a cache, newest name first.
     pub cached_tokens: [&'static str; 2],
+    /// Whether a counter is listed only from its first use.
+    pub omits_unused_counters: bool,
     /// Numbers that change while the engine computes, beside `usage`.
     pub work: &'static [&'static str],
     /// Whether a metric in `work` changes with every few tokens, and not only when a request ends.
@@ -127,6 +129,7 @@ const VLLM: KindTraits = KindTraits {
         running: "num_requests_running",
         usage: ["kv_cache_usage_perc", "gpu_cache_usage_perc"],
         cached_tokens: ["prompt_tokens_cached_total", "prefix_cache_hits_total"],
+        omits_unused_counters: false,
         work: &[
             "generation_tokens_total",
             "prompt_tokens_total",
@@ -171,6 +174,7 @@ const SGLANG: KindTraits = KindTraits {
         running: "num_running_reqs",
         usage: ["token_usage", ""],
         cached_tokens: ["cached_tokens_total", ""],
+        omits_unused_counters: true,
         work: &[
             "generation_tokens_total",
             "prompt_tokens_total",
@@ -193,6 +197,7 @@ const TENSORRT_LLM: KindTraits = KindTraits {
         running: "num_requests_running",
         usage: ["kv_cache_utilization", ""],
         cached_tokens: ["", ""],
+        omits_unused_counters: false,
         work: &["request_success_total"],
         counts_tokens: false,
     }),
@@ -213,6 +218,7 @@ const LLAMA_SERVER: KindTraits = KindTraits {
         running: "requests_processing",
         usage: ["kv_cache_usage_ratio", ""],
         cached_tokens: ["", ""],
+        omits_unused_counters: false,
         work: &["n_decode_total", "tokens_predicted_total"],
         counts_tokens: false,
     }),

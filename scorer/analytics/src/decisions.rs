@@ -14,6 +14,7 @@ use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 
 use crate::compat;
+use crate::counters::{CountedEngines, CounterGain};
 use crate::savings::{PromptHistory, Tally};
 use ring::DecisionRing;
 
@@ -36,6 +37,7 @@ pub struct Decisions {
 struct State {
     ring: DecisionRing,
     prompts: PromptHistory,
+    counted_engines: CountedEngines,
 }
 
 impl Default for Decisions {
@@ -50,6 +52,7 @@ impl Decisions {
         let state = State {
             ring: DecisionRing::new(CAPACITY),
             prompts: PromptHistory::default(),
+            counted_engines: CountedEngines::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -74,7 +77,11 @@ impl Decisions {
     /// Stores reported decisions, with the tokens and causes of those that have ended. A known
     /// number replaces the earlier report. Causes are summed by the base models that `bases` gives.
     pub fn keep(&self, reported: Vec<Decision>, bases: &BTreeMap<String, String>) {
-        let State { ring, prompts } = &mut *self.state.lock();
+        let State {
+            ring,
+            prompts,
+            counted_engines,
+        } = &mut *self.state.lock();
         let now = Instant::now();
 
         for mut decision in reported {
@@ -87,12 +94,21 @@ impl Decisions {
             // An end that is reported twice must be counted once.
             decision.causes = match ring.summary(decision.number) {
                 Some(earlier) if earlier.has_ended => earlier.causes.clone(),
-                _ => prompts.explain(&decision, &checkpoints, model, &self.tally, now),
+                _ => {
+                    let is_counted = counted_engines.have_computed(&decision);
+                    prompts.explain(&decision, &checkpoints, model, is_counted, &self.tally, now)
+                }
             };
 
             decision.trace.clear();
             ring.insert(decision, now);
         }
+    }
+
+    /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
+    pub fn add_gains(&self, gains: &[CounterGain]) {
+        self.state.lock().counted_engines = CountedEngines::of(gains);
+        self.tally.add_gains(gains, Instant::now());
     }
 
     /// How far back prompts are known.

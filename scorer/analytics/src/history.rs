@@ -1,8 +1,8 @@
 //! The last hour of engines and requests for the fleet and for each model, and the last ten minutes for
 //! each engine.
 //!
-//! Requests are counted from pickers' decisions. While no picker routes any, the engines' own counters
-//! stand in. A model takes at most 170 kB, and an engine 45 kB.
+//! Requests are counted from pickers' decisions. The engines' own counters correct their estimated hits,
+//! and stand in while no picker routes any. A model takes at most 190 kB, and an engine 50 kB.
 
 mod traffic;
 
@@ -12,11 +12,16 @@ use proto_api::v1::Decision;
 use serde::Serialize;
 
 use self::traffic::Traffic;
+use crate::counters::{CountedEngines, CounterGain, CounterSums};
 
-/// How often engines' counters and states are noted, in seconds.
+/// How often engines' states are noted, in seconds.
 pub const SAMPLE_S: u64 = Resolution::FINE.step_s;
 
 const HOUR_S: u64 = 3_600;
+
+/// vLLM counts a prompt at its first token, and a picker at its end. So a step with few requests may
+/// lack their counters, and then takes the hit rate of this time before it.
+const COUNTERS_BEFORE_S: u64 = 120;
 
 /// Further models and engines count only for the fleet.
 const MODELS_MAX: usize = 64;
@@ -80,6 +85,7 @@ pub struct History {
     last_decision: Option<u64>,
     /// The last decision that was no refusal.
     last_routed: Option<u64>,
+    counted_engines: CountedEngines,
 }
 
 /// The steps of each resolution, oldest first. A step in which nothing was noted is missing.
@@ -109,17 +115,6 @@ pub struct EngineCount {
     pub all: u32,
 }
 
-/// What the counters of one engine have gained between two metrics samples.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct EngineCounters {
-    /// Requests that have had their first token.
-    pub requests: f64,
-    /// The sum of their TTFTs.
-    pub first_token_seconds: f64,
-    pub prompt_tokens: f64,
-    pub cached_tokens: f64,
-}
-
 /// A span of time, as the dashboard gets it.
 #[derive(Debug, Serialize)]
 pub struct Figures {
@@ -138,6 +133,7 @@ impl Default for History {
             engines: BTreeMap::new(),
             last_decision: None,
             last_routed: None,
+            counted_engines: CountedEngines::default(),
         }
     }
 }
@@ -150,7 +146,8 @@ impl History {
             self.last_routed = Some(now);
         }
 
-        let count = |step: &mut Step| step.traffic.count(decision, is_new);
+        let is_counted = self.counted_engines.have_computed(decision);
+        let count = |step: &mut Step| step.traffic.count(decision, is_new, is_counted);
         self.change(Subject::Fleet, now, count);
 
         // Clients make up names, so only a success makes a model known.
@@ -161,12 +158,18 @@ impl History {
         }
 
         if let Some(result) = &decision.result {
-            self.count_at_engines(now, decision, &result.served_by);
+            self.count_at_engines(now, decision, &result.served_by, is_counted);
         }
     }
 
     /// A retry can change the engine, so engines count a request at its end.
-    fn count_at_engines(&mut self, now: u64, decision: &Decision, served_by: &str) {
+    fn count_at_engines(
+        &mut self,
+        now: u64,
+        decision: &Decision,
+        served_by: &str,
+        is_counted: bool,
+    ) {
         let prefill = decision
             .prefill
             .as_deref()
@@ -174,7 +177,7 @@ impl History {
         for engine in prefill.into_iter().chain([served_by]) {
             self.change(Subject::Engine(engine), now, |step| {
                 step.traffic.requests += 1;
-                step.traffic.count_result(decision);
+                step.traffic.count_result(decision, is_counted);
             });
         }
 
@@ -193,27 +196,27 @@ impl History {
         self.last_decision.is_some_and(|last| now < last + HOUR_S)
     }
 
-    /// Adds what an engine's counters have gained. `prefill_rate` is in tokens per second.
-    pub fn add_served(
-        &mut self,
-        now: u64,
-        engine: &str,
-        model: &str,
-        served: EngineCounters,
-        prefill_rate: f64,
-    ) {
-        // The counters also have the requests that pickers route, which would count twice.
-        if self.last_routed.is_some_and(|last| now < last + HOUR_S) {
-            return;
-        }
+    /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
+    /// `prefill_rate` is in tokens per second.
+    pub fn add_gains(&mut self, now: u64, gains: &[CounterGain], prefill_rate: f64) {
+        self.counted_engines = CountedEngines::of(gains);
 
-        let traffic = Traffic::of_counters(served, prefill_rate);
-        for subject in [
-            Subject::Fleet,
-            Subject::Model(model),
-            Subject::Engine(engine),
-        ] {
-            self.change(subject, now, |step| step.traffic.add(&traffic));
+        // The counters also have the requests that pickers route, which must not count twice.
+        let is_routing = self.last_routed.is_some_and(|last| now < last + HOUR_S);
+
+        for gain in gains {
+            let traffic = match (is_routing, gain.counts_hits) {
+                (false, _) => Traffic::of_gain(gain, prefill_rate),
+                (true, true) => Traffic::of_counters(CounterSums::of_gain(gain)),
+                (true, false) => continue,
+            };
+            for subject in [
+                Subject::Fleet,
+                Subject::Model(&gain.model),
+                Subject::Engine(&gain.address),
+            ] {
+                self.change(subject, now, |step| step.traffic.add(&traffic));
+            }
         }
     }
 
@@ -266,15 +269,25 @@ impl History {
             return figures;
         };
 
-        let first = steps.partition_point(|step| step.start < from);
-        for step in steps
-            .range(first..)
-            .take_while(|step| (step.start as f64) < to)
-        {
+        let steps_since = |from: u64| {
+            let first = steps.partition_point(|step| step.start < from);
+            steps
+                .range(first..)
+                .take_while(|step| (step.start as f64) < to)
+        };
+        for step in steps_since(from) {
             figures.engines = worse(figures.engines, step.engines);
             figures.under_way = figures.under_way.max(step.under_way);
             figures.traffic.add(&step.traffic);
         }
+
+        figures.traffic.correct_estimates(|| {
+            let mut wider = CounterSums::default();
+            for step in steps_since(from.saturating_sub(COUNTERS_BEFORE_S)) {
+                wider += step.traffic.counters;
+            }
+            wider
+        });
         figures
     }
 

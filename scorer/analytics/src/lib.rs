@@ -3,21 +3,23 @@
 //! | module | reads | serves |
 //! |---|---|---|
 //! | `decisions` | pickers' decisions | `GET /v1/decisions`, `kvatlas why` |
-//! | `savings` | decisions, and a store's deltas through [`ObservedIndex`] | `GET /v1/savings`, `kvatlas report`, metrics |
+//! | `savings` | decisions, engines' counters, and a store's deltas through [`ObservedIndex`] | `GET /v1/savings`, `kvatlas report`, metrics |
 //! | `block_history` | a store's deltas | the trace in a score response, which tells evictions from other misses |
-//! | [`history`] | decisions, or engines' counters | `GET /v1/overview`, the dashboard |
+//! | [`history`] | decisions and engines' counters | `GET /v1/overview`, the dashboard |
 
 mod block_history;
 mod compat;
+mod counters;
 mod decisions;
 pub mod history;
 mod observed_index;
 mod savings;
 
 pub use block_history::{BlockHistory, PastBlocks};
+pub use counters::{CounterGain, Tokens};
 pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
-    Basis, Cause, EventSums, Hits, ModelSavings, MoreCache, ReasonShare, RequesterShare, Savings,
-    SavingsCollector, StoredBlocks, Tally, causes_in_words, span,
+    Basis, Cause, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache, ReasonShare,
+    RequesterShare, Savings, SavingsCollector, StoredBlocks, Tally, causes_in_words, span,
 };

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!  decisions of all pickers ─▶ prompt_history, causes ─▶ tally ─┐
+//!  the engines' counters ────▶ counted ────────────────▶ tally ─┤
 //!  a store's deltas ─────────▶ stored_blocks, evicted ─▶ tally ─┴─▶ Savings, metrics
 //! ```
-//! Every scorer gets all decisions and all deltas, so each has the sums of the whole fleet.
+//! Every scorer gets all decisions, counters and deltas, so each has the sums of the whole fleet.
 
 mod causes;
+mod counted;
 mod decode_engines;
 mod evicted;
 mod hits;
@@ -18,7 +20,9 @@ mod replay;
 mod requesters;
 mod stored_blocks;
 mod tally;
+mod without_events;
 
+pub use counted::EngineMetrics;
 pub use hits::{Basis, Hits};
 pub use more_cache::MoreCache;
 pub(crate) use prompt_history::PromptHistory;
@@ -27,7 +31,7 @@ pub use stored_blocks::StoredBlocks;
 pub use tally::{SavingsCollector, Tally};
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -45,24 +49,24 @@ const LISTED_MAX: usize = 5;
 const REQUESTS_MIN: u64 = 30;
 
 const TOO_FEW_REQUESTS: &str = "These are too few requests to draw conclusions from.";
-const HITS_ARE_ESTIMATED: &str = "The estimate assumes that an engine keeps every prompt, so the \
-                                  true hit rate may be far lower. vLLM reports hits with \
-                                  --enable-prompt-tokens-details, and SGLang with \
-                                  --enable-cache-report, for requests with a single completion. \
-                                  Ollama reports none, and keeps only OLLAMA_NUM_PARALLEL \
-                                  prompts.";
+const HITS_ARE_ESTIMATED: &str = "The estimate from where prompts were sent assumes that an engine \
+    keeps every prompt, so the true hit rate may be far lower. No engine's metrics have counted \
+    these requests. vLLM and SGLang also report hits in their responses, with \
+    --enable-prompt-tokens-details and --enable-cache-report. Ollama reports none, and keeps only \
+    OLLAMA_NUM_PARALLEL prompts.";
 
 const EVENTS_SEE_LESS: &str = "That is less than the requests show, because events compare only \
     confirmed blocks of one size and rendering.";
 
 const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer before you add any.";
 const FOR_LITTLE_GAIN: &str = "These are too few to be worth more cache.";
+const FOR_FEW_NOT_REUSED: &str = "These are within the error of an estimate, and need no remedy.";
 const FOR_OUT_OF_REACH: &str = "Only a far larger cache would keep these, such as a tier on disk.";
 const FOR_THRASHING: &str = "Prefixes are evicted between the turns of their conversations. Give \
     the engines more cache or add engines. If --admit-by-cache is off, turn it on, so that new \
     conversations wait for room.";
-const FOR_OTHER_ROUTER: &str = "Route by prefix: send requests through kvatlas gateway, or let \
-    your gateway ask kvatlas epp.";
+const FOR_OTHER_ROUTER: &str = "Route by prefix, with kvatlas gateway, kvatlas epp or Score. If \
+    your scheduler asks Score already, give the match more weight against the engines' load.";
 
 /// A prefix that is needed again within this time belongs to a live conversation.
 const PAUSE_SECONDS_MAX: u64 = 120;
@@ -83,12 +87,13 @@ pub struct ModelSavings {
     pub requests: u64,
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
-    /// The part of `prompt_tokens` whose cached tokens no engine reported.
+    /// The part of `prompt_tokens` whose cached tokens no response reported.
     #[serde(default)]
     pub unreported_tokens: u64,
     /// The tokens of the cause `unexplained`.
     #[serde(default)]
     pub unexplained_tokens: u64,
+    /// Without routed requests, that of `engine_metrics`.
     pub hit_rate: Option<f64>,
     /// The parts of `prompt_tokens` and `cached_tokens`, by how the cached tokens are known.
     #[serde(default)]
@@ -104,6 +109,11 @@ pub struct ModelSavings {
     #[serde(default)]
     pub more_cache_note: Option<String>,
     pub events: Option<EventSums>,
+    /// What KV events would add, where engines publish none.
+    #[serde(default)]
+    pub events_note: Option<String>,
+    #[serde(default)]
+    pub engine_metrics: Option<EngineMetrics>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -169,6 +179,7 @@ impl Savings {
         stores: impl Iterator<Item = &'a StoredBlocks>,
         period: Duration,
         base_model: impl Fn(&str) -> Option<String>,
+        models_with_events: &BTreeSet<String>,
     ) -> Self {
         let now = Instant::now();
         let requests = &decisions.tally;
@@ -187,17 +198,31 @@ impl Savings {
         }
 
         let remembered = decisions.remembered(now);
-        let of_model = |(name, sums)| ModelSavings::new(Some(name), &sums, remembered);
+        let of_model = |(name, sums): (String, Sums)| {
+            let has_events = models_with_events.contains(&name);
+            ModelSavings::new(Some(name), &sums, remembered, has_events)
+        };
         Self {
             seconds: requests.age(now).min(period).as_secs(),
-            fleet: ModelSavings::new(None, &fleet, remembered),
+            fleet: ModelSavings::new(None, &fleet, remembered, !models_with_events.is_empty()),
             models: models.into_iter().map(of_model).collect(),
         }
     }
 }
 
 impl ModelSavings {
-    fn new(model: Option<String>, sums: &Sums, remembered: Duration) -> Self {
+    fn new(model: Option<String>, raw: &Sums, remembered: Duration, has_events: bool) -> Self {
+        let sums = &raw.corrected();
+        let engine_metrics = EngineMetrics::of(sums);
+        let counted_hit_rate = engine_metrics.as_ref().map(|metrics| metrics.hit_rate);
+
+        let has_events = has_events || sums[Sum::Stored] > 0;
+        let more_cache_note = if has_events {
+            Outlook::of(sums).note().map(str::to_owned)
+        } else {
+            Some(without_events::more_cache_note(sums))
+        };
+
         Self {
             model,
             requests: sums[Sum::Requests],
@@ -205,36 +230,43 @@ impl ModelSavings {
             cached_tokens: sums[Sum::Cached],
             unreported_tokens: sums[Sum::Prompt] - sums[Sum::ReportedPrompt],
             unexplained_tokens: sums.of_cause(CauseKind::Unexplained),
-            hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]),
+            hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]).or(counted_hit_rate),
             hits: Hits::all(sums),
             caveats: caveats(sums),
-            causes: Cause::all(sums, remembered),
+            causes: Cause::all(sums, raw, remembered),
             more_cache: MoreCache::all(sums),
-            more_cache_note: Outlook::of(sums).note().map(str::to_owned),
+            more_cache_note,
             events: EventSums::of(sums),
+            events_note: without_events::events_note(sums, has_events).map(str::to_owned),
+            engine_metrics,
         }
     }
 }
 
 impl Cause {
-    /// The causes that have tokens, the largest first.
-    fn all(sums: &Sums, remembered: Duration) -> Vec<Self> {
+    /// The causes that have tokens, the largest first. `raw` has the sums before their correction.
+    fn all(sums: &Sums, raw: &Sums, remembered: Duration) -> Vec<Self> {
         let mut causes: Vec<_> = CauseKind::ALL
             .into_iter()
-            .filter_map(|kind| Self::of(kind, sums, remembered))
+            .filter_map(|kind| Self::of(kind, sums, raw, remembered))
             .collect();
         causes.sort_by_key(|cause| Reverse(cause.tokens));
         causes
     }
 
-    fn of(kind: CauseKind, sums: &Sums, remembered: Duration) -> Option<Self> {
+    fn of(kind: CauseKind, sums: &Sums, raw: &Sums, remembered: Duration) -> Option<Self> {
         let mut reasons: Vec<_> = kind.reasons().filter(|reason| sums[*reason] > 0).collect();
         reasons.sort_by_key(|reason| Reverse(sums[*reason]));
         let largest = *reasons.first()?;
 
         let tokens = sums.of_cause(kind);
         let example = &sums.examples[largest as usize];
-        let requesters = |attribute| RequesterShare::largest(sums, kind, attribute);
+
+        // The counters do not say whose tokens they count.
+        let requesters = |attribute| match largest {
+            Reason::NotReused | Reason::AmongOthers => Vec::new(),
+            _ => RequesterShare::largest(raw, kind, attribute),
+        };
         let with_tokens = |reason: Reason| ReasonShare {
             reason: reason.text().name.to_owned(),
             tokens: sums[reason],
@@ -332,6 +364,10 @@ fn detail(reason: Reason, sums: &Sums, remembered: Duration) -> Option<String> {
 
 /// The advice about evictions follows what the report says of larger caches.
 fn remedy(reason: Reason, sums: &Sums) -> &'static str {
+    let is_from_counters = matches!(reason, Reason::NotReused | Reason::AmongOthers);
+    if is_from_counters && without_events::is_little_not_reused(sums) {
+        return FOR_FEW_NOT_REUSED;
+    }
     if reason != Reason::Removed {
         return reason.text().remedy;
     }

@@ -15,7 +15,7 @@ use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
-use scorer_analytics::{Decisions, Savings};
+use scorer_analytics::{CounterGain, Decisions, Savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -127,12 +127,28 @@ impl Scorer {
             let target = Target::resolve(&self.scoring, &view.directories(), name, None);
             Some(target.ok()?.model)
         };
+
+        // The index must not wait for the sums, so the names are copied.
+        let models_with_events: BTreeSet<_> = view
+            .directories()
+            .iter()
+            .flat_map(|directory| directory.publishers())
+            .filter(|publisher| publisher.holder.is_some())
+            .map(|publisher| publisher.model().to_owned())
+            .collect();
+
         Savings::of(
             &self.decisions,
             replicas.stored_blocks(),
             period,
             base_model,
+            &models_with_events,
         )
+    }
+
+    /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
+    pub fn add_counter_gains(&self, gains: &[CounterGain]) {
+        self.decisions.add_gains(gains);
     }
 
     /// This scorer's end of the live view.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_analytics::{Cause, Hits, ModelSavings, RequesterShare, Savings, span};
+use scorer_analytics::{Cause, EngineMetrics, Hits, ModelSavings, RequesterShare, Savings, span};
 
 use crate::cli::ReportArgs;
 use crate::table::{Table, escaped, or_dash};
@@ -40,9 +40,10 @@ fn as_text(savings: &Savings) -> String {
     let period = span(Duration::from_secs(savings.seconds));
     if savings.models.is_empty() {
         return format!(
-            "no request has ended, and no block has entered the index, in the last {period}. \
-             If engines have work, run `kvatlas doctor`. While it says `learning the caches`, their \
-             blocks wait for a prompt: run `kvatlas score --chat FILE` once for each system prompt\n"
+            "no request has ended, no engine's metrics have counted one, and no block has entered the \
+             index, in the last {period}. If engines have work, run `kvatlas doctor`. While it says \
+             `learning the caches`, their blocks wait for a prompt: run `kvatlas score --chat FILE` \
+             once for each system prompt\n"
         );
     }
 
@@ -59,11 +60,15 @@ fn section(sums: &ModelSavings, period: &str) -> String {
         Some(model) => escaped(model),
         None => "all models".to_owned(),
     };
-    format!(
+    let mut text = format!(
         "{name}, in the last {period}\n{}{}",
         of_requests(sums),
         of_events(sums)
-    )
+    );
+    if let Some(note) = &sums.events_note {
+        text += &format!("{}\n", escaped(note));
+    }
+    text
 }
 
 fn percent(share: f64) -> String {
@@ -71,8 +76,16 @@ fn percent(share: f64) -> String {
 }
 
 fn of_requests(sums: &ModelSavings) -> String {
-    let Some(hit_rate) = sums.hit_rate else {
-        return "\nKVAtlas routed no request, so the figures are from events alone.\n".to_owned();
+    let Some(hit_rate) = sums.hit_rate.filter(|_| sums.prompt_tokens > 0) else {
+        return match &sums.engine_metrics {
+            Some(metrics) => format!(
+                "\nKVAtlas routed no request by its prefix.\n{}.\n",
+                of_metrics(metrics)
+            ),
+            None => {
+                "\nKVAtlas routed no request, so the figures are from events alone.\n".to_owned()
+            }
+        };
     };
 
     let mut text = format!(
@@ -82,6 +95,15 @@ fn of_requests(sums: &ModelSavings) -> String {
         percent(hit_rate),
         basis_of(&sums.hits)
     );
+    if let Some(metrics) = &sums.engine_metrics
+        && metrics.other_tokens > 0
+    {
+        text += &format!(
+            "{}. {} of these tokens are from other clients, or from requests that have not ended.\n",
+            of_metrics(metrics),
+            metrics.other_tokens
+        );
+    }
     for caveat in &sums.caveats {
         text += &format!("{}\n", escaped(caveat));
     }
@@ -91,6 +113,15 @@ fn of_requests(sums: &ModelSavings) -> String {
         text += &format!("{}\n", escaped(&line));
     }
     text
+}
+
+fn of_metrics(metrics: &EngineMetrics) -> String {
+    format!(
+        "The engines' metrics report {} requests, {} prompt tokens, {} from caches",
+        metrics.requests,
+        metrics.prompt_tokens,
+        percent(metrics.hit_rate)
+    )
 }
 
 /// The end of the sentence about the hit rate, which says how it is known.
@@ -218,6 +249,8 @@ mod tests {
             "hits": [{"basis": "reported", "label": "reported", "prompt_tokens": 800, "cached_tokens": 200},
                 {"basis": "estimated", "label": "estimated", "prompt_tokens": 200, "cached_tokens": 200}],
             "caveats": ["Too few."],
+            "engine_metrics": {"requests": 5, "prompt_tokens": 4000, "cached_tokens": 1000,
+                "hit_rate": 0.25, "other_tokens": 3000},
             "causes": [{"cause": "evicted", "label": "evicted", "tokens": 600, "share": 1.0,
                 "detail": "long ago", "remedy": "Add cache.", "example": "r-1",
                 "reasons": [{"reason": "removed", "tokens": 500, "remedy": "Add cache."},
@@ -237,6 +270,7 @@ mod tests {
 2 requests, 1000 prompt tokens, 40.0% from caches:
  25.0%  of 800 tokens, reported
 100.0%  of 200 tokens, estimated
+The engines' metrics report 5 requests, 4000 prompt tokens, 25.0% from caches. 3000 of these tokens are from other clients, or from requests that have not ended.
 Too few.
 
 100.0%  600 tokens computed: evicted, long ago
@@ -255,6 +289,26 @@ Engines computed 800 tokens according to their KV events, including replies and 
 With more cache, estimated from a sample of the evicted blocks:
 cache    tokens saved  hit rate
 2 times           100     50.0%
+";
+        assert_eq!(as_text(&serde_json::from_value(savings).unwrap()), expected);
+    }
+
+    #[test]
+    fn beside_another_router_the_report_has_the_hit_rate_of_the_engines_metrics() {
+        let sums = json!({
+            "model": "q", "requests": 0, "prompt_tokens": 0, "cached_tokens": 0, "hit_rate": 0.25,
+            "causes": [], "more_cache": [], "more_cache_note": "Unknown.", "events_note": "Try events.",
+            "engine_metrics": {"requests": 5, "prompt_tokens": 4000, "cached_tokens": 1000,
+                "hit_rate": 0.25, "other_tokens": 4000},
+        });
+        let savings = json!({"seconds": 60, "fleet": sums, "models": [sums]});
+        let expected = "q, in the last 60 s
+
+KVAtlas routed no request by its prefix.
+The engines' metrics report 5 requests, 4000 prompt tokens, 25.0% from caches.
+
+Unknown.
+Try events.
 ";
         assert_eq!(as_text(&serde_json::from_value(savings).unwrap()), expected);
     }

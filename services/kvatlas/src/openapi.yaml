@@ -267,9 +267,10 @@ paths:
                       cached_tokens: *count
                       unreported_tokens: *count
                       unexplained_tokens: *count
-                      hit_rate: &hitRate {type: [number, "null"], minimum: 0, maximum: 1}
+                      hit_rate: {type: [number, "null"], minimum: 0, maximum: 1, description: "Without routed requests, that of `engine_metrics`"}
                       hits: {type: array, description: "The prompt tokens, by how their cached tokens are known", items: {type: object,
-                        properties: {basis: {enum: [reported, predicted, estimated]}, label: *text, prompt_tokens: *count, cached_tokens: *count}}}
+                        properties: {basis: {enum: [reported, predicted, estimated]}, label: *text, prompt_tokens: *count, cached_tokens: *count,
+                          from_metrics: {type: boolean, description: "The cached tokens are from the engines' counters, and not from the single requests"}}}}
                       caveats: {type: array, description: Why the figures of requests may mislead, items: *text}
                       causes: {type: array, items: {type: object, properties: {cause: {enum: [new, held_elsewhere, evicted, changed, rewritten, not_cacheable, not_indexed, unexplained]},
                         label: *text, tokens: *count, share: *number,
@@ -277,10 +278,14 @@ paths:
                         detail: *textOrNull, remedy: *text, example: *textOrNull,
                         keys: &requesters {type: array, description: The five with the most of these tokens, items: {type: object, properties: {name: *text, tokens: *count, share: *number}}},
                         tenants: *requesters, conversations: *requesters}}}
-                      more_cache: {type: array, items: {type: object, properties: {times: *count, saved_tokens: *count, hit_rate: *hitRate}}}
+                      more_cache: {type: array, items: {type: object, properties: {times: *count, saved_tokens: *count, hit_rate: &hitRate {type: [number, "null"], minimum: 0, maximum: 1}}}}
                       more_cache_note: {type: [string, "null"], description: "Set where the figures of `more_cache` say nothing, or rest on too few samples"}
                       events: {type: [object, "null"], properties: {computed_tokens: *count, held_elsewhere_tokens: *count, share: *number, evicted_tokens: *count,
                         evicted_seconds_before: *countOrNull, remedy: *textOrNull}}
+                      events_note: {type: [string, "null"], description: "What KV events would add, where engines publish none"}
+                      engine_metrics: {type: [object, "null"], description: "The engines' own counters, whoever routes",
+                        properties: {requests: *count, prompt_tokens: *count, cached_tokens: *count, hit_rate: *hitRate,
+                          other_tokens: {type: integer, description: "The prompt tokens of other clients, and of requests that have not ended"}}}
                   models: {type: array, items: *savings}
         default: *error
   /v1/findings:
@@ -374,6 +379,7 @@ paths:
                       retried: {type: integer, description: "With `engine`: the requests that went there first, and ended at another engine"},
                       under_way: {type: [object, "null"], description: The moment with the most requests waiting, properties: {waiting: *count, running: *count}},
                       prompt_tokens: *count, cached_tokens: *count, unreported_tokens: *count, estimated_tokens: *count, saved_seconds: *number,
+                      from_metrics_tokens: {type: integer, description: "The part of `unreported_tokens` whose cached tokens are from the engines' counters"},
                       first_token: &latency {type: [object, "null"], properties: {mean: *number, p50: {type: [number, "null"]}, p95: {type: [number, "null"]}}}, answer: *latency}
                   total: *figures
                   steps: {type: array, items: *figures}

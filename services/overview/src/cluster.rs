@@ -7,11 +7,13 @@
 //! | a scorer lists the processes, and those that have gone | `processes` |
 //! | it adds up the pickers' pools and queues | `pools`, `backlog` |
 //! | it learns the revisions and models of the pools' engines | `engines`, `adapters` |
+//! | it follows the engines' counters of requests and tokens | `counters` |
 //!
 //! A process that reaches no scorer runs the same code over its own status alone.
 
 mod adapters;
 mod backlog;
+mod counters;
 mod engines;
 mod pacer;
 mod picker;
@@ -21,6 +23,7 @@ mod status;
 
 pub use self::backlog::Backlog;
 pub(crate) use self::backlog::RequestFigures;
+pub(crate) use self::counters::{CounterTracker, Readings, publish_counters};
 pub use self::engines::follow_remote_engines;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};

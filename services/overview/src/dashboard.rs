@@ -11,6 +11,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use common_live::Member;
+use futures::future::join;
 use ipnet::IpNet;
 use router_admin::drain_routes;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +72,10 @@ pub fn dashboard_routes(
     settings: DashboardSettings,
     stop: CancellationToken,
 ) -> Router {
-    let recording = Arc::clone(overview).record_history();
+    let recording = join(
+        Arc::clone(overview).record_history(),
+        Arc::clone(overview).record_counters(),
+    );
     tokio::spawn(stop.run_until_cancelled_owned(recording));
 
     let mut router = api::routes(Arc::clone(overview));

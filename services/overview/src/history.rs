@@ -8,6 +8,8 @@ use proto_api::v1::Decision;
 use scorer_analytics::history::History;
 use tokio::time::Instant;
 
+use crate::cluster::CounterTracker;
+
 /// The span of the figures that stand for the present, without the step that has begun.
 pub(crate) const RECENT_S: u64 = 30;
 
@@ -16,6 +18,7 @@ pub(crate) const RECENT_S: u64 = 30;
 pub struct HistoryCounter {
     pub(crate) started_at: Instant,
     pub(crate) history: Mutex<History>,
+    pub(crate) engine_counters: Mutex<CounterTracker>,
 }
 
 impl HistoryCounter {
@@ -24,6 +27,7 @@ impl HistoryCounter {
         Arc::new(Self {
             started_at: Instant::now(),
             history: Mutex::default(),
+            engine_counters: Mutex::default(),
         })
     }
 }
@@ -32,5 +36,14 @@ impl DecisionCounter for HistoryCounter {
     fn count(&self, decision: &Decision, is_new: bool) {
         let now = self.started_at.elapsed().as_secs();
         self.history.lock().count(now, decision, is_new);
+
+        if decision.prefill.is_some()
+            && let Some(decode) = decision
+                .serving_endpoint()
+                .or_else(|| decision.endpoints.first())
+            && let Ok(address) = decode.address.parse()
+        {
+            self.engine_counters.lock().note_decode_engine(now, address);
+        }
     }
 }

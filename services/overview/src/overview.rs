@@ -1,6 +1,5 @@
 //! What one process knows. A process with a scorer knows the whole cluster, and any other only itself.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,15 +12,15 @@ use parking_lot::Mutex;
 use proto_api::Failure;
 use proto_api::v1::ReplicaState;
 use router_admin::PoolListing;
-use router_monitor::{EngineId, Served};
-use scorer_analytics::history::{EngineCounters, SAMPLE_S};
+use scorer_analytics::history::SAMPLE_S;
 use scorer_server::{Scorer, index_listing, index_stats};
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
     AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
-    Phase, PoolParts, ProcessStatus, Processes, ScorerStatus, Status, merge_pools,
+    Phase, PoolParts, ProcessStatus, Processes, Readings, STATUS_INTERVAL, ScorerStatus, Status,
+    merge_pools,
 };
 use crate::comparison::Comparison;
 use crate::findings::{self, Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready};
@@ -238,15 +237,10 @@ impl Overview {
         let mut tick = interval_at(started_at + step, step);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-        let mut counters = HashMap::new();
         loop {
             tick.tick().await;
             let last_second = started_at.elapsed().as_secs() - 1;
             self.parts.counter.history.lock().forget_idle(last_second);
-
-            if let Some(pool) = &self.parts.pool {
-                counters = self.note_counters(last_second, pool, &counters);
-            }
 
             let processes = self.processes(None).await;
             if let Ok(evidence) = self.evidence(&processes, None) {
@@ -264,42 +258,32 @@ impl Overview {
         }
     }
 
-    /// Notes what each engine has served since the `previous` counters, and returns the current ones.
-    fn note_counters(
-        &self,
-        second: u64,
-        pool: &PoolParts,
-        previous: &HashMap<EngineId, Served>,
-    ) -> HashMap<EngineId, Served> {
-        let prefill_rate = pool.prefill_rate.max(1).into();
-        let mut current = HashMap::new();
+    /// Adds what the engines' counters gain to the history and to the report. Never returns.
+    pub(crate) async fn record_counters(self: Arc<Self>) {
+        let mut tick = interval(STATUS_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-        for engine in pool.admin.engines.current().all() {
-            let Some(served) = engine.last_load().and_then(|load| load.served) else {
-                continue;
-            };
-            current.insert(engine.id, served);
+        loop {
+            tick.tick().await;
+            let own = self.parts.pool.as_ref().map(Readings::of);
+            let mut readings = Vec::from_iter(own.map(|own| (None, own)));
+            if let Some(scorer) = &self.parts.scorer {
+                readings.extend(Readings::at(scorer.hub()));
+            }
 
-            let Some(gained) = previous
-                .get(&engine.id)
-                .and_then(|before| served.since(before))
-            else {
-                continue;
-            };
-            let gained = EngineCounters {
-                requests: gained.requests,
-                first_token_seconds: gained.first_token_seconds,
-                prompt_tokens: gained.prompt_tokens,
-                cached_tokens: gained.cached_tokens,
-            };
+            let counter = &self.parts.counter;
+            let last_second = counter.started_at.elapsed().as_secs().saturating_sub(1);
+            let gains = counter.engine_counters.lock().gains(last_second, &readings);
 
-            let models = engine.models();
-            let base_model = models.as_ref().and_then(|list| list.base_models().next());
-            let model_name = base_model.map_or("", |model| &model.id);
-            let address = engine.id.address.to_string();
-            let mut history = self.parts.counter.history.lock();
-            history.add_served(second, &address, model_name, gained, prefill_rate);
+            let prefill_rate = readings.first().map_or(1, |(_, first)| first.prefill_rate);
+            let prefill_rate = prefill_rate.max(1).into();
+            counter
+                .history
+                .lock()
+                .add_gains(last_second, &gains, prefill_rate);
+            if let Some(scorer) = &self.parts.scorer {
+                scorer.add_counter_gains(&gains);
+            }
         }
-        current
     }
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use common_engine::Descriptions;
 use common_live::Member;
 use common_server::drain::Roles;
+use futures::future::join;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::cluster::{Pacer, PoolParts, STATUS_INTERVAL, publish_engines};
+use crate::cluster::{Pacer, PoolParts, STATUS_INTERVAL, publish_counters, publish_engines};
 use crate::overview::Overview;
 
 /// Keeps the scorers informed of this process and its engines until `tasks` stop, and then leaves the
@@ -27,7 +28,12 @@ pub fn publish_status(overview: Arc<Overview>, tasks: &mut Roles) {
 
     let stop = tasks.stop();
     tasks.spawn("status", async move {
-        let publishing = Box::pin(publish(&overview, &member));
+        let of_counters = async {
+            if let Some(pool) = &overview.parts.pool {
+                publish_counters(pool, &member).await;
+            }
+        };
+        let publishing = Box::pin(join(publish(&overview, &member), of_counters));
         stop.run_until_cancelled(publishing).await;
         member.leave().await;
     });

@@ -147,6 +147,7 @@ fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
         ("prefix_cache_hits", totals.prefix_hits),
         ("num_preemptions", totals.preemptions),
         ("prompt_tokens", totals.prompt_tokens),
+        ("prompt_tokens_cached", totals.cached.total() as u64),
         ("generation_tokens", totals.generated_tokens),
     ] {
         registry.register(format!("vllm:{name}"), "", ConstCounter::new(value));

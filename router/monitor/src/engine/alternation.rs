@@ -54,7 +54,7 @@ impl Alternation {
 
 impl Engine {
     /// Whether the metrics at this address come from several engines in turn.
-    pub(crate) fn is_several_engines(&self) -> bool {
+    pub fn is_several_engines(&self) -> bool {
         let process = self.process.lock();
         process.alternation.has_several_engines(Instant::now())
     }

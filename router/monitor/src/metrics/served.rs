@@ -22,23 +22,8 @@ pub struct Served {
     pub first_token_seconds: f64,
     pub prompt_tokens: f64,
     pub cached_tokens: f64,
-}
-
-impl Served {
-    /// What was added to the counters. `None` if they were reset.
-    #[must_use]
-    pub fn since(&self, before: &Self) -> Option<Self> {
-        let gain = |now: f64, before: f64| {
-            let gain = now - before;
-            (0.0..f64::from(u32::MAX)).contains(&gain).then_some(gain)
-        };
-        Some(Self {
-            requests: gain(self.requests, before.requests)?,
-            first_token_seconds: gain(self.first_token_seconds, before.first_token_seconds)?,
-            prompt_tokens: gain(self.prompt_tokens, before.prompt_tokens)?,
-            cached_tokens: gain(self.cached_tokens, before.cached_tokens)?,
-        })
-    }
+    /// False if `cached_tokens` is 0 because the engine has no such counter.
+    pub counts_hits: bool,
 }
 
 /// The sums of [`COUNTERS`] and of both names of the cached tokens.
@@ -62,18 +47,20 @@ impl ServedSums {
         true
     }
 
-    /// `None` for a kind that does not count cached tokens. SGLang lists a counter from its first use.
+    /// `None` for a kind that does not count cached tokens.
     pub(crate) fn served(&self, names: &MetricNames) -> Option<Served> {
         if names.cached_tokens[0].is_empty() {
             return None;
         }
 
         let [requests, seconds, prompts, cached, older_cached] = self.0;
+        let cached = cached.or(older_cached);
         Some(Served {
             requests: requests.unwrap_or(0.0),
             first_token_seconds: seconds.unwrap_or(0.0),
             prompt_tokens: prompts.unwrap_or(0.0),
-            cached_tokens: cached.or(older_cached).unwrap_or(0.0),
+            cached_tokens: cached.unwrap_or(0.0),
+            counts_hits: cached.is_some() || names.omits_unused_counters,
         })
     }
 }

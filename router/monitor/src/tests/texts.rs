@@ -321,7 +321,7 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
 }
 
 #[test]
-fn what_was_served_is_summed_over_ranks_and_counted_from_sample_to_sample() {
+fn what_was_served_is_summed_over_ranks() {
     let served = |lines: &str| with("", lines.as_bytes()).unwrap().served.unwrap();
     let before = served("vllm:prefix_cache_hits_total 16\nvllm:prompt_tokens_total NaN");
     let after = served(
@@ -330,10 +330,11 @@ fn what_was_served_is_summed_over_ranks_and_counted_from_sample_to_sample() {
          vllm:prompt_tokens_cached_total{engine=\"1\"} 48\n\
          vllm:time_to_first_token_seconds_count 2\nvllm:time_to_first_token_seconds_sum 0.5",
     );
-    let gained = after.since(&before).unwrap();
-    assert_eq!((gained.requests, gained.first_token_seconds), (2.0, 0.5));
-    assert_eq!((gained.prompt_tokens, gained.cached_tokens), (100.0, 64.0));
-    assert_eq!(before.since(&after), None, "a restart");
+    assert_eq!((before.prompt_tokens, before.cached_tokens), (0.0, 16.0));
+    assert_eq!((after.requests, after.first_token_seconds), (2.0, 0.5));
+    assert_eq!((after.prompt_tokens, after.cached_tokens), (100.0, 80.0));
+    assert!(before.counts_hits && after.counts_hits);
+    assert!(!served("vllm:prompt_tokens_total 100").counts_hits);
 }
 
 #[test]

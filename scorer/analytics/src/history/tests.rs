@@ -4,6 +4,7 @@ use proto_api::v1::DecisionResult;
 
 use super::Subject::{Engine, Fleet, Model};
 use super::*;
+use crate::Tokens;
 
 fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
     Decision {
@@ -164,15 +165,49 @@ fn quantiles_are_within_a_few_percent() {
     }
 }
 
+/// What engine `e` has counted of requests of 1,000 tokens.
+fn gain(requests: u64, cached: u64) -> CounterGain {
+    CounterGain {
+        address: "e".to_owned(),
+        model: "a".to_owned(),
+        counts_hits: true,
+        requests,
+        first_token_seconds: 0.0,
+        tokens: Tokens {
+            prompt: 1000 * requests,
+            cached,
+        },
+    }
+}
+
+#[test]
+fn engines_counters_correct_estimated_hits_also_in_the_step_after_their_own() {
+    let mut estimated = served_by("e");
+    estimated.result.as_mut().unwrap().cached_tokens = None;
+
+    let mut history = History::default();
+    history.add_gains(0, &[gain(0, 0)], 100.0);
+    history.count(1, &served_by("e"), true);
+    history.add_gains(2, &[gain(2, 800 + 40)], 100.0);
+    history.count(11, &estimated, true);
+
+    for subject in [Fleet, Model("a"), Engine("e")] {
+        let all = history
+            .sum(subject, subject.resolutions()[0], 0, 20.0)
+            .traffic;
+        assert_eq!((all.requests, all.prompt_tokens), (2, 2000));
+        assert_eq!((all.cached_tokens, all.saved_seconds), (840, 420.0));
+        assert_eq!((all.estimated_tokens, all.from_metrics_tokens), (0, 1000));
+    }
+    let last_step = history.sum(Fleet, Resolution::FINE, 10, 15.0).traffic;
+    assert_eq!(last_step.cached_tokens, 40);
+}
+
 #[test]
 fn engines_counters_stand_in_until_a_request_is_routed_and_their_history_stays() {
     let mut history = History::default();
-    let served = EngineCounters {
-        requests: 4.0,
-        cached_tokens: 50.0,
-        ..EngineCounters::default()
-    };
-    history.add_served(1, "e", "a", served, 100.0);
+    let served = [gain(4, 50)];
+    history.add_gains(1, &served, 100.0);
     assert_eq!(hour(&history, Model("a"), 9).saved_seconds, 0.5);
     assert_eq!(of_engine(&history, "e").cached_tokens, 50);
 
@@ -181,11 +216,11 @@ fn engines_counters_stand_in_until_a_request_is_routed_and_their_history_stays()
         ..ended("a", 400, 0)
     };
     history.count(2, &refused, true);
-    history.add_served(3, "e", "a", served, 100.0);
+    history.add_gains(3, &served, 100.0);
     assert_eq!(hour(&history, Fleet, 9).requests, 4 + 1 + 4);
 
     history.count(4, &ended("a", 200, 100), true);
-    history.add_served(5, "e", "a", served, 100.0);
+    history.add_gains(5, &served, 100.0);
     for model in [Fleet, Model("a")] {
         let all = hour(&history, model, 9);
         assert_eq!((all.requests, all.cached_tokens), (10, 50 + 50 + 800));

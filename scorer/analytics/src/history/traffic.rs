@@ -3,7 +3,7 @@
 use proto_api::v1::{Decision, DecisionResult};
 use serde::Serialize;
 
-use super::EngineCounters;
+use crate::counters::{CounterGain, CounterSums};
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Traffic {
@@ -16,10 +16,12 @@ pub(super) struct Traffic {
     pub(super) retried: u64,
     pub(super) prompt_tokens: u64,
     pub(super) cached_tokens: u64,
-    /// The part of `prompt_tokens` of which no engine said how much it reused.
+    /// The part of `prompt_tokens` of which no response said how much it reused.
     pub(super) unreported_tokens: u64,
     /// The part of `unreported_tokens` whose cached tokens are an estimate.
     pub(super) estimated_tokens: u64,
+    /// The part of `unreported_tokens` whose cached tokens are from the engines' counters.
+    pub(super) from_metrics_tokens: u64,
     pub(super) saved_seconds: f64,
     pub(super) first_token: Latency,
     /// Whole answers that were not streamed.
@@ -27,37 +29,55 @@ pub(super) struct Traffic {
     /// Requests with a TTFT objective whose outcome is known, and those of them that met it.
     pub(super) objective_requests: u64,
     pub(super) objective_met: u64,
+
+    #[serde(skip)]
+    pub(super) counters: CounterSums,
+    /// The time that the prompts of `counters.estimated` would take without any hit.
+    #[serde(skip)]
+    estimated_prompt_seconds: f64,
+    /// The part of `saved_seconds` that belongs to them.
+    #[serde(skip)]
+    estimated_saved_seconds: f64,
 }
 
 impl Traffic {
-    /// `prefill_rate` is in tokens per second.
-    pub(super) fn of_counters(served: EngineCounters, prefill_rate: f64) -> Self {
+    /// The requests of another router. `prefill_rate` is in tokens per second.
+    pub(super) fn of_gain(gain: &CounterGain, prefill_rate: f64) -> Self {
         Self {
-            requests: served.requests as u64,
-            prompt_tokens: served.prompt_tokens as u64,
-            cached_tokens: served.cached_tokens as u64,
-            saved_seconds: served.cached_tokens / prefill_rate,
+            requests: gain.requests,
+            prompt_tokens: gain.tokens.prompt,
+            cached_tokens: gain.tokens.cached,
+            saved_seconds: gain.tokens.cached as f64 / prefill_rate,
             first_token: Latency {
-                count: served.requests as u64,
-                seconds: served.first_token_seconds,
+                count: gain.requests,
+                seconds: gain.first_token_seconds,
                 buckets: Vec::new(),
             },
             ..Self::default()
         }
     }
 
-    pub(super) fn count(&mut self, decision: &Decision, is_new: bool) {
+    /// Counters that only correct the estimates of routed requests.
+    pub(super) fn of_counters(counters: CounterSums) -> Self {
+        Self {
+            counters,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn count(&mut self, decision: &Decision, is_new: bool, is_counted: bool) {
         if is_new {
             self.requests += 1;
         }
-        self.count_result(decision);
+        self.count_result(decision, is_counted);
     }
 
-    pub(super) fn count_result(&mut self, decision: &Decision) {
+    /// `is_counted` says whether the engine's own counters are read too.
+    pub(super) fn count_result(&mut self, decision: &Decision, is_counted: bool) {
         let Some(result) = &decision.result else {
             return;
         };
-        self.count_tokens(decision);
+        self.count_tokens(decision, is_counted);
         if let Some(is_met) = result.objective_met {
             self.objective_requests += 1;
             self.objective_met += u64::from(is_met);
@@ -72,7 +92,7 @@ impl Traffic {
         }
     }
 
-    fn count_tokens(&mut self, decision: &Decision) {
+    fn count_tokens(&mut self, decision: &Decision, is_counted: bool) {
         // A request whose cached tokens nobody knows is no miss.
         let Some(tokens) = decision.count_tokens() else {
             return;
@@ -90,10 +110,40 @@ impl Traffic {
             self.estimated_tokens += u64::from(tokens.prompt);
         }
 
-        let token_seconds = f64::from(decision.token_seconds);
-        if token_seconds.is_normal() {
-            self.saved_seconds += f64::from(cached) * token_seconds;
+        let token_seconds = Some(f64::from(decision.token_seconds))
+            .filter(|seconds| seconds.is_normal())
+            .unwrap_or(0.0);
+        let saved_seconds = f64::from(cached) * token_seconds;
+        self.saved_seconds += saved_seconds;
+
+        if is_counted {
+            self.counters += CounterSums::of_request(tokens);
         }
+        if is_counted && tokens.estimated {
+            self.estimated_prompt_seconds += f64::from(tokens.prompt) * token_seconds;
+            self.estimated_saved_seconds += saved_seconds;
+        }
+    }
+
+    /// Replaces estimated hits by the counters' hit rate. If these sums lack the counters, the rate is
+    /// that of a `wider` span of time.
+    pub(super) fn correct_estimates(&mut self, wider: impl FnOnce() -> CounterSums) {
+        let estimated = self.counters.estimated;
+        if estimated.prompt == 0 {
+            return;
+        }
+        let Some(correction) = self.counters.correction().or_else(|| wider().correction()) else {
+            return;
+        };
+
+        let hit_rate = correction.cached as f64 / correction.estimated.prompt as f64;
+        let cached = (hit_rate * estimated.prompt as f64).round() as u64;
+        self.cached_tokens = self.cached_tokens - estimated.cached + cached;
+        self.estimated_tokens -= estimated.prompt;
+        self.from_metrics_tokens = estimated.prompt;
+
+        let other_seconds = (self.saved_seconds - self.estimated_saved_seconds).max(0.0);
+        self.saved_seconds = other_seconds + hit_rate * self.estimated_prompt_seconds;
     }
 
     fn count_latency(&mut self, result: &DecisionResult) {
@@ -118,6 +168,9 @@ impl Traffic {
         self.answer.add(&other.answer);
         self.objective_requests += other.objective_requests;
         self.objective_met += other.objective_met;
+        self.counters += other.counters;
+        self.estimated_prompt_seconds += other.estimated_prompt_seconds;
+        self.estimated_saved_seconds += other.estimated_saved_seconds;
     }
 }
 

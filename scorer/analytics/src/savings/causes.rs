@@ -20,6 +20,7 @@ use super::hits::Basis;
 use super::prompt_history::{Comparison, PromptHistory, Use};
 use super::reasons::{CauseKind, Reason};
 use super::tally::{Sum, Sums, Tally};
+use crate::counters::CounterSums;
 
 /// The block size that is assumed where the engines' is unknown.
 const BLOCK_TOKENS: u32 = 64;
@@ -49,12 +50,13 @@ struct Explanation {
 
 impl PromptHistory {
     /// Counts a request that an engine of this cluster has answered, explains it, and remembers its
-    /// packed `checkpoints`.
+    /// packed `checkpoints`. `is_counted` says whether the engine's own counters are read too.
     pub(crate) fn explain(
         &mut self,
         decision: &Decision,
         checkpoints: &[u8],
         model: &str,
+        is_counted: bool,
         tally: &Tally,
         now: Instant,
     ) -> Option<Causes> {
@@ -79,6 +81,9 @@ impl PromptHistory {
         tally.add(model, now, |sums| {
             sums[Sum::Requests] += 1;
             Basis::of(tokens).count(sums, tokens.prompt, cached);
+            if is_counted {
+                sums.add_counters(CounterSums::of_request(tokens));
+            }
             explanation.count(sums, &decision.request_id);
             sums.requesters.add_request(decision, &causes);
         });

@@ -4,6 +4,7 @@ use proto_api::v1::RequestTokens;
 use serde::{Deserialize, Serialize};
 
 use super::tally::{Sum, Sums};
+use crate::counters::Correction;
 
 /// How the cached tokens of a request are known, from the most reliable to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +19,9 @@ pub enum Basis {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Hits {
     pub basis: Basis,
+    /// The cached tokens are from the engines' counters, and not from the single requests.
+    #[serde(default)]
+    pub from_metrics: bool,
     pub label: String,
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
@@ -61,18 +65,40 @@ impl Basis {
 }
 
 impl Hits {
-    /// The parts that have tokens.
+    /// The parts of [corrected](Sums::corrected) sums that have tokens.
     pub(super) fn all(sums: &Sums) -> Vec<Self> {
         let of_basis = |basis: Basis| {
             let (prompt, cached) = basis.sums();
             (sums[prompt] > 0).then(|| Self {
                 basis,
+                from_metrics: false,
                 label: basis.label().to_owned(),
                 prompt_tokens: sums[prompt],
                 cached_tokens: sums[cached],
             })
         };
-        Basis::ALL.into_iter().filter_map(of_basis).collect()
+
+        let of_counters = sums.counters().correction().map(Self::of_counters);
+        let of_requests = Basis::ALL.into_iter().filter_map(of_basis);
+        of_counters.into_iter().chain(of_requests).collect()
+    }
+
+    fn of_counters(correction: Correction) -> Self {
+        let (basis, label) = if correction.is_exact {
+            (Basis::Reported, "as the engines' metrics report")
+        } else {
+            (
+                Basis::Estimated,
+                "estimated from the hit rate in the engines' metrics",
+            )
+        };
+        Self {
+            basis,
+            from_metrics: true,
+            label: label.to_owned(),
+            prompt_tokens: correction.estimated.prompt,
+            cached_tokens: correction.cached,
+        }
     }
 }
 

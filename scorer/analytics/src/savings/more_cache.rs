@@ -26,7 +26,8 @@ pub struct MoreCache {
 /// The one judgement on which all of a report's sentences about more cache rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outlook {
-    NoEvents,
+    /// No event has stored a block.
+    NothingStored,
     TooFewSamples,
     NoGain,
     LittleGain,
@@ -44,7 +45,7 @@ impl Outlook {
         let is_sample_whole = sums[Sum::UnsampledBlocks] == 0;
 
         if stored == 0 {
-            Self::NoEvents
+            Self::NothingStored
         } else if saved == 0 && evicted == 0 && is_sample_whole {
             Self::NoGain
         } else if is_sample_large && saved < stored / 100 {
@@ -63,7 +64,10 @@ impl Outlook {
     /// The sentence that takes the place of the figures.
     pub(super) fn note(self) -> Option<&'static str> {
         Some(match self {
-            Self::NoEvents => "The gain from a larger cache is unknown without KV events.",
+            Self::NothingStored => {
+                "No KV event has shown a newly computed block in this time, so the gain from a \
+                 larger cache is unknown."
+            }
             Self::TooFewSamples => {
                 "There are too few evictions to estimate the gain from a larger cache."
             }

@@ -45,6 +45,9 @@ pub(super) enum Reason {
     SeveralPrompts,
     MissedHit,
     NoEvidence,
+    /// This reason and the next come from the engines' counters, so no single request has them.
+    NotReused,
+    AmongOthers,
 }
 
 pub(super) struct ReasonText {
@@ -113,7 +116,7 @@ impl CauseKind {
 }
 
 impl Reason {
-    pub(super) const ALL: [Self; 23] = [
+    pub(super) const ALL: [Self; 25] = [
         Self::New,
         Self::BusyHolder,
         Self::IneligibleHolder,
@@ -137,6 +140,8 @@ impl Reason {
         Self::SeveralPrompts,
         Self::MissedHit,
         Self::NoEvidence,
+        Self::NotReused,
+        Self::AmongOthers,
     ];
 
     pub(super) fn text(self) -> &'static ReasonText {
@@ -311,6 +316,22 @@ impl Reason {
                 detail: Some("sent before, but not known to be evicted"),
                 remedy: "This is usual for requests that arrive together, and for a while after a \
                     scorer or an engine has restarted.",
+            },
+            Self::NotReused => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "not_reused",
+                detail: Some("sent before and not reused, according to the engines' metrics"),
+                remedy: "The engines have most likely evicted them: give the engines more cache, or \
+                    add engines. Restarts, a chat template that drops reasoning, and engines \
+                    without prefix caching look the same.",
+            },
+            Self::AmongOthers => &ReasonText {
+                cause: CauseKind::Unexplained,
+                name: "among_others",
+                detail: Some("sent before, and perhaps not reused"),
+                remedy: "The engines' metrics also count other requests, which may have had these \
+                    misses instead. Engines report the hits of each request with \
+                    --enable-prompt-tokens-details (vLLM) or --enable-cache-report (SGLang).",
             },
         }
     }

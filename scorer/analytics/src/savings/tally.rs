@@ -16,12 +16,13 @@ use super::StoredBlocks;
 use super::more_cache::TIMES;
 use super::reasons::{CauseKind, Reason};
 use super::requesters::{Requesters, StoredRequester};
+use crate::counters::{CounterGain, CounterSums, Tokens};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
 const OTHERS: &str = "(others)";
 
-/// An hour of sums takes 130 kB for each model.
+/// An hour of sums takes 160 kB for each model.
 const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 361;
 
@@ -45,6 +46,16 @@ pub(super) enum Sum {
     PredictedCached,
     EstimatedPrompt,
     EstimatedCached,
+    /// The gains of the engines' own counters.
+    CounterRequests,
+    CounterPrompt,
+    CounterCached,
+    /// The routed requests that those counters cover, as in [`CounterSums`](crate::counters::CounterSums).
+    CoveredRequests,
+    CoveredKnownPrompt,
+    CoveredKnownCached,
+    CoveredEstimatedPrompt,
+    CoveredEstimatedCached,
     /// Evicted tokens whose last use is known.
     UnusedTokens,
     /// The sum of those tokens' times since their last use.
@@ -202,6 +213,16 @@ impl Tally {
 
         tally.begin_step_if_due(now, share_of_names.max(STORED_NAMES_OF_MODEL_MIN));
         add(&mut tally.total);
+    }
+
+    /// Adds the gains of the engines that show their cache hits, each to its model.
+    pub(crate) fn add_gains(&self, gains: &[CounterGain], now: Instant) {
+        for gain in gains {
+            if gain.counts_hits && gain.tokens != Tokens::default() {
+                let counters = CounterSums::of_gain(gain);
+                self.add(&gain.model, now, |sums| sums.add_counters(counters));
+            }
+        }
     }
 
     /// The sums of each model that has any in `period`, or up to a step before it.
@@ -378,6 +399,17 @@ impl Collector for SavingsCollector {
             "Prompt tokens of routed requests that no cache saved, by cause",
             "cause",
             &CauseKind::ALL.map(|kind| (kind.name().to_owned(), sums.of_cause(kind))),
+        )?;
+
+        let counted = [
+            ("prompt", sums[Sum::CounterPrompt]),
+            ("cached", sums[Sum::CounterCached]),
+        ];
+        write(
+            "kvatlas_scorer_engine_tokens",
+            "Prompt tokens, and the cached ones among them, by the engines' own counters",
+            "type",
+            &counted.map(|(name, tokens)| (name.to_owned(), tokens)),
         )?;
 
         let elsewhere = sums[Sum::StoredElsewhere];

@@ -16,7 +16,7 @@ use scorer_index::PrefixIndex;
 use super::evicted::EvictedBlocks;
 use super::more_cache::TIMES;
 use super::*;
-use crate::{DecisionFilter, IndexView, ObservedIndex};
+use crate::{CounterGain, DecisionFilter, IndexView, ObservedIndex, Tokens};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -263,7 +263,14 @@ fn a_copy_on_another_prefill_engine_is_held_elsewhere() {
 fn savings_of(reports: Vec<Decision>) -> ModelSavings {
     let decisions = Decisions::default();
     decisions.keep(reports, &BTreeMap::new());
-    Savings::of(&decisions, std::iter::empty(), HOUR, |_| None).fleet
+    Savings::of(
+        &decisions,
+        std::iter::empty(),
+        HOUR,
+        |_| None,
+        &BTreeSet::new(),
+    )
+    .fleet
 }
 
 #[test]
@@ -317,6 +324,130 @@ fn hits_are_reported_predicted_or_estimated() {
     assert_eq!(mixed.caveats, [HITS_ARE_ESTIMATED, TOO_FEW_REQUESTS]);
 }
 
+/// What engine `a` has counted of requests of 1,024 tokens.
+fn gain(requests: u64, cached: u64) -> CounterGain {
+    CounterGain {
+        address: "a".to_owned(),
+        model: "m".to_owned(),
+        counts_hits: true,
+        requests,
+        first_token_seconds: 0.0,
+        tokens: Tokens {
+            prompt: 1024 * requests,
+            cached,
+        },
+    }
+}
+
+/// The report on 40 requests at `engine`, of whose 1,024 tokens the picker expected half to be cached.
+fn savings_without_events(engine: &str, counted: CounterGain) -> ModelSavings {
+    let estimated = |number: u64| {
+        let mut request = decision(&format!("s1 u1 a{number} v{number}"), number * 1000, [2, 0]);
+        request.model = "m".to_owned();
+        request.has_exact_events = false;
+        request.trace.clear();
+        request.endpoints[0].address = engine.to_owned();
+        result_of(&mut request).served_by = engine.to_owned();
+        result_of(&mut request).cached_tokens = None;
+        request
+    };
+
+    let decisions = Decisions::default();
+    decisions.add_gains(&[gain(0, 0)]);
+    decisions.keep((0..40).map(estimated).collect(), &BTreeMap::new());
+    decisions.add_gains(&[counted]);
+
+    let mut savings = Savings::of(
+        &decisions,
+        std::iter::empty(),
+        HOUR,
+        |_| None,
+        &BTreeSet::new(),
+    );
+    let model = savings.models.remove(0);
+    let explained: u64 = model.causes.iter().map(|cause| cause.tokens).sum();
+    assert_eq!(explained, model.prompt_tokens - model.cached_tokens);
+    assert_eq!(model.hit_rate, savings.fleet.hit_rate);
+    model
+}
+
+fn tokens_of_reason(savings: &ModelSavings, name: &str) -> u64 {
+    let reasons = savings.causes.iter().flat_map(|cause| &cause.reasons);
+    let named = reasons.filter(|part| part.reason == name);
+    named.map(|part| part.tokens).sum()
+}
+
+fn notes_of(savings: &ModelSavings) -> String {
+    let notes = savings.more_cache_note.iter().chain(&savings.events_note);
+    Vec::from_iter(notes.cloned()).join(" ")
+}
+
+#[test]
+fn estimated_hits_that_the_engines_counters_lack_were_sent_before_and_not_reused() {
+    let savings = savings_without_events("a", gain(40, 40 * 128));
+
+    assert_eq!(savings.hit_rate, Some(0.125));
+    assert!(
+        matches!(&savings.hits[..], [only] if only.from_metrics && only.basis == Basis::Reported)
+    );
+    assert!(savings.caveats.is_empty());
+    assert_eq!(tokens_of_reason(&savings, "not_reused"), 40 * 384);
+
+    let notes = notes_of(&savings);
+    assert!(notes.contains("to about 50% at best"), "{notes}");
+    assert!(notes.contains("expect few more hits"), "{notes}");
+}
+
+#[test]
+fn engines_that_reuse_all_that_was_estimated_need_neither_cache_nor_events() {
+    for (cached, hit_rate) in [(512, 0.5), (768, 0.75)] {
+        let savings = savings_without_events("a", gain(40, 40 * cached));
+        assert_eq!(savings.hit_rate, Some(hit_rate));
+
+        let notes = notes_of(&savings);
+        assert!(notes.contains("would gain little"), "{notes}");
+        assert!(notes.contains("would add few hits"), "{notes}");
+    }
+}
+
+#[test]
+fn misses_that_may_be_other_clients_are_not_blamed_on_the_caches() {
+    let savings = savings_without_events("a", gain(80, 40 * 512));
+
+    assert_eq!(savings.hit_rate, Some(0.25));
+    assert_eq!(savings.hits[0].basis, Basis::Estimated);
+    assert_eq!(tokens_of_reason(&savings, "not_reused"), 0);
+    assert_eq!(tokens_of_reason(&savings, "among_others"), 40 * 256);
+    assert!(notes_of(&savings).contains("also serve other clients"));
+    assert_eq!(savings.engine_metrics.unwrap().other_tokens, 40 * 1024);
+}
+
+#[test]
+fn the_counters_of_one_engine_say_nothing_of_the_requests_at_another() {
+    let savings = savings_without_events("without counters", gain(40, 0));
+
+    assert_eq!(savings.hit_rate, Some(0.5));
+    assert_eq!(savings.caveats, [HITS_ARE_ESTIMATED]);
+    assert!(notes_of(&savings).ends_with("unknown without KV events."));
+}
+
+#[test]
+fn an_observer_has_the_counters_hit_rate_and_misses_events_only_where_there_are_none() {
+    let decisions = Decisions::default();
+    decisions.add_gains(&[gain(4, 1024)]);
+
+    for has_events in [false, true] {
+        let with_events = BTreeSet::from_iter(has_events.then(|| "m".to_owned()));
+        let savings = Savings::of(&decisions, std::iter::empty(), HOUR, |_| None, &with_events);
+
+        for sums in [&savings.fleet, &savings.models[0]] {
+            assert_eq!((sums.requests, sums.hit_rate), (0, Some(0.25)));
+            assert_eq!(notes_of(sums).contains("without KV events"), !has_events);
+            assert_eq!(sums.events_note.is_some(), !has_events);
+        }
+    }
+}
+
 #[test]
 fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
     // Blocks: in the sample, outside of it, computed again within it, and called evicted.
@@ -350,7 +481,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
         sums[Sum::Within8] = 16 * recomputed;
         sums[Reason::Removed] = 16 * evicted;
 
-        let savings = ModelSavings::new(None, &sums, HOUR);
+        let savings = ModelSavings::new(None, &sums, HOUR, false);
         assert_eq!(savings.more_cache_note.as_deref(), outlook.note());
         assert_eq!(savings.causes.first().map(|cause| &*cause.remedy), remedy);
     }
@@ -406,7 +537,7 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
     let (models, mut sums) = (tally.last(HOUR, Instant::now()), Sums::default());
     assert_eq!(models.len(), tally::MODELS_MAX + 1);
     models.iter().for_each(|(_, model)| sums.merge(model));
-    let fleet = ModelSavings::new(None, &sums, HOUR);
+    let fleet = ModelSavings::new(None, &sums, HOUR, false);
     let tokens = Vec::from_iter(fleet.causes.iter().map(|cause| cause.tokens));
     assert_eq!(
         (fleet.requests, tokens.len()),
@@ -437,12 +568,12 @@ fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period()
             ..decision(words, 60_000 * u64::from(minute), [0, 0])
         };
         let now = began + HOUR / 60 * minute;
-        history.explain(&request, &request.marks, "m", &tally, now);
+        history.explain(&request, &request.marks, "m", false, &tally, now);
     }
 
     let causes_of_last = |period| {
         let (_, sums) = &tally.last(period, began + HOUR / 60 * 45)[0];
-        ModelSavings::new(None, sums, HOUR).causes
+        ModelSavings::new(None, sums, HOUR, false).causes
     };
     let listed = |requesters: &[RequesterShare]| -> Vec<String> {
         let in_words = |part: &RequesterShare| format!("{} {}", part.name, part.tokens);
@@ -470,7 +601,14 @@ fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
     };
     decisions.keep(vec![by_load.clone(), by_load], &BTreeMap::new());
 
-    let fleet = Savings::of(&decisions, std::iter::empty(), HOUR, |_| None).fleet;
+    let fleet = Savings::of(
+        &decisions,
+        std::iter::empty(),
+        HOUR,
+        |_| None,
+        &BTreeSet::new(),
+    )
+    .fleet;
     assert_eq!((fleet.prompt_tokens, fleet.cached_tokens), (768, 256));
     assert_eq!((fleet.unexplained_tokens, fleet.causes.len()), (512, 1));
 }

@@ -14,7 +14,7 @@ import { enginesOf } from './trouble.js';
  * @typedef {{mean: number, p50: number | null, p95: number | null} | null} Latency
  * @typedef {{seconds: number, engines: {up: number, all: number} | null, under_way: {waiting: number, running: number} | null, requests: number, failed: number, rejected: number, retried: number,
  *   objective_requests: number, objective_met: number,
- *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number,
+ *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number, from_metrics_tokens?: number,
  *   saved_seconds: number, first_token: Latency, answer: Latency}} Figures
  * @typedef {{name: string, address: string, state: string, models: string[], disagreement?: string}} Member
  * @typedef {{level: string, subject: string, seen: string, expected: string, advice: string}} Finding

@@ -163,8 +163,9 @@ function hitsPanel({ total }) {
 }
 
 /** Says how the cached tokens are known, unless engines have reported nearly all. @param {Figures} figures */
-function basisOf({ prompt_tokens: all, unreported_tokens: unreported, estimated_tokens: estimated = 0 }) {
+function basisOf({ prompt_tokens: all, unreported_tokens: unreported, estimated_tokens: estimated = 0, from_metrics_tokens: counted = 0 }) {
   if (estimated > all / 100) return estimated === all ? ', estimated' : `, estimated for ${percent(estimated / all)} of them`;
+  if (counted > all / 100) return counted === all ? ', by the engines’ metrics' : `, by the engines’ metrics for ${percent(counted / all)} of them`;
   if (unreported > all / 100) return unreported === all ? ', as predicted' : `, predicted for ${percent(unreported / all)} of them`;
   return '';
 }

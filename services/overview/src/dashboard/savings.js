@@ -12,7 +12,7 @@ import { find, plain } from './table.js';
  * @typedef {{computed_tokens: number, held_elsewhere_tokens: number, share: number, evicted_tokens: number,
  *   evicted_seconds_before: number | null, remedy: string | null}} Events
  * @typedef {{model: string | null, hit_rate: number | null, causes: Cause[], events: Events | null,
- *   caveats?: string[], more_cache_note?: string | null,
+ *   caveats?: string[], more_cache_note?: string | null, events_note?: string | null,
  *   more_cache: {times: number, saved_tokens: number, hit_rate: number | null}[]}} Sums
  * @typedef {{fleet: Sums, models: Sums[]}} Savings
  */
@@ -46,7 +46,7 @@ function eventRows({ computed_tokens: all, held_elsewhere_tokens: held, evicted_
   const causes = [
     { label: 'held by another engine', tokens: held, detail: null, remedy: remedy ?? '' },
     { label: 'evicted', tokens: evicted, detail: before === null ? null : `about ${duration(before)} before`, remedy: note ?? 'More cache would keep them.' },
-    { label: 'new or changed', tokens: all - held - evicted, detail: null, remedy: 'KV events cannot distinguish the two. Route the requests through KVAtlas to see which it is.' },
+    { label: 'new or changed', tokens: all - held - evicted, detail: null, remedy: 'KV events cannot distinguish the two. Only the requests that KVAtlas routes show which it is.' },
   ].filter((it) => it.tokens > 0);
   return causes.sort((a, b) => b.tokens - a.tokens).map((it) => causeRow({ ...it, example: null, share: it.tokens / all }));
 }
@@ -68,10 +68,10 @@ export function showSavings(savings) {
     return row(`${times} × the cache`, share, percent(share));
   });
   const hasRates = !note && typeof sums?.more_cache[0]?.hit_rate === 'number';
-  find('#capacity').hidden = causes.length === 0 || !sums?.more_cache.length;
+  find('#capacity').hidden = causes.length === 0 && !sums?.events_note;
   redraw(find('#capacity h2 + p'), !note && (hasRates ? 'estimated cache hit rate' : 'estimated share of the computed tokens that it would save'));
   redraw(find('#capacity ol'), hasRates && today !== null && row('today', today, percent(today)), ...larger);
   const held = sums?.causes.length && events ? `By the engines’ KV events, ${percent(events.share)} of ${short(events.computed_tokens)} computed tokens were held by another engine.` : '';
   redraw(find('#causes > p'), plain([...sums?.caveats ?? [], held].join(' ').trim(), 900));
-  redraw(find('#capacity ol + p'), note && plain(note, 300));
+  redraw(find('#capacity ol + p'), plain([note, sums?.events_note].join(' ').trim().replace(/`(.*?)`/g, '“$1”'), 600));
 }

@@ -17,7 +17,8 @@ const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "h
 
 const ANY_PORT: &str = "127.0.0.1:0";
 
-/// An engine of the model `q`, whose queue the test sets.
+/// An engine of the model `q`, whose queue the test sets. Only its metrics show that it takes one of
+/// each prompt's three tokens from its cache.
 struct LoadedEngine {
     address: String,
     waiting: Arc<AtomicU32>,
@@ -28,17 +29,24 @@ impl LoadedEngine {
         let waiting = Arc::<AtomicU32>::default();
         let shown = Arc::clone(&waiting);
         let tokens = AtomicU32::new(0);
+        let chats = AtomicU32::new(0);
 
         let engine = TestEngine::on_thread("", move |asked| {
             // The count of tokens grows, so that the engine does not look stalled.
             let body = if asked.path() == "/metrics" {
+                let chats = chats.load(Ordering::Relaxed);
                 format!(
                     "vllm:num_requests_waiting {}\nvllm:num_requests_running 2\n\
-                     vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total {}\n",
+                     vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total {}\n\
+                     vllm:time_to_first_token_seconds_count {chats}\n\
+                     vllm:prompt_tokens_total {}\nvllm:prompt_tokens_cached_total {chats}\n",
                     shown.load(Ordering::Relaxed),
-                    tokens.fetch_add(1, Ordering::Relaxed)
+                    tokens.fetch_add(1, Ordering::Relaxed),
+                    3 * chats
                 )
             } else {
+                let is_chat = asked.path().ends_with("/chat/completions");
+                chats.fetch_add(is_chat.into(), Ordering::Relaxed);
                 let usage = json!({"prompt_tokens": 3, "completion_tokens": 2});
                 json!({"data": [{"id": "q"}], "usage": usage}).to_string()
             };
@@ -204,6 +212,54 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
         browser.click("a[href='#endpoints']");
         browser.shows("#endpoints tbody", "not listed at");
     }
+}
+
+#[test]
+fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() {
+    let engine = LoadedEngine::start();
+    let deployment = Deployment::start(&engine, &[]);
+    let scorers = deployment
+        .scorers
+        .each_ref()
+        .map(|scorer| scorer.at("http"));
+    let report = |url: &str| parsed(&run(&["report", "--json", "--http", url]))["fleet"].take();
+    let counted = |url: &str| report(url)["engine_metrics"]["requests"].as_u64();
+    let chat = |url: String| {
+        let url = format!("{url}/chat/completions");
+        assert_eq!(curl(&url, &["--data-binary", CHAT]).0, 200);
+    };
+
+    // The first reading is a baseline, so requests count only from then on.
+    for scorer in &scorers {
+        wait_for("another client's requests in the report", || {
+            chat(format!("http://{}/v1", engine.address));
+            counted(scorer)
+        });
+        assert_eq!(report(scorer)["hit_rate"], 1.0 / 3.0);
+    }
+
+    for gateway in &deployment.gateways {
+        chat(gateway.at("listen"));
+    }
+    for scorer in &scorers {
+        wait_for("the counters' hits in the report and on the page", || {
+            chat(format!("http://{}/v1", engine.address));
+            let report = report(scorer);
+            let is_corrected = report["requests"] == 2
+                && report["cached_tokens"] == 2
+                && report["hits"][0]["from_metrics"] == true
+                && overview(scorer)["total"]["from_metrics_tokens"] == 6;
+            is_corrected.then_some(())
+        });
+
+        let metrics = http("GET", &format!("http://{}/metrics", engine.address)).1;
+        let served = value(&metrics, "vllm:time_to_first_token_seconds_count");
+        assert!(counted(scorer) <= served.map(|requests| requests as u64));
+    }
+
+    let browser = Browser::open(&scorers[0]);
+    browser.shows("#panels", "by the engines’ metrics");
+    browser.shows("#capacity", "unknown without KV events");
 }
 
 #[test]

@@ -1,0 +1,108 @@
+//! What the engines' own counters add to a report.
+
+use serde::{Deserialize, Serialize};
+
+use super::reasons::Reason;
+use super::share;
+use super::tally::{Sum, Sums};
+use crate::counters::{CounterSums, Tokens};
+
+/// The sums that hold a [`CounterSums`].
+const STORED: [Sum; 8] = [
+    Sum::CounterRequests,
+    Sum::CounterPrompt,
+    Sum::CounterCached,
+    Sum::CoveredRequests,
+    Sum::CoveredKnownPrompt,
+    Sum::CoveredKnownCached,
+    Sum::CoveredEstimatedPrompt,
+    Sum::CoveredEstimatedCached,
+];
+
+/// Where hits that no picker expected most likely were. All other reasons follow.
+const UNEXPECTED_HITS: [Reason; 3] = [Reason::NoEvents, Reason::SentElsewhere, Reason::New];
+
+/// What the engines' metrics tell, whoever routes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EngineMetrics {
+    pub requests: u64,
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
+    pub hit_rate: f64,
+    /// The part of `prompt_tokens` from other clients, and from requests that have not ended.
+    pub other_tokens: u64,
+}
+
+impl EngineMetrics {
+    /// `None` if no engine has counted a prompt.
+    pub(super) fn of(sums: &Sums) -> Option<Self> {
+        let counters = sums.counters();
+        let Tokens { prompt, cached } = counters.counted;
+        Some(Self {
+            requests: counters.counted_requests,
+            prompt_tokens: prompt,
+            cached_tokens: cached,
+            hit_rate: share(cached, prompt)?.min(1.0),
+            other_tokens: counters.other_tokens(),
+        })
+    }
+}
+
+impl Sums {
+    pub(super) fn add_counters(&mut self, counters: CounterSums) {
+        let values = [
+            counters.counted_requests,
+            counters.counted.prompt,
+            counters.counted.cached,
+            counters.routed_requests,
+            counters.known.prompt,
+            counters.known.cached,
+            counters.estimated.prompt,
+            counters.estimated.cached,
+        ];
+        for (sum, value) in STORED.into_iter().zip(values) {
+            self[sum] += value;
+        }
+    }
+
+    pub(super) fn counters(&self) -> CounterSums {
+        let tokens = |prompt: Sum, cached: Sum| Tokens {
+            prompt: self[prompt],
+            cached: self[cached],
+        };
+        CounterSums {
+            counted_requests: self[Sum::CounterRequests],
+            counted: tokens(Sum::CounterPrompt, Sum::CounterCached),
+            routed_requests: self[Sum::CoveredRequests],
+            known: tokens(Sum::CoveredKnownPrompt, Sum::CoveredKnownCached),
+            estimated: tokens(Sum::CoveredEstimatedPrompt, Sum::CoveredEstimatedCached),
+        }
+    }
+
+    /// The sums with the counters' hits in place of estimated ones. The reasons still add up to the
+    /// computed tokens.
+    pub(super) fn corrected(&self) -> Self {
+        let mut sums = Self::default();
+        sums.merge(self);
+        let Some(correction) = self.counters().correction() else {
+            return sums;
+        };
+        let estimated = correction.estimated;
+
+        sums[Sum::EstimatedPrompt] -= estimated.prompt;
+        sums[Sum::EstimatedCached] -= estimated.cached;
+        sums[Sum::Cached] = sums[Sum::Cached] - estimated.cached + correction.cached;
+
+        let overestimated = estimated.cached.saturating_sub(correction.cached);
+        sums[Reason::NotReused] = correction.not_reused;
+        sums[Reason::AmongOthers] = overestimated - correction.not_reused;
+
+        let mut unexpected = correction.cached.saturating_sub(estimated.cached);
+        for reason in UNEXPECTED_HITS.into_iter().chain(Reason::ALL) {
+            let taken = unexpected.min(sums[reason]);
+            sums[reason] -= taken;
+            unexpected -= taken;
+        }
+        sums
+    }
+}

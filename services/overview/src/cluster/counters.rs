@@ -1,0 +1,329 @@
+//! Brings the engines' counters of requests and tokens from the pickers to every scorer.
+//!
+//! One picker of a pool scrapes each engine, and publishes its counters as they stand. A scorer takes
+//! the differences itself, so an engine counts once however many pickers name it, and a status that is
+//! lost or repeated changes no sum.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use common_live::{Hub, Member, StatusSections};
+use router_monitor::Engine;
+use scorer_analytics::{CounterGain, Tokens};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::pacer::STATUS_INTERVAL;
+use super::picker::PoolParts;
+
+/// The section of a process's status. It is a [`Readings`].
+const SECTION: &str = "counters";
+
+/// What the readings of a large pool may cost. An engine takes about 80 bytes.
+const SENT_BYTES_PER_S: f64 = 8_192.0;
+
+/// An engine is forgotten once no reading has been accepted for this long.
+const READING_TTL_S: u64 = 60;
+
+/// An engine counts as a decode engine for this long after it has got a prompt by KV transfer.
+const DECODE_TTL_S: u64 = 3_600;
+
+const ENGINES_MAX: usize = 16_384;
+
+/// No engine gains so much between two readings. The address has led to another engine.
+const GAIN_MAX: u64 = 100_000_000;
+
+/// The counters that one picker has scraped itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Readings {
+    /// `epp.policy.prefill_rate`.
+    pub(crate) prefill_rate: u32,
+    engines: Vec<Reading>,
+}
+
+/// The names are short, because a large pool repeats them a thousand times.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Reading {
+    #[serde(rename = "a")]
+    address: SocketAddr,
+    #[serde(rename = "m")]
+    model: String,
+    #[serde(rename = "h")]
+    counts_hits: bool,
+    #[serde(rename = "c")]
+    counters: Counters,
+}
+
+/// Requests, the sum of their TTFTs in milliseconds, prompt tokens and cached tokens.
+type Counters = [u64; 4];
+
+/// The picker that has made some readings: `None` for this process, or else its id in the live view.
+pub(crate) type Reader = Option<u64>;
+
+impl Readings {
+    pub(crate) fn of(pool: &PoolParts) -> Self {
+        let descriptions = pool.admin.engines.descriptions();
+        let decode_engines: HashSet<_> = descriptions
+            .borrow()
+            .iter()
+            .filter(|engine| engine.only_decodes)
+            .map(|engine| engine.location.address)
+            .collect();
+
+        let roster = pool.admin.engines.current();
+        let mut engines: Vec<_> = roster
+            .all()
+            .filter_map(|engine| Reading::of(engine, decode_engines.contains(&engine.id.address)))
+            .collect();
+        engines.sort_by_key(|reading| reading.address);
+
+        Self {
+            prefill_rate: pool.prefill_rate,
+            engines,
+        }
+    }
+
+    /// The readings of the pickers that report to a scorer.
+    pub(crate) fn at(hub: &Hub) -> Vec<(Reader, Self)> {
+        let processes = hub.processes().into_iter();
+        processes
+            .filter(|process| process.departure.is_none())
+            .filter_map(|process| {
+                let readings = serde_json::from_slice(process.status.get(SECTION)?).ok()?;
+                Some((Some(process.id), readings))
+            })
+            .collect()
+    }
+}
+
+impl Reading {
+    fn of(engine: &Engine, only_decodes: bool) -> Option<Self> {
+        if engine.peer().is_some() || engine.is_several_engines() {
+            return None;
+        }
+        let served = engine.load()?.served?;
+
+        let models = engine.models();
+        let base_model = models.as_ref().and_then(|list| list.base_models().next());
+        let counters = [
+            served.requests,
+            served.first_token_seconds * 1000.0,
+            served.prompt_tokens,
+            served.cached_tokens,
+        ];
+
+        Some(Self {
+            address: engine.id.address,
+            model: base_model.map(|model| model.id.clone()).unwrap_or_default(),
+            counts_hits: served.counts_hits && !only_decodes,
+            counters: counters.map(|value| value as u64),
+        })
+    }
+}
+
+/// A picker's side. Never returns.
+pub(crate) async fn publish_counters(pool: &PoolParts, member: &Member) {
+    loop {
+        let section = serde_json::to_vec(&Readings::of(pool)).unwrap_or_default();
+        let pause = Duration::from_secs_f64(section.len() as f64 / SENT_BYTES_PER_S);
+
+        member.set_status(StatusSections::from([(SECTION.to_owned(), section.into())]));
+        sleep(pause.max(STATUS_INTERVAL)).await;
+    }
+}
+
+/// Turns the readings of all pickers into what each engine has gained. Times are seconds since the start
+/// of the process.
+#[derive(Debug, Default)]
+pub(crate) struct CounterTracker {
+    engines: BTreeMap<SocketAddr, TrackedEngine>,
+}
+
+#[derive(Debug)]
+struct TrackedEngine {
+    /// The last reading that was accepted.
+    reading: Reading,
+    reader: Reader,
+    accepted_at: u64,
+    /// When the engine last got a prompt by KV transfer.
+    decoded_at: Option<u64>,
+}
+
+impl CounterTracker {
+    /// Has an entry for every engine that is known, also if it has gained nothing. An engine's first
+    /// reading is only a baseline, because the engine may have run for weeks.
+    pub(crate) fn gains(&mut self, now: u64, readings: &[(Reader, Readings)]) -> Vec<CounterGain> {
+        self.engines
+            .retain(|_, engine| now < engine.accepted_at + READING_TTL_S);
+
+        let mut gained = BTreeMap::new();
+        for (address, (reader, reading)) in self.one_for_each_engine(readings) {
+            if let Some(engine) = self.engines.get_mut(&address) {
+                gained.insert(address, engine.advance(now, reader, reading));
+            } else if self.engines.len() < ENGINES_MAX {
+                let engine = TrackedEngine {
+                    reading: reading.clone(),
+                    reader,
+                    accepted_at: now,
+                    decoded_at: None,
+                };
+                self.engines.insert(address, engine);
+            }
+        }
+
+        let engines = self.engines.iter();
+        engines
+            .map(|(address, engine)| engine.gain(now, gained.remove(address).unwrap_or_default()))
+            .collect()
+    }
+
+    /// An engine counts the tokens of a KV transfer as cached, although its prefill engine may have
+    /// computed them.
+    pub(crate) fn note_decode_engine(&mut self, now: u64, address: SocketAddr) {
+        if let Some(engine) = self.engines.get_mut(&address) {
+            engine.decoded_at = Some(now);
+        }
+    }
+
+    /// Stays with an engine's reader, because only the readings of one picker are in order.
+    fn one_for_each_engine<'a>(
+        &self,
+        readings: &'a [(Reader, Readings)],
+    ) -> BTreeMap<SocketAddr, (Reader, &'a Reading)> {
+        let mut chosen = BTreeMap::new();
+        for (reader, readings) in readings {
+            for reading in &readings.engines {
+                let tracked = self.engines.get(&reading.address);
+                let is_its_reader = tracked.is_some_and(|engine| engine.reader == *reader);
+                if is_its_reader || !chosen.contains_key(&reading.address) {
+                    chosen.insert(reading.address, (*reader, reading));
+                }
+            }
+        }
+        chosen
+    }
+}
+
+impl TrackedEngine {
+    /// Takes a reading, and returns what the counters have gained.
+    fn advance(&mut self, now: u64, reader: Reader, reading: &Reading) -> Counters {
+        let before = self.reading.counters;
+        let after = reading.counters;
+        let has_fallen = after
+            .iter()
+            .zip(before)
+            .any(|(after, before)| *after < before);
+
+        // Another picker's reading may just be older.
+        if has_fallen && reader != self.reader {
+            return Counters::default();
+        }
+        self.reading = reading.clone();
+        self.reader = reader;
+        self.accepted_at = now;
+
+        // The counters of an engine that has restarted began at zero.
+        let gained = if has_fallen {
+            after
+        } else {
+            std::array::from_fn(|index| after[index] - before[index])
+        };
+        if gained.iter().any(|gain| *gain > GAIN_MAX) {
+            return Counters::default();
+        }
+        gained
+    }
+
+    fn gain(&self, now: u64, gained: Counters) -> CounterGain {
+        let [requests, first_token_ms, prompt, cached] = gained;
+        let decodes = self
+            .decoded_at
+            .is_some_and(|last| now < last + DECODE_TTL_S);
+
+        CounterGain {
+            address: self.reading.address.to_string(),
+            model: self.reading.model.clone(),
+            counts_hits: self.reading.counts_hits && !self.reading.model.is_empty() && !decodes,
+            requests,
+            first_token_seconds: first_token_ms as f64 / 1000.0,
+            tokens: Tokens { prompt, cached },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ENGINE: &str = "10.0.0.1:8000";
+
+    /// The readings of one engine, each as its reader and its prompt tokens.
+    fn readings(of_pickers: &[(u64, u64)]) -> Vec<(Reader, Readings)> {
+        let of_picker = |&(reader, prompt_tokens): &(u64, u64)| {
+            let reading = Reading {
+                address: ENGINE.parse().unwrap(),
+                model: "q".to_owned(),
+                counts_hits: true,
+                counters: [0, 0, prompt_tokens, 0],
+            };
+            let readings = Readings {
+                prefill_rate: 1,
+                engines: vec![reading],
+            };
+            (Some(reader), readings)
+        };
+        of_pickers.iter().map(of_picker).collect()
+    }
+
+    /// The prompt tokens gained at each step. Steps are `step_s` apart.
+    fn gained(step_s: u64, steps: &[&[(u64, u64)]]) -> Vec<u64> {
+        let mut tracker = CounterTracker::default();
+        let gained_at = |(step, of_pickers): (u64, &&[(u64, u64)])| {
+            let gains = tracker.gains(step * step_s, &readings(of_pickers));
+            gains.iter().map(|gain| gain.tokens.prompt).sum()
+        };
+        (0..).zip(steps).map(gained_at).collect()
+    }
+
+    #[test]
+    fn an_engine_counts_once_whichever_pickers_read_it() {
+        let steps: [&[_]; 6] = [
+            &[(1, 9_000), (2, 8_990)],
+            &[(2, 9_005), (1, 9_010)],
+            &[(2, 9_005)],
+            &[],
+            &[(2, 9_030)],
+            &[(1, 9_020), (2, 9_040)],
+        ];
+        assert_eq!(gained(1, &steps), [0, 10, 0, 0, 20, 10]);
+    }
+
+    #[test]
+    fn an_engine_that_has_restarted_counts_from_zero() {
+        let steps: [&[_]; 3] = [&[(1, 9_000)], &[(1, 7), (2, 9_000)], &[(1, 12)]];
+        assert_eq!(gained(1, &steps), [0, 7, 5]);
+    }
+
+    #[test]
+    fn an_engine_that_has_restarted_together_with_its_reader_gets_a_new_baseline() {
+        let steps: [&[_]; 4] = [&[(1, 9_000)], &[(2, 7)], &[(2, 12)], &[(2, 20)]];
+        assert_eq!(gained(READING_TTL_S / 2, &steps), [0, 0, 0, 8]);
+    }
+
+    #[test]
+    fn a_leap_of_the_counters_is_no_traffic() {
+        let steps: [&[_]; 3] = [&[(1, 5)], &[(1, u64::MAX - 3)], &[(1, u64::MAX)]];
+        assert_eq!(gained(1, &steps), [0, 0, 3]);
+    }
+
+    #[test]
+    fn the_counters_of_a_decode_engine_show_no_hits() {
+        let mut tracker = CounterTracker::default();
+        let readings = readings(&[(1, 5)]);
+        assert!(tracker.gains(0, &readings)[0].counts_hits);
+
+        tracker.note_decode_engine(1, ENGINE.parse().unwrap());
+        assert!(!tracker.gains(2, &readings)[0].counts_hits);
+    }
+}
