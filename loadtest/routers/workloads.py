@@ -7,6 +7,7 @@ import json
 import math
 import multiprocessing
 import os
+import re
 import runpy
 import signal
 import sys
@@ -68,9 +69,13 @@ def multi_turn(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path
         sys.argv = [script, *arguments]
         runpy.run_path(script, run_name="__main__")
 
-    run_forked(benchmark, folder)
-    requests = json.loads(stats.read_text())
-    return Outcome(len(requests), mean(request["ttft_ms"] for request in requests) / 1000)
+    output = run_forked(benchmark, folder)
+
+    # The script's statistics can lack the last request, so the count comes from its clients' last lines.
+    answered = sum(map(int, re.findall(r"is done \(num_successes=(\d+)", output)))
+    if not answered:
+        raise Failure(f"no request was answered. The logs are in {folder}")
+    return Outcome(answered, mean(request["ttft_ms"] for request in json.loads(stats.read_text())) / 1000)
 
 
 def describe_conversations(count: int, text: Path) -> object:
@@ -114,7 +119,8 @@ def prefix_repetition(tools: Tools, fleet: Fleet, address: str, seed: int, folde
     return Outcome(result["completed"], result["mean_ttft_ms"] / 1000)
 
 
-def run_forked(benchmark: Callable[[], None], folder: Path) -> None:
+def run_forked(benchmark: Callable[[], None], folder: Path) -> str:
+    """Returns the benchmark's output."""
     log = folder / "benchmark.log"
 
     def logged() -> None:
@@ -134,6 +140,7 @@ def run_forked(benchmark: Callable[[], None], folder: Path) -> None:
             os.killpg(cast(int, process.pid), signal.SIGKILL)
     if process.exitcode:
         raise Failure(f"the benchmark ended with {process.exitcode}. Its log is {log}")
+    return log.read_text()
 
 
 WORKLOADS = {"multi-turn": multi_turn, "prefix-repetition": prefix_repetition}
