@@ -400,7 +400,7 @@ fn estimated_hits_that_the_engines_counters_lack_were_sent_before_and_not_reused
 
 #[test]
 fn engines_that_reuse_all_that_was_estimated_need_neither_cache_nor_events() {
-    for (cached, hit_rate) in [(512, 0.5), (768, 0.75)] {
+    for (cached, hit_rate) in [(480, 0.468_75), (512, 0.5), (768, 0.75)] {
         let savings = savings_without_events("a", gain(40, 40 * cached));
         assert_eq!(savings.hit_rate, Some(hit_rate));
 
@@ -419,6 +419,7 @@ fn misses_that_may_be_other_clients_are_not_blamed_on_the_caches() {
     assert_eq!(tokens_of_reason(&savings, "not_reused"), 0);
     assert_eq!(tokens_of_reason(&savings, "among_others"), 40 * 256);
     assert!(notes_of(&savings).contains("also serve other clients"));
+    assert!(notes_of(&savings).contains("unknown without KV events"));
     assert_eq!(savings.engine_metrics.unwrap().other_tokens, 40 * 1024);
 }
 

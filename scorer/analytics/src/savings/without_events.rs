@@ -7,6 +7,9 @@ use super::{REQUESTS_MIN, hits, share};
 /// Less than one in so many prompt tokens is within the error of an estimate from the text.
 const NOTABLE_PARTS: u64 = 50;
 
+/// So are this many tokens of each request, because an engine reuses only whole blocks.
+const PARTIAL_BLOCK_TOKENS: u64 = 32;
+
 /// Other clients matter for routing if they send one in so many of the engines' prompt tokens.
 const OTHER_CLIENTS_PARTS: u64 = 10;
 
@@ -32,6 +35,11 @@ pub(super) fn more_cache_note(sums: &Sums) -> String {
     let missed = sent_and_missed(sums);
     if !is_notable(missed, sums) {
         return LITTLE_GAIN.to_owned();
+    }
+
+    // Other clients may have had all of these misses.
+    if !is_notable(missed - sums[Reason::AmongOthers], sums) {
+        return GAIN_UNKNOWN.to_owned();
     }
 
     let best = share(sums[Sum::Cached] + missed, sums[Sum::Prompt]).unwrap_or(0.0);
@@ -66,7 +74,7 @@ pub(super) fn events_note(sums: &Sums, has_events: bool) -> Option<&'static str>
 fn are_misses_known(sums: &Sums) -> bool {
     sums[Sum::Requests] >= REQUESTS_MIN
         && !hits::rest_on_estimates(sums)
-        && !is_notable(sums[Reason::NotCompared], sums)
+        && sums[Reason::NotCompared] <= sums[Sum::Prompt] / NOTABLE_PARTS
 }
 
 /// The computed tokens that had been sent before, and for which no other cause is known.
@@ -75,7 +83,8 @@ fn sent_and_missed(sums: &Sums) -> u64 {
 }
 
 fn is_notable(tokens: u64, sums: &Sums) -> bool {
-    tokens > sums[Sum::Prompt] / NOTABLE_PARTS
+    let error = (sums[Sum::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[Sum::Requests]);
+    tokens > error
 }
 
 /// Whether the tokens that engines have not reused are too few to act on.
