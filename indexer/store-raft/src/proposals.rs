@@ -85,13 +85,16 @@ impl Proposals {
         (proposals, proposer.run(waiting))
     }
 
-    pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let begun = Instant::now();
-        if !self.negotiating.is_cancelled() && self.cluster.leads() {
+    /// Waits for this process's first round of negotiation, for half of an append's timeout at most.
+    pub(crate) async fn negotiated(&self) {
+        if !self.negotiating.is_cancelled() {
             let limit = self.cluster.settings.tuning.append_timeout / 2;
             let _ = tokio::time::timeout(limit, self.negotiating.cancelled()).await;
         }
+    }
 
+    pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        let begun = Instant::now();
         let appended = self.check_and_propose(batch).await;
         self.metrics.appended(&appended, begun.elapsed());
         appended

@@ -173,12 +173,18 @@ impl IndexWriter for RaftStore {
     }
 
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        // A new store has no rules until it has negotiated, and would refuse a lease as an old store does.
+        let leads = self.leads();
+        if leads {
+            self.node.proposals.negotiated().await;
+        }
+
         if self.node.machine.history.has_rules_for(batch) {
             return self.node.proposals.append(batch).await;
         }
 
         // A follower may not have applied the newest configuration yet.
-        if self.leads() {
+        if leads && self.leads() {
             Err(AppendError::older_format())
         } else {
             let leader = self.leader();

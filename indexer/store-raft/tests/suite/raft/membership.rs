@@ -1,7 +1,8 @@
 //! Membership changes while the cluster serves.
 
 use futures::StreamExt;
-use indexer_store::{IndexWatch, WatchError};
+use indexer_store::conformance::lease;
+use indexer_store::{IndexWatch, IndexWriter as _, WatchError};
 use indexer_store_raft::{AdminClient, AdminError, RefusalReason, Role};
 
 use crate::raft::batches::{one, publisher};
@@ -20,6 +21,29 @@ async fn add(cluster: &mut Cluster, admin: &AdminClient, id: u64) {
     let address = cluster.node(id).address.clone();
     admin.join(id, &address).await.expect("joined");
     wait_for(|| async { admin.promote(id).await.ok() }).await;
+}
+
+/// An ingestor whose lease is refused appends without one, and nobody would notice its death.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_takes_a_lease_as_its_first_batch() {
+    let mut cluster = Cluster::empty(None, |_| {});
+    cluster.add(1).await;
+    let node = cluster.node(1);
+
+    let renewal = lease(1, 1, Some(1), &[]);
+    let first_answer = async {
+        loop {
+            match node.store.append(&renewal).await {
+                Err(error) if error.retryable() => tokio::task::yield_now().await,
+                answer => return answer,
+            }
+        }
+    };
+    let admin = node.admin();
+    let (made, appended) = tokio::join!(admin.init(&[]), first_answer);
+
+    made.expect("the cluster is made");
+    assert!(appended.expect("the lease is taken").leases.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

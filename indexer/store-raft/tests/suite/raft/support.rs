@@ -117,12 +117,7 @@ impl Cluster {
 
     /// Node 1 alone, and the directory id that it reports while it is new.
     pub(crate) async fn of_one_seen_fresh() -> (Self, u64) {
-        let mut cluster = Self {
-            nodes: Vec::new(),
-            net: None,
-            directories: tempfile::tempdir().expect("a directory"),
-            change: |_| {},
-        };
+        let mut cluster = Self::empty(None, |_| {});
         cluster.add(1).await;
         let node = cluster.node(1);
         let connected = StoreRaftClient::connect(format!("http://{}", node.address)).await;
@@ -146,13 +141,17 @@ impl Cluster {
         Self::make(count, Some(Net::new()), change).await
     }
 
-    async fn make(count: u64, net: Option<Net>, change: Change) -> Self {
-        let mut cluster = Self {
+    pub(crate) fn empty(net: Option<Net>, change: Change) -> Self {
+        Self {
             nodes: Vec::new(),
             net,
             directories: tempfile::tempdir().expect("a directory"),
             change,
-        };
+        }
+    }
+
+    async fn make(count: u64, net: Option<Net>, change: Change) -> Self {
+        let mut cluster = Self::empty(net, change);
         for id in 1..=count {
             cluster.add(id).await;
         }
