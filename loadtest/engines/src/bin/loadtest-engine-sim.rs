@@ -23,6 +23,10 @@ async fn main() -> Result<()> {
     };
     let configs = args.engines()?;
 
+    // A caller may send a signal as soon as it has read the addresses.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
     let mut engines = Vec::with_capacity(configs.len());
     for config in configs {
         let name = config.name.clone();
@@ -38,10 +42,10 @@ async fn main() -> Result<()> {
         println!("{line}");
         engines.push(engine);
     }
-    let mut terminate = signal(SignalKind::terminate())?;
+
     tokio::select! {
         _ = terminate.recv() => {}
-        ended = tokio::signal::ctrl_c() => ended?,
+        _ = interrupt.recv() => {}
     }
     for engine in engines {
         engine.stop().await;
