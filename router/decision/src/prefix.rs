@@ -34,7 +34,7 @@ use crate::admit::Admitted;
 use crate::filter::{Eligible, Shortlist};
 use crate::history::History;
 use crate::request::Parsing;
-use crate::{DecisionStats, Mode, PickerSettings, ScorerApi, Scorers};
+use crate::{DecisionStats, Mode, PickerSettings, Scorers};
 
 pub(crate) use holdings::Holdings;
 pub(crate) use scored::ScoredPrompt;
@@ -145,23 +145,18 @@ impl PrefixMatcher {
     /// Whether the prompts that this picker has sent say all that a scorer could.
     fn is_scorer_needless(&self, model: &str) -> bool {
         // Where models differ, the prompt's exact length decides whose context is long enough.
-        self.has_only_own_routes(model) && self.engines.same_models().is_some()
+        self.is_memory_enough(model) && self.engines.same_models().is_some()
     }
 
     /// Whether no engine sends events, and no other picker would read this picker's estimated routes.
     fn is_memory_enough(&self, model: &str) -> bool {
-        if !self.has_only_own_routes(model) {
+        let Some(scorer) = self.scorers.own() else {
             return false;
-        }
+        };
 
-        let hub = self.scorers.own().and_then(ScorerApi::hub);
-        hub.is_none_or(|hub| hub.traffic().pickers <= 1)
-    }
-
-    fn has_only_own_routes(&self, model: &str) -> bool {
-        let own_scorer = self.scorers.own();
         self.history.picks() >= REQUESTS_WITHOUT_EVENTS
-            && own_scorer.is_some_and(|scorer| scorer.knows_only_own_routes(model))
+            && scorer.knows_only_own_routes(model)
+            && scorer.hub().is_none_or(|hub| hub.traffic().pickers <= 1)
     }
 
     /// Warns of a block size mismatch, which would otherwise look like a fleet without cache hits.

@@ -37,7 +37,7 @@ use crate::request::prompt_hashes::PromptHashes;
 pub(crate) use sent_keys::{PromptKeys, SentKeys};
 
 /// How long a computed prompt counts where the index cannot say what an engine holds.
-pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(10 * 60);
+pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// The hashes of all confirmed prefixes together: some 20,000 prompts of 10 KB, in about 60 MB at most.
 const HASHES_MAX: usize = 1 << 19;

@@ -50,7 +50,7 @@ pub(crate) fn restore_and_save(
     }
 
     let prompts = restored.len();
-    tracing::info!(file = %file.display(), prompts, "conversations of the last minutes are kept");
+    tracing::info!(file = %file.display(), prompts, "conversations of the last hour are kept");
     for prompt in restored {
         memory.restore(prompt);
     }
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn prompts_are_read_for_ten_minutes_also_behind_a_damaged_line() {
+    fn prompts_are_read_for_an_hour_also_behind_a_damaged_line() {
         let folder = tempfile::tempdir().unwrap();
         let (file, now) = (folder.path().join("prompts"), clock(1_000));
         fs::write(&file, b"\n1000000 10.0.\xff").unwrap();
@@ -247,7 +247,7 @@ mod tests {
         let line = b"\n1000000 [fd00::1]:8000/0/3 7 ab ffffffffffffffff";
         assert!(fs::read(&file).unwrap().ends_with(line));
         assert_eq!(read(&file, now), (saved.to_vec(), 1));
-        let found = [999, 1_600, 1_601].map(|unix| read(&file, clock(unix)));
+        let found = [999, 4_600, 4_601].map(|unix| read(&file, clock(unix)));
         let counts = found.map(|(prompts, damaged_lines)| (prompts.len(), damaged_lines));
         assert_eq!(counts, [(0, 1), (1, 1), (0, 1)]);
     }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_live::Hub;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{
@@ -14,6 +15,7 @@ use router_discovery::Strategy;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::live_view::joined;
 use crate::pool::{Picker, patient, pool, post};
 use crate::scorer_double::Does;
 use crate::{LIMIT, eventually, within};
@@ -23,6 +25,7 @@ struct OwnScorer {
     asked: Mutex<Vec<(v1::ScoreRequest, Option<Value>)>>,
     has_events: AtomicBool,
     recorded: Mutex<Vec<v1::RecordRouteRequest>>,
+    hub: Arc<Hub>,
 }
 
 impl OwnScorer {
@@ -32,6 +35,7 @@ impl OwnScorer {
             asked: Mutex::default(),
             has_events: AtomicBool::new(false),
             recorded: Mutex::default(),
+            hub: Hub::new(drop),
         })
     }
 }
@@ -72,6 +76,10 @@ impl ScorerApi for OwnScorer {
         _: Duration,
     ) -> Result<(), Failure> {
         Ok(())
+    }
+
+    fn hub(&self) -> Option<Arc<Hub>> {
+        Some(Arc::clone(&self.hub))
     }
 
     fn knows_only_own_routes(&self, _: &str) -> bool {
@@ -148,6 +156,26 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
     own.has_events.store(true, Relaxed);
     picker.first(completion("hi")).await;
     assert_eq!(asked(), 101, "the first event ends that");
+}
+
+#[tokio::test]
+async fn without_events_a_picker_keeps_asking_for_the_routes_of_another() {
+    let (own, picker) = picker();
+    for engine in ENGINES {
+        picker.lists(engine, r#"{"id": "m"}"#);
+    }
+    picker.engines.publish();
+
+    let view = pool(Strategy::Tracking(Default::default()), &ENGINES);
+    let _other = joined(&own.hub, view, patient());
+    eventually("two pickers", || own.hub.traffic().pickers == 2).await;
+
+    for _ in 0..110 {
+        picker.first(completion("hi")).await;
+    }
+    let asked = own.asked.lock().unwrap();
+    assert_eq!(asked.len(), 110);
+    assert!(asked.iter().all(|(query, _)| query.fallback.is_some()));
 }
 
 #[tokio::test]
