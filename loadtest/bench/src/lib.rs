@@ -6,7 +6,7 @@
 
 mod compare;
 mod credentials;
-pub mod fleet;
+mod fleet;
 pub mod gateway;
 mod healing;
 mod page;

@@ -61,6 +61,8 @@ pub(super) struct Topology {
     /// In each cluster.
     pub(super) pickers: usize,
     pub(super) news: NewsOptions,
+    /// Whether the engines publish KV events.
+    pub(super) has_events: bool,
     pub(super) strategy: Strategy,
     pub(super) settings: PickerSettings,
     /// The scorer names no best holders, so that pickers compare all engines of a large pool.
@@ -100,6 +102,7 @@ impl Topology {
             adapters: Vec::new(),
             pickers,
             news: NewsOptions::default(),
+            has_events: true,
             strategy: Strategy::Tracking(Default::default()),
             settings: PickerSettings::default(),
             all_candidates: false,
@@ -304,6 +307,8 @@ fn start_cluster(
         let hub = has_live_view.then(|| Hub::new(drop));
         let scorer = SimulatedScorer {
             cluster,
+            has_events: topology.has_events,
+            is_shared: topology.pickers > 1,
             names_best_holders: !topology.all_candidates,
             hub: hub.clone(),
             calls: calls.clone(),

@@ -1,43 +1,56 @@
 //! One replay of a trace: clients, a router and engines in virtual time.
 
-use super::clients::{Clients, Due};
-use super::engine::{Engine, Output, OutputKind};
-use super::figures::{Figures, Record};
-use super::router::{Arrival, EngineView, Router};
-use super::setup::Setup;
-use super::trace::{Request, Trace};
-use super::transfers::Transfers;
+mod clients;
+pub(crate) mod conditions;
+pub(crate) mod setup;
+
+use self::clients::{Clients, Due};
+use self::setup::Setup;
+use crate::fleet::engines::engine::{Engine, Output, OutputKind, Role};
+use crate::fleet::engines::transfers::{Hardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination};
+use crate::fleet::results::figures::{Figures, Record};
+use crate::fleet::routers::router::{Arrival, EngineView, Router};
+use crate::fleet::traffic::trace::{Request, Trace};
 
-pub(super) const SCRAPE_SECONDS: f64 = 0.2;
+pub(crate) const SCRAPE_SECONDS: f64 = 0.2;
 
-/// A request that has waited in the router reaches its engine at most this long after the decision.
+/// A request that leaves the router's queue or a prefill engine is passed on within this time.
 const RELEASE_SECONDS: f64 = 0.01;
+
+/// From a prefill engine to a decode engine: 256 KiB, at four fifths of 400 Gbit/s.
+const TRANSFER_SECONDS_PER_TOKEN: f64 = 6.6e-6;
 
 /// A client that has given up tries again after this long.
 const RETRY_SECONDS: f64 = 1.0;
 
-pub(super) fn replay<'a>(
+pub(crate) fn replay<'a>(
     trace: &'a Trace,
     setup: &'a Setup,
     router: &mut dyn Router<'a>,
 ) -> Figures {
-    let mut replay = Replay::new(trace, setup, Transfers::default());
+    let transfers = match setup.engine.cpu_tokens {
+        0 => Transfers::default(),
+        tokens => Transfers::new(Hardware::with_tiers(tokens), setup.engines),
+    };
+    let mut replay = Replay::new(trace, setup, transfers);
     replay.run_until(f64::INFINITY, router);
     Figures::with_objective(&replay.records(), setup.pickers.ttft_objective)
 }
 
-pub(super) struct Replay<'a> {
+pub(crate) struct Replay<'a> {
     trace: &'a Trace,
     setup: &'a Setup,
     clients: Clients<'a>,
-    pub(super) transfers: Transfers,
+    pub(crate) transfers: Transfers,
 
     /// These three are by engine.
     engines: Vec<Engine<'a>>,
     members: Vec<Member>,
     views: Vec<EngineView>,
     scraped_at: f64,
+    /// When the router last got the engines' metrics.
+    reported_at: f64,
     now: f64,
 
     /// These two are by request.
@@ -53,6 +66,8 @@ pub(super) struct Replay<'a> {
 enum Place {
     Client,
     Router,
+    /// A prefill engine has it, and this engine will answer.
+    Prefill(usize),
     Engine(usize),
     /// It has had its first token.
     Answering,
@@ -65,8 +80,8 @@ struct Member {
 }
 
 impl<'a> Replay<'a> {
-    pub(super) fn new(trace: &'a Trace, setup: &'a Setup, transfers: Transfers) -> Self {
-        let engine = |_| Engine::new(&setup.engine, trace);
+    pub(crate) fn new(trace: &'a Trace, setup: &'a Setup, transfers: Transfers) -> Self {
+        let engine = |number| setup.start_engine(number, trace);
         let mut engines: Vec<_> = (0..setup.engines).map(engine).collect();
         let tiers = transfers.hardware.map(|it| it.tiers(trace, setup));
         for (engine, tier) in engines.iter_mut().zip(tiers.unwrap_or_default()) {
@@ -82,6 +97,7 @@ impl<'a> Replay<'a> {
             members: (0..setup.engines).map(|_| Member::new(trace)).collect(),
             views: vec![EngineView::default(); setup.engines],
             scraped_at: -SCRAPE_SECONDS,
+            reported_at: f64::NEG_INFINITY,
             now: 0.0,
             records: vec![Record::default(); trace.requests.len()],
             places: vec![Place::Client; trace.requests.len()],
@@ -91,7 +107,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Runs until the first scrape from `end` on. Returns false once no client has anything left to do.
-    pub(super) fn run_until(&mut self, end: f64, router: &mut dyn Router<'a>) -> bool {
+    pub(crate) fn run_until(&mut self, end: f64, router: &mut dyn Router<'a>) -> bool {
         while self.unfinished > 0 || self.clients.next_at().is_finite() {
             if self.scraped_at >= end {
                 return true;
@@ -101,7 +117,7 @@ impl<'a> Replay<'a> {
             let mut now = scrape_at
                 .min(self.clients.next_at())
                 .min(self.transfers.next_at());
-            if router.has_waiting() {
+            if router.has_waiting() || self.setup.conditions.prefill_engines > 0 {
                 now = now.min(self.now + RELEASE_SECONDS);
             }
             self.now = now;
@@ -109,6 +125,7 @@ impl<'a> Replay<'a> {
             self.run_engines(now, router);
             self.follow_decisions(now, router);
             if now == scrape_at {
+                self.follow_absences(router);
                 self.scrape(now, router);
             }
             self.transfers.advance(now, self.trace, &mut self.engines);
@@ -126,30 +143,48 @@ impl<'a> Replay<'a> {
     }
 
     /// The requests in the order of their first tries.
-    pub(super) fn records(&self) -> Vec<(&'a Request, Record)> {
+    pub(crate) fn records(&self) -> Vec<(&'a Request, Record)> {
         let with_record = |at: &usize| (&self.trace.requests[*at], self.records[*at]);
         self.sent.iter().map(with_record).collect()
     }
 
     /// The fleet as of the last scrape.
-    pub(super) fn views(&self) -> &[EngineView] {
+    pub(crate) fn views(&self) -> &[EngineView] {
         &self.views
     }
 
     /// An engine joins the pool with an empty cache. False while its predecessor still has requests.
-    pub(super) fn try_start_engine(&mut self, at: usize) -> bool {
+    pub(crate) fn try_start_engine(&mut self, at: usize) -> bool {
         if !self.engines[at].is_idle() {
             return false;
         }
 
-        self.engines[at] = Engine::new(&self.setup.engine, self.trace);
+        self.engines[at] = self.setup.start_engine(at, self.trace);
         self.views[at] = EngineView::default();
         true
     }
 
     /// An engine leaves the pool, and finishes its requests.
-    pub(super) fn stop_engine(&mut self, at: usize) {
+    pub(crate) fn stop_engine(&mut self, at: usize) {
         self.views[at].is_absent = true;
+    }
+
+    fn follow_absences(&mut self, router: &mut dyn Router<'a>) {
+        let conditions = &self.setup.conditions;
+        let progress = self.sent.len() as f64 / self.setup.requests(self.trace) as f64;
+
+        for engine in conditions.absences.iter().map(|absence| absence.engine) {
+            let should_be_absent = conditions.is_absent(engine, progress);
+            if should_be_absent && !self.views[engine].is_absent {
+                self.stop_engine(engine);
+                router.set_present(engine, false);
+            } else if !should_be_absent
+                && self.views[engine].is_absent
+                && self.try_start_engine(engine)
+            {
+                router.set_present(engine, true);
+            }
+        }
     }
 
     /// The router sees the engines' outputs in the order of their times.
@@ -171,14 +206,23 @@ impl<'a> Replay<'a> {
     }
 
     fn receive(&mut self, engine: usize, output: Output, router: &mut dyn Router<'a>) {
-        router.observe(engine, output);
         let number = output.request;
-        let record = &mut self.records[number];
+        if let Place::Prefill(decode) = self.places[number] {
+            return self.receive_prefill(output, decode);
+        }
 
+        let request = &self.trace.requests[number];
+        if self.setup.bypassed_to(number, request).is_none() {
+            router.observe(engine, output);
+        }
+
+        let record = &mut self.records[number];
         match output.kind {
             OutputKind::FirstToken { cached_tokens } => {
                 record.first_token = output.seconds;
-                record.cached_tokens = cached_tokens;
+                if self.engines[engine].role != Role::Decode {
+                    record.cached_tokens = cached_tokens;
+                }
                 self.places[number] = Place::Answering;
                 return;
             }
@@ -190,17 +234,39 @@ impl<'a> Replay<'a> {
             OutputKind::Aborted => {}
         }
 
-        let blocks = self.members[engine].leave(&self.trace.requests[number]);
+        let blocks = self.members[engine].leave(request);
         self.views[engine].distinct_tokens -= blocks * self.trace.block_tokens;
+    }
+
+    /// The router sees nothing of a prefill engine's answer.
+    fn receive_prefill(&mut self, output: Output, decode: usize) {
+        let number = output.request;
+        if let OutputKind::FirstToken { cached_tokens } = output.kind {
+            self.records[number].cached_tokens = cached_tokens;
+            return;
+        }
+
+        let request = &self.trace.requests[number];
+        let transfer = TRANSFER_SECONDS_PER_TOKEN * f64::from(request.prompt_tokens);
+        self.places[number] = Place::Engine(decode);
+        self.engines[decode].submit(output.seconds + transfer, number, request);
     }
 
     fn scrape(&mut self, now: f64, router: &mut dyn Router<'a>) {
         self.scraped_at = now;
-        for (engine, view) in self.views.iter_mut().enumerate() {
+        let conditions = &self.setup.conditions;
+        if now - self.reported_at < conditions.scrape_seconds - SCRAPE_SECONDS / 2.0 {
+            return;
+        }
+        self.reported_at = now;
+
+        let views = self.views.iter_mut().enumerate();
+        for (engine, view) in views.skip(conditions.engines_without_metrics) {
             if !view.is_absent {
+                let fetching = self.transfers.waiting_at(engine);
                 view.metrics = self.engines[engine].metrics(now);
-                view.metrics.deferred = self.transfers.waiting_at(engine);
-                view.metrics.waiting += view.metrics.deferred;
+                view.metrics.deferred += fetching;
+                view.metrics.waiting += fetching;
                 router.scraped(engine, &view.metrics);
             }
         }
@@ -214,6 +280,13 @@ impl<'a> Replay<'a> {
             self.unfinished += 1;
         }
         self.clients.wait_for(number, record.failed_tries, now);
+
+        if self.unfinished > self.setup.conditions.requests_under_way_max {
+            return self.fail(number, now, RETRY_SECONDS);
+        }
+        if let Some(engine) = self.setup.bypassed_to(number, &self.trace.requests[number]) {
+            return self.send(number, now, Destination::engine(engine));
+        }
 
         self.compare(number);
         self.places[number] = Place::Router;
@@ -239,9 +312,13 @@ impl<'a> Replay<'a> {
         self.places[number] = Place::Engine(engine);
         let blocks = self.members[engine].enter(request);
         self.views[engine].distinct_tokens += blocks * self.trace.block_tokens;
-        match destination.source {
-            Some(source) => self.transfers.begin(now, number, source, engine),
-            None => self.engines[engine].submit(now, number, request),
+        match (destination.prefill, destination.source) {
+            (Some(prefill), _) => {
+                self.places[number] = Place::Prefill(engine);
+                self.engines[prefill].submit(now, number, request);
+            }
+            (None, Some(source)) => self.transfers.begin(now, number, source, engine),
+            (None, None) => self.engines[engine].submit(now, number, request),
         }
     }
 
@@ -316,7 +393,10 @@ impl Member {
     ) {
         let is_in_flight = |block: &u32| self.in_flight[*block as usize] > 0;
         let shared = request.blocks.partition_point(is_in_flight);
-        let cached = engine.cached_blocks(request).max(shared);
+        let cached = engine
+            .cached_blocks(request)
+            .max(engine.tier_blocks(request))
+            .max(engine.cache.reusable(&request.blocks[..shared]));
 
         view.current_load = engine.current_load();
         view.shared_tokens = request.reusable_tokens(shared, block_tokens);

@@ -1,4 +1,8 @@
+mod conditions;
+mod formats;
+
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -6,18 +10,21 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::json;
 use simulator::engine::{self as sim, EngineConfig};
 
-use super::compare::{ours, theirs};
-use super::engine::{Engine, OutputKind};
-use super::replay::Replay;
-use super::rivals::Rival;
-use super::router::{Arrival, Router};
-use super::trace::{Request, TraceBuilder};
-use super::transfers::{Hardware, Transfers};
-use super::*;
+use self::formats::read;
+use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::models::EngineModel;
+use crate::fleet::engines::transfers::{Hardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination, NewsOptions};
+use crate::fleet::replay::Replay;
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::results::compare::{ours, theirs};
+use crate::fleet::routers::rivals::Rival;
+use crate::fleet::routers::router::{Arrival, Router};
+use crate::fleet::studies::own_trace::own_load;
+use crate::fleet::traffic::trace::{Request, Timing, Trace, TraceBuilder};
 
 /// Conversations that share their first block, grow with each turn, and pause for some seconds.
-pub(super) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timing) -> Trace {
+pub(crate) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timing) -> Trace {
     let mut random = SmallRng::seed_from_u64(7);
     let mut builder = TraceBuilder::new(block_tokens);
     for turn in 0..turns {
@@ -36,7 +43,7 @@ pub(super) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timin
     builder.finish(timing)
 }
 
-pub(super) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
+pub(crate) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
     let engine = EngineConfig {
         kv_tokens,
         ..model.config()
@@ -44,72 +51,10 @@ pub(super) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
     Setup::new(engine, 4, load)
 }
 
-fn read(lines: &[serde_json::Value]) -> Result<Trace> {
-    read_bytes(text_of(lines).as_bytes(), Some(100))
-}
-
-fn text_of(lines: &[serde_json::Value]) -> String {
-    let lines: Vec<_> = lines.iter().map(ToString::to_string).collect();
-    lines.join("\n")
-}
-
-fn read_bytes(bytes: &[u8], block_tokens: Option<u32>) -> Result<Trace> {
-    let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(file.path(), bytes)?;
-    Trace::read(file.path(), block_tokens)
-}
-
-/// Two prompts with an id for each 16 tokens, which share their first block.
-fn clean_lines() -> [serde_json::Value; 2] {
-    [
-        json!({"timestamp": 1_000, "input_length": 40, "output_length": 20, "hash_ids": [7, 1, 2]}),
-        json!({"timestamp": 2_500, "input_length": 64, "output_length": 5, "hash_ids": [7, 3, 4, 5]}),
-    ]
-}
-
 /// New prompts at these milliseconds.
 fn at_times(milliseconds: impl Iterator<Item = u32>) -> Trace {
     let line = |time| json!({"timestamp": time, "input_length": 2_000, "output_length": 10});
     read(&Vec::from_iter(milliseconds.map(line))).unwrap()
-}
-
-#[test]
-fn a_trace_is_read_alike_however_it_was_exported() {
-    let clean = text_of(&clean_lines());
-    let expected = read_bytes(clean.as_bytes(), Some(16)).unwrap().requests;
-    assert_eq!(expected[1].repeated_tokens, 16);
-
-    let exported = text_of(&[
-        json!({"Timestamp": "1970-01-01T01:00:01+01:00", "prompt_tokens": 40.0, "completion_tokens": "20", "hash_ids": ["7", "1", "2"]}),
-        json!({"Timestamp": "1970-01-01 00:00:02.5", "prompt_tokens": 64.0, "completion_tokens": "5", "hash_ids": [7.0, 3, 4, 5], "delay": null}),
-    ]);
-    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    std::io::Write::write_all(&mut gzip, clean.as_bytes()).unwrap();
-    let utf16 = "\u{feff}".encode_utf16().chain(clean.encode_utf16());
-
-    for bytes in [
-        exported.into_bytes(),
-        json!(clean_lines()).to_string().into_bytes(),
-        gzip.finish().unwrap(),
-        zstd::encode_all(clean.as_bytes(), 1).unwrap(),
-        utf16.flat_map(u16::to_le_bytes).collect(),
-    ] {
-        let trace = read_bytes(&bytes, None).unwrap();
-        assert_eq!(trace.requests, expected);
-        assert!(trace.notes[0].ends_with("--block-tokens 16"));
-    }
-}
-
-#[test]
-fn ids_that_do_not_fit_are_named() {
-    let clean = text_of(&clean_lines());
-    let refusal =
-        |text: &str, size| format!("{:#}", read_bytes(text.as_bytes(), size).unwrap_err());
-
-    assert!(refusal(&clean, Some(512)).contains("too few for --block-tokens 512"));
-    assert!(refusal(&clean.replace(":64", ":6400"), None).contains("give --block-tokens"));
-    assert!(refusal(&clean.replace("hash_ids", "blocks"), None).contains("a list `blocks`"));
-    assert!(refusal(&clean.replace(":64", ":-1"), None).contains("`input_length` is -1"));
 }
 
 #[test]
@@ -320,104 +265,6 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
 }
 
 #[test]
-fn mooncakes_format_is_read_and_conversations_are_told_apart() {
-    let line = |timestamp, tokens, ids: &[u64]| json!({"timestamp": timestamp, "input_length": tokens, "output_length": 0, "hash_ids": ids});
-    let lines = [
-        line(0, 250, &[0, 1, 2]),
-        line(3_000, 420, &[0, 1, 3, 4]),
-        line(1_500, 200, &[0, 9]),
-    ];
-    let trace = read(&lines).unwrap();
-    let seen = |it: &Request| {
-        (
-            it.seconds,
-            it.blocks.clone(),
-            it.is_later_turn,
-            it.repeated_tokens,
-        )
-    };
-    let expected = [
-        (0.0, vec![0, 1], false, 0),
-        (1.5, vec![0, 2], false, 100),
-        (3.0, vec![0, 1, 3, 4], true, 200),
-    ];
-    assert_eq!(
-        trace.requests.iter().map(seen).collect::<Vec<_>>(),
-        expected
-    );
-    assert_eq!(trace.timing, Timing::Timestamps { tick_seconds: 0.0 });
-}
-
-#[test]
-fn a_sessions_requests_follow_each_other_with_their_pauses() {
-    let line = |session, delay| json!({"session_id": session, "delay": delay, "input_length": 150, "output_length": 9});
-    let trace = read(&[line("a", 0), line("b", 0), line("a", 8_000)]).unwrap();
-    let seen = trace
-        .requests
-        .iter()
-        .map(|it| (it.seconds, it.is_later_turn));
-    assert_eq!(
-        seen.collect::<Vec<_>>(),
-        [(0.0, false), (8.0, true), (0.0, false)]
-    );
-    assert_eq!(trace.timing, Timing::Sessions);
-}
-
-#[test]
-fn a_byte_order_mark_is_skipped_and_a_lacking_timestamp_is_named() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let timed = r#"{"timestamp": 0, "input_length": 9, "output_length": 1}"#;
-    std::fs::write(&file, format!("\u{feff}{timed}\r\n")).unwrap();
-    assert_eq!(Trace::read(file.path(), None).unwrap().requests.len(), 1);
-    let untimed = timed.replace("timestamp", "time");
-    std::fs::write(&file, format!("{timed}\n{untimed}\n")).unwrap();
-    let refusal = Trace::read(file.path(), None).err().unwrap().to_string();
-    assert!(refusal.starts_with("request 2 "), "{refusal}");
-}
-
-#[test]
-fn the_checkouts_of_published_traces_are_read() {
-    let checkout = |files: &[(&str, serde_json::Value)]| {
-        let folder = tempfile::tempdir().unwrap();
-        for (name, value) in files {
-            let path = folder.path().join(name);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, value.to_string()).unwrap();
-        }
-        let requests = Trace::read(folder.path(), None)
-            .unwrap()
-            .requests
-            .into_iter();
-        let seen = requests.map(|it| (it.prompt_tokens, it.blocks));
-        seen.collect::<Vec<_>>()
-    };
-    let turn = json!({"in": 1_030, "out": 5, "hash_ids": [1, 2, 3, 4]});
-    let requests = json!([turn, {"type": "subagent"}, {"in": 300_000}, turn]);
-    let session = json!({"block_size": 256, "tool_tokens": 600, "requests": requests});
-    let sessions = [
-        ("traces/1.json", session.clone()),
-        ("traces/2.json", session),
-    ];
-    assert_eq!(
-        checkout(&sessions),
-        [(1_030, vec![0, 1]), (1_030, vec![0, 2])]
-    );
-
-    let part = |id| json!({"part_id": id, "token_length": 100});
-    let parts = json!({"sys_prompt": [1], "passages_ids": [2], "history": [], "web_search": [], "user_input": [4]});
-    let request = json!({"session_id": "a", "output_length": 5, "hash_ids": parts});
-    let files = [
-        ("data/0_trace.jsonl", request),
-        ("data/1_sys_prompt.jsonl", part(1)),
-        ("data/2_passages.jsonl", part(2)),
-        ("data/3_history.jsonl", part(3)),
-        ("data/4_user_input.jsonl", part(4)),
-        ("data/5_web_search.jsonl", part(5)),
-    ];
-    assert_eq!(checkout(&files), [(300, vec![0, 1])]);
-}
-
-#[test]
 fn what_cannot_be_replayed_is_refused_with_the_reason() {
     let refusal = |lines: &[_]| format!("{:#}", read(lines).unwrap_err());
     assert!(refusal(&[]).ends_with("has no requests"));
@@ -425,6 +272,12 @@ fn what_cannot_be_replayed_is_refused_with_the_reason() {
     let trace = agents(1, 1, 512, Timing::Poisson);
     let small = setup(EngineModel::Base, 4_000, 1.0).validate(&trace);
     assert!(small.unwrap_err().to_string().contains("give --kv-tokens"));
+
+    let empty = Setup::new(EngineModel::Base.config(), 0, 1.0).validate(&trace);
+    assert_eq!(
+        empty.unwrap_err().to_string(),
+        "engines is 0; give 1 to 1000"
+    );
 }
 
 #[test]
@@ -456,7 +309,7 @@ fn agents_near_saturation_wait_less_than_with_any_rival() {
 }
 
 /// 50,000 tokens a second go over its network.
-pub(super) const HARDWARE: Hardware = Hardware {
+pub(crate) const HARDWARE: Hardware = Hardware {
     tier_tokens: 640_000,
     bytes_per_token: 250e3,
     bits_per_second: 100e9,
@@ -480,7 +333,7 @@ impl Router<'_> for FanOut {
         Some((number, Decision::Send(destination)))
     }
 
-    fn observe(&mut self, _: usize, _: engine::Output) {}
+    fn observe(&mut self, _: usize, _: Output) {}
 }
 
 #[test]

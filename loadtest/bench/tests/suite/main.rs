@@ -1,5 +1,4 @@
 //! Short forms of the benchmarks, the routing studies and the gateway suite.
 
 mod benchmarks;
-mod fleet;
 mod gateway;

@@ -13,7 +13,7 @@ struct Freed<'a> {
 
 /// The blocks of one sequence.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Allocation {
+pub(crate) struct Allocation {
     /// Leading blocks of the prompt.
     named: usize,
     /// Blocks that no other prompt can find: the prompt's incomplete end and the reply.
@@ -23,12 +23,12 @@ pub(super) struct Allocation {
 }
 
 impl Allocation {
-    pub(super) fn blocks(self) -> u32 {
+    pub(crate) fn blocks(self) -> u32 {
         self.named as u32 + self.unnamed
     }
 }
 
-pub(super) struct Cache<'a> {
+pub(crate) struct Cache<'a> {
     capacity: u32,
     in_use: u32,
     /// Blocks that hold nothing.
@@ -39,11 +39,17 @@ pub(super) struct Cache<'a> {
     freed_by: Vec<u32>,
     freed: VecDeque<Freed<'a>>,
     lists: u32,
+    /// With a hybrid model, by block: whether the state of the Mamba layers at its end is cached.
+    states: Option<Vec<bool>>,
+    /// With late events, by block: when it was last stored or evicted.
+    changed_at: Option<Vec<f32>>,
+    /// The time of the changes that follow.
+    pub(crate) now: f32,
 }
 
 impl<'a> Cache<'a> {
     /// Like vLLM, it never uses one of its `capacity` blocks.
-    pub(super) fn new(capacity: u32, distinct_blocks: usize) -> Self {
+    pub(crate) fn new(capacity: u32, distinct_blocks: usize) -> Self {
         let capacity = capacity.saturating_sub(1);
         Self {
             capacity,
@@ -53,20 +59,67 @@ impl<'a> Cache<'a> {
             freed_by: vec![0; distinct_blocks],
             freed: VecDeque::new(),
             lists: 0,
+            states: None,
+            changed_at: None,
+            now: 0.0,
         }
     }
 
-    pub(super) fn usage(&self) -> f64 {
+    /// From now on, a hit must end where [`Self::keep_state`] has kept a state.
+    pub(crate) fn require_states(&mut self) {
+        self.states = Some(vec![false; self.users.len()]);
+    }
+
+    /// From now on, [`Self::find_at`] can look into the past.
+    pub(crate) fn note_changes(&mut self) {
+        self.changed_at = Some(vec![f32::NEG_INFINITY; self.users.len()]);
+    }
+
+    pub(crate) fn usage(&self) -> f64 {
         f64::from(self.in_use) / f64::from(self.capacity)
     }
 
     /// The number of leading blocks that are cached. A cached block's parent is cached too.
-    pub(super) fn find(&self, prompt: &[u32]) -> usize {
+    pub(crate) fn find(&self, prompt: &[u32]) -> usize {
         prompt.partition_point(|block| self.has(*block as usize))
     }
 
+    /// As [`Self::find`] at an earlier time. A block that has changed twice since counts as changed once.
+    pub(crate) fn find_at(&self, prompt: &[u32], time: f32) -> usize {
+        let Some(changed_at) = &self.changed_at else {
+            return self.find(prompt);
+        };
+        let had =
+            |block: &&u32| self.has(**block as usize) != (changed_at[**block as usize] > time);
+        prompt.iter().take_while(had).count()
+    }
+
+    /// The number of these cached blocks that a request need not compute.
+    pub(crate) fn reusable(&self, cached: &[u32]) -> usize {
+        let Some(states) = &self.states else {
+            return cached.len();
+        };
+        let last = cached.iter().rposition(|block| states[*block as usize]);
+        last.map_or(0, |position| position + 1)
+    }
+
+    /// Keeps the state at the end of these cached blocks, for as long as the last of them stays.
+    pub(crate) fn keep_state(&mut self, cached: &[u32]) {
+        if let (Some(states), Some(last)) = (&mut self.states, cached.last()) {
+            states[*last as usize] = true;
+        }
+    }
+
+    /// Adds blocks that no sequence uses, or notes their use if it has them.
+    pub(crate) fn store(&mut self, prompt: &'a [u32]) {
+        let mut allocation = Allocation::default();
+        if self.grow(&mut allocation, prompt, prompt.len() as u32) {
+            self.free(&mut allocation, prompt);
+        }
+    }
+
     /// The blocks after the named ones that a preempted sequence finds again.
-    pub(super) fn find_preempted(&self, allocation: &Allocation) -> u32 {
+    pub(crate) fn find_preempted(&self, allocation: &Allocation) -> u32 {
         let (list, whole) = allocation.preempted;
         self.position(list)
             .map_or(0, |at| self.freed[at].unnamed.min(whole))
@@ -81,14 +134,14 @@ impl<'a> Cache<'a> {
     }
 
     /// Whether a sequence of `blocks` blocks that begins with `prompt` has room beside the running ones.
-    pub(super) fn fits(&self, prompt: &[u32], blocks: u32) -> bool {
+    pub(crate) fn fits(&self, prompt: &[u32], blocks: u32) -> bool {
         let shared = prompt.partition_point(|block| self.users[*block as usize] > 0);
         self.in_use + blocks - shared as u32 <= self.capacity
     }
 
     /// Grows an allocation to `blocks` blocks, of which the prompt's first `named` can be found by
     /// others. False, and nothing changes, if there is no room.
-    pub(super) fn grow(&mut self, allocation: &mut Allocation, named: &[u32], blocks: u32) -> bool {
+    pub(crate) fn grow(&mut self, allocation: &mut Allocation, named: &[u32], blocks: u32) -> bool {
         let new = &named[allocation.named..];
         let shared = new.partition_point(|block| self.users[*block as usize] > 0);
         let in_use = self.in_use + blocks - allocation.blocks() - shared as u32;
@@ -99,7 +152,13 @@ impl<'a> Cache<'a> {
         if let Some(at) = self.position(allocation.preempted.0) {
             self.freed[at].unnamed -= resumed;
         }
-        let written = i64::from(blocks - allocation.blocks() - resumed) - self.find(new) as i64;
+        let found = self.find(new);
+        let written = i64::from(blocks - allocation.blocks() - resumed) - found as i64;
+        if let Some(changed_at) = &mut self.changed_at {
+            for block in &new[found..] {
+                changed_at[*block as usize] = self.now;
+            }
+        }
         for block in new {
             self.users[*block as usize] += 1;
         }
@@ -116,7 +175,7 @@ impl<'a> Cache<'a> {
         true
     }
 
-    pub(super) fn free(&mut self, allocation: &mut Allocation, prompt: &'a [u32]) {
+    pub(crate) fn free(&mut self, allocation: &mut Allocation, prompt: &'a [u32]) {
         let Allocation { named, unnamed, .. } = std::mem::take(allocation);
         self.lists += 1;
         for block in &prompt[..named] {
@@ -134,7 +193,7 @@ impl<'a> Cache<'a> {
     }
 
     /// Frees the blocks of a sequence that has computed `whole` of them and will go on.
-    pub(super) fn preempt(&mut self, allocation: &mut Allocation, prompt: &'a [u32], whole: u32) {
+    pub(crate) fn preempt(&mut self, allocation: &mut Allocation, prompt: &'a [u32], whole: u32) {
         let unnamed = whole.saturating_sub(allocation.named as u32);
         self.free(allocation, prompt);
         allocation.preempted = (self.lists, unnamed);
@@ -155,7 +214,14 @@ impl<'a> Cache<'a> {
                     self.freed.pop_front();
                     break;
                 };
-                self.freed_by[*last as usize] = 0;
+                let last = *last as usize;
+                self.freed_by[last] = 0;
+                if let Some(states) = &mut self.states {
+                    states[last] = false;
+                }
+                if let Some(changed_at) = &mut self.changed_at {
+                    changed_at[last] = self.now;
+                }
                 oldest.named = rest;
                 blocks -= 1;
             }

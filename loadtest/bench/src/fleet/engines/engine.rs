@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use simulator::engine::{Calibration, EngineConfig};
 
 use super::cache::{Allocation, Cache};
-use super::trace::{Request, Trace};
 use super::transfers::Tier;
-use crate::fleet::metrics::Metrics;
+use crate::fleet::engines::metrics::Metrics;
+use crate::fleet::traffic::trace::{Request, Trace};
 
 /// What a request's client sees, and when.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -29,9 +29,23 @@ pub(crate) enum OutputKind {
     Aborted,
 }
 
+/// An engine's part in disaggregated prefill.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    #[default]
+    Both,
+    /// Ends each request with its first token.
+    Prefill,
+    /// Gets each prompt's KV cache from a prefill engine, and reports it as cached.
+    Decode,
+}
+
 struct Sequence<'a> {
     number: usize,
     request: &'a Request,
+    reply_tokens: u32,
+    /// The leading blocks that were cached at its first step, with a Mamba state or without.
+    shared_blocks: usize,
     /// The prompt and what has been generated.
     tokens: u32,
     computed: u32,
@@ -51,8 +65,11 @@ pub(crate) struct Engine<'a> {
     block_tokens: u32,
     step_tokens: u32,
     sequences_max: usize,
-    cache: Cache<'a>,
-    pub(super) tier: Option<Tier<'a>>,
+    /// The adapters that a batch may have; 0: any number.
+    adapter_slots: u32,
+    pub(crate) role: Role,
+    pub(crate) cache: Cache<'a>,
+    pub(crate) tier: Option<Tier<'a>>,
     /// Prefixes are loaded from the tier one after the other.
     loads_until: f64,
     /// With the time at which each reaches the scheduler, in that order.
@@ -74,6 +91,8 @@ impl<'a> Engine<'a> {
             block_tokens: trace.block_tokens,
             step_tokens: config.max_num_batched_tokens as u32,
             sequences_max: config.max_num_seqs,
+            adapter_slots: config.max_loras as u32,
+            role: Role::Both,
             cache: Cache::new(blocks as u32, trace.blocks),
             tier: None,
             loads_until: 0.0,
@@ -93,6 +112,11 @@ impl<'a> Engine<'a> {
         let sequence = Sequence {
             number,
             request,
+            reply_tokens: match self.role {
+                Role::Prefill => 1,
+                Role::Both | Role::Decode => request.reply_tokens,
+            },
+            shared_blocks: 0,
             tokens: request.prompt_tokens,
             computed: 0,
             scheduled: 0,
@@ -108,7 +132,7 @@ impl<'a> Engine<'a> {
     }
 
     /// Drops a request whose client has gone. False if its first token is already under way.
-    pub(super) fn abort(&mut self, number: usize) -> bool {
+    pub(crate) fn abort(&mut self, number: usize) -> bool {
         let is_it =
             |it: &Sequence<'_>| it.number == number && it.tokens == it.request.prompt_tokens;
         if let Some(at) = self.running.iter().position(is_it) {
@@ -126,24 +150,31 @@ impl<'a> Engine<'a> {
         true
     }
 
-    /// The number of leading blocks of a prompt that are cached.
+    /// The number of leading blocks of a prompt that the engine would reuse from its GPU.
     pub(crate) fn cached_blocks(&self, request: &Request) -> usize {
-        self.cache.find(&request.blocks)
+        let found = self.cache.find(&request.blocks);
+        self.cache.reusable(&request.blocks[..found])
+    }
+
+    /// As [`Self::cached_blocks`], by the events that the engine had published at this time.
+    pub(crate) fn announced_blocks(&self, request: &Request, time: f64) -> usize {
+        let found = self.cache.find_at(&request.blocks, time as f32);
+        self.cache.reusable(&request.blocks[..found])
     }
 
     /// The number of leading blocks of a prompt that the CPU tier has.
-    pub(super) fn tier_blocks(&self, request: &Request) -> usize {
+    pub(crate) fn tier_blocks(&self, request: &Request) -> usize {
         self.tier.as_ref().map_or(0, |it| it.find(&request.blocks))
     }
 
     /// Whether blocks come from its CPU tier in no time.
-    pub(super) fn has_free_tier(&self) -> bool {
+    pub(crate) fn has_free_tier(&self) -> bool {
         let tier = self.tier.as_ref();
         tier.is_some_and(|tier| tier.load_seconds_per_token == 0.0)
     }
 
     /// Whether its clients have all their answers.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.arriving.is_empty()
             && self.waiting.is_empty()
             && self.running.is_empty()
@@ -151,7 +182,7 @@ impl<'a> Engine<'a> {
     }
 
     /// When the current step ends, or the last one has ended.
-    pub(super) fn busy_until(&self) -> f64 {
+    pub(crate) fn busy_until(&self) -> f64 {
         self.busy_until
     }
 
@@ -192,6 +223,7 @@ impl<'a> Engine<'a> {
 
     /// Takes one step, and before it the steps like it that end by `undisturbed_until`.
     fn step(&mut self, undisturbed_until: f64) {
+        self.cache.now = self.busy_until as f32;
         let only_decodes = self.schedule();
         if only_decodes {
             self.decode_until(undisturbed_until);
@@ -231,16 +263,23 @@ impl<'a> Engine<'a> {
         }
         while budget > 0
             && self.running.len() < self.sequences_max
-            && let Some(next) = self.waiting.front_mut()
+            && let Some(position) = self.next_with_slot()
         {
+            let next = &mut self.waiting[position];
+
             // As with vLLM's default `scheduler_reserve_full_isl`, the whole prompt must fit.
             let blocks = next.tokens.div_ceil(self.block_tokens);
             if !self.cache.fits(&next.request.blocks, blocks) {
                 break;
             }
 
-            let found = self.cache.find(&next.request.blocks) as u32;
-            let found = found + self.cache.find_preempted(&next.allocation);
+            let cached = &next.request.blocks[..self.cache.find(&next.request.blocks)];
+            let found = if next.cached_tokens.is_some() {
+                cached.len() as u32 + self.cache.find_preempted(&next.allocation)
+            } else {
+                next.shared_blocks = cached.len();
+                self.cache.reusable(cached) as u32
+            };
             let (in_tier, load_seconds) = self.tier.as_ref().map_or((0, 0.0), |tier| {
                 (
                     tier.find(&next.request.blocks) as u32,
@@ -265,9 +304,30 @@ impl<'a> Engine<'a> {
                 next.first_step_at = self.busy_until.max(next.loaded_at);
             }
             budget -= tokens;
-            self.running.extend(self.waiting.pop_front());
+            self.running.extend(self.waiting.remove(position));
         }
         only_decodes && self.running.len() == before
+    }
+
+    /// The position of the first waiting sequence whose adapter has a slot. The others are passed over.
+    fn next_with_slot(&self) -> Option<usize> {
+        let adapters = self.running_adapters();
+        let has_slot = |sequence: &Sequence<'_>| self.has_slot(adapters, sequence);
+        self.waiting.iter().position(has_slot)
+    }
+
+    fn has_slot(&self, running_adapters: u64, sequence: &Sequence<'_>) -> bool {
+        let adapters = running_adapters | sequence.adapter_bit();
+        self.adapter_slots == 0 || adapters.count_ones() <= self.adapter_slots
+    }
+
+    /// One bit for each. 0 if their number has no limit.
+    fn running_adapters(&self) -> u64 {
+        if self.adapter_slots == 0 {
+            return 0;
+        }
+        let bits = self.running.iter().map(Sequence::adapter_bit);
+        bits.fold(0, |all, bit| all | bit)
     }
 
     /// Takes steps in which no sequence ends or needs another block.
@@ -316,8 +376,16 @@ impl<'a> Engine<'a> {
             if sequence.computed < sequence.tokens {
                 return true;
             }
-            let cached_tokens = sequence.cached_tokens.unwrap_or(0);
+            let cached_tokens = match self.role {
+                Role::Decode => request.prompt_tokens,
+                Role::Both | Role::Prefill => sequence.cached_tokens.unwrap_or(0),
+            };
             if sequence.tokens == request.prompt_tokens {
+                // vLLM 0.32 keeps a state at the prompt's end, and where the prompt leaves a cached one.
+                self.cache.keep_state(&request.blocks);
+                self.cache
+                    .keep_state(&request.blocks[..sequence.shared_blocks]);
+
                 sequence.first_token_at = now;
                 metrics.prompts += 1;
                 output(OutputKind::FirstToken { cached_tokens });
@@ -341,7 +409,18 @@ impl<'a> Engine<'a> {
 
     fn note_load(&mut self) {
         let load = self.current_load();
+        let adapters = self.running_adapters();
+        let deferred = match adapters {
+            0 => 0,
+            _ => {
+                let lacks_slot = |sequence: &&Sequence<'_>| !self.has_slot(adapters, sequence);
+                self.waiting.iter().filter(lacks_slot).count()
+            }
+        };
+
         let metrics = &mut self.metrics[1];
+        metrics.adapters = adapters;
+        metrics.deferred = deferred as u32;
         (metrics.waiting, metrics.kv_usage) = load;
         metrics.running = self.running.len() as u32;
     }
@@ -367,7 +446,11 @@ impl Sequence<'_> {
     }
 
     fn remaining_tokens(&self) -> u32 {
-        self.request.prompt_tokens + self.request.reply_tokens - self.tokens
+        self.request.prompt_tokens + self.reply_tokens - self.tokens
+    }
+
+    fn adapter_bit(&self) -> u64 {
+        self.request.adapter.map_or(0, |adapter| 1 << adapter)
     }
 
     /// Its part of the current step.

@@ -13,6 +13,8 @@ pub(crate) struct Metrics {
     pub(crate) running: u32,
     pub(crate) kv_usage: f64,
     pub(crate) kv_tokens: usize,
+    /// One bit for each adapter in the batch.
+    pub(crate) adapters: u64,
 
     /// Requests that have had their first token.
     pub(crate) prompts: u64,
@@ -77,6 +79,7 @@ impl fmt::Display for Metrics {
             running,
             kv_usage,
             kv_tokens,
+            adapters: _,
             prompts,
             tokens,
             token_seconds,

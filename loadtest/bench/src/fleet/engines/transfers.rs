@@ -6,10 +6,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::cache::{Allocation, Cache};
+use super::cache::Cache;
 use super::engine::Engine;
-use super::setup::Setup;
-use super::trace::Trace;
+use super::models::EngineModel;
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::traffic::trace::Trace;
 
 /// From host memory to the GPU: PCIe 5 with 16 lanes.
 const LOAD_BYTES_PER_SECOND: f64 = 50e9;
@@ -18,28 +19,38 @@ const LOAD_BYTES_PER_SECOND: f64 = 50e9;
 const MESSAGE_SECONDS: f64 = 0.5e-3;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Hardware {
+pub(crate) struct Hardware {
     /// Of each engine's CPU tier.
-    pub(super) tier_tokens: usize,
+    pub(crate) tier_tokens: usize,
     /// Of the KV cache.
-    pub(super) bytes_per_token: f64,
+    pub(crate) bytes_per_token: f64,
     /// Each engine sends one prefix at a time at this rate, and receives one. Infinite: neither
     /// transfers nor loads from the tier take any time.
-    pub(super) bits_per_second: f64,
+    pub(crate) bits_per_second: f64,
     /// All CPU tiers are a single one.
-    pub(super) is_pooled: bool,
+    pub(crate) is_pooled: bool,
 }
 
 impl Hardware {
-    pub(super) fn is_free(&self) -> bool {
+    /// A CPU tier at each engine, for Qwen3-32B, in a network of 100 Gbit/s.
+    pub(crate) fn with_tiers(tier_tokens: usize) -> Self {
+        Self {
+            tier_tokens,
+            bytes_per_token: EngineModel::Base.bytes_per_token(),
+            bits_per_second: 100e9,
+            is_pooled: false,
+        }
+    }
+
+    pub(crate) fn is_free(&self) -> bool {
         self.bits_per_second.is_infinite()
     }
 
-    pub(super) fn tokens_per_second(&self) -> f64 {
+    pub(crate) fn tokens_per_second(&self) -> f64 {
         self.bits_per_second / 8.0 / self.bytes_per_token
     }
 
-    pub(super) fn tiers<'a>(&self, trace: &Trace, setup: &Setup) -> Vec<Tier<'a>> {
+    pub(crate) fn tiers<'a>(&self, trace: &Trace, setup: &Setup) -> Vec<Tier<'a>> {
         let tier = |tokens: usize| Tier {
             blocks: Rc::new(RefCell::new(Cache::new(
                 (tokens / trace.block_tokens as usize) as u32,
@@ -59,22 +70,19 @@ impl Hardware {
 
 /// Copies of prompts in host memory. Clones share them.
 #[derive(Clone)]
-pub(super) struct Tier<'a> {
+pub(crate) struct Tier<'a> {
     blocks: Rc<RefCell<Cache<'a>>>,
-    pub(super) load_seconds_per_token: f64,
+    pub(crate) load_seconds_per_token: f64,
 }
 
 impl<'a> Tier<'a> {
-    pub(super) fn find(&self, prompt: &[u32]) -> usize {
+    pub(crate) fn find(&self, prompt: &[u32]) -> usize {
         self.blocks.borrow().find(prompt)
     }
 
     /// Also notes the use of the blocks that it has already.
-    pub(super) fn store(&self, prompt: &'a [u32]) {
-        let (mut blocks, mut allocation) = (self.blocks.borrow_mut(), Allocation::default());
-        if blocks.grow(&mut allocation, prompt, prompt.len() as u32) {
-            blocks.free(&mut allocation, prompt);
-        }
+    pub(crate) fn store(&self, prompt: &'a [u32]) {
+        self.blocks.borrow_mut().store(prompt);
     }
 }
 
@@ -112,16 +120,16 @@ struct Fetch {
 
 /// The fetches that are under way.
 #[derive(Default)]
-pub(super) struct Transfers {
-    pub(super) hardware: Option<Hardware>,
+pub(crate) struct Transfers {
+    pub(crate) hardware: Option<Hardware>,
     fetches: Vec<Fetch>,
     /// By engine: until when it sends, and until when it receives.
     links: Vec<[f64; 2]>,
-    pub(super) fetched_tokens: f64,
+    pub(crate) fetched_tokens: f64,
 }
 
 impl Transfers {
-    pub(super) fn new(hardware: Hardware, engines: usize) -> Self {
+    pub(crate) fn new(hardware: Hardware, engines: usize) -> Self {
         Self {
             hardware: Some(hardware),
             links: vec![[0.0; 2]; engines],
@@ -129,7 +137,7 @@ impl Transfers {
         }
     }
 
-    pub(super) fn begin(&mut self, now: f64, request: usize, source: usize, fetcher: usize) {
+    pub(crate) fn begin(&mut self, now: f64, request: usize, source: usize, fetcher: usize) {
         let waits = self.hardware.is_some_and(|it| !it.is_free());
         self.fetches.push(Fetch {
             request,
@@ -142,21 +150,21 @@ impl Transfers {
     }
 
     /// The requests that wait for their prefix at an engine.
-    pub(super) fn waiting_at(&self, engine: usize) -> u32 {
+    pub(crate) fn waiting_at(&self, engine: usize) -> u32 {
         self.fetches
             .iter()
             .filter(|it| it.fetcher == engine)
             .count() as u32
     }
 
-    pub(super) fn next_at(&self) -> f64 {
+    pub(crate) fn next_at(&self) -> f64 {
         let times = self.fetches.iter().map(|fetch| fetch.due);
         times.fold(f64::INFINITY, f64::min)
     }
 
     /// Begins the stages that are due, and submits the requests whose prefix has arrived. The engines
     /// must have run until `now`.
-    pub(super) fn advance<'a>(&mut self, now: f64, trace: &'a Trace, engines: &mut [Engine<'a>]) {
+    pub(crate) fn advance<'a>(&mut self, now: f64, trace: &'a Trace, engines: &mut [Engine<'a>]) {
         let rate = self.hardware.map_or(0.0, |it| it.tokens_per_second());
         self.fetches.retain_mut(|fetch| {
             if fetch.due > now {

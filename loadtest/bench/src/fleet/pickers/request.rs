@@ -23,6 +23,8 @@ pub(crate) struct Prompt {
     /// Unique among the requests that the pickers have.
     pub(crate) number: usize,
     pub(crate) model: String,
+    /// The length of the prompt that the engine makes of `text`.
+    pub(crate) tokens: u32,
     /// Made by [`text_of`].
     pub(crate) text: Vec<u8>,
     /// Sent as the session's id.
@@ -44,8 +46,6 @@ pub(crate) struct Destination {
     pub(crate) prefill: Option<usize>,
     /// The engine from which the prefix is fetched.
     pub(crate) source: Option<usize>,
-    /// The tokens that the router expects in the engine's cache.
-    pub(crate) predicted: u32,
 }
 
 pub(super) struct Answer {
@@ -80,7 +80,6 @@ impl Destination {
             engine: number_at(routed.endpoints[0].id.address),
             prefill: prefill.map(|(_, address)| number_in(address)),
             source: source.map(|source| number_at(source.engine.id.address)),
-            predicted: routed.observer.explanation().reusable_tokens[0],
         }
     }
 }
@@ -191,7 +190,7 @@ impl InFlight {
             observers: Vec::new(),
             is_streamed: prompt.is_streamed,
             usage: Usage {
-                prompt_tokens: (prompt.text.len() / BYTES_PER_TOKEN) as u64,
+                prompt_tokens: prompt.tokens.into(),
                 cached_tokens: None,
                 completion_tokens: 0,
             },

@@ -34,7 +34,9 @@ pub(crate) struct Query {
 pub(crate) struct Lookup {
     pub(crate) prompt_tokens: u32,
     pub(crate) block_tokens: u32,
-    /// One for each whole block.
+    /// The whole blocks that were looked up.
+    pub(crate) blocks: u32,
+    /// What a route for this prompt is to have.
     pub(crate) keys: Vec<u64>,
     /// By engine.
     pub(crate) held: Vec<Held>,
@@ -54,6 +56,9 @@ pub(crate) struct Held {
 /// Passes calls to the simulation, which owns the caches.
 pub(super) struct SimulatedScorer {
     pub(super) cluster: usize,
+    pub(super) has_events: bool,
+    /// Several pickers record their routes in its index.
+    pub(super) is_shared: bool,
     pub(super) names_best_holders: bool,
     pub(super) hub: Option<Arc<Hub>>,
     pub(super) calls: mpsc::Sender<Call>,
@@ -87,7 +92,7 @@ impl ScorerApi for SimulatedScorer {
         let query = Query {
             request: request.request_id.parse().expect("ids are numbers"),
             cluster: self.cluster,
-            by_text: request.estimation,
+            by_text: request.fallback.filter(|_| !self.has_events),
         };
 
         let named = asked.candidates.iter();
@@ -105,7 +110,19 @@ impl ScorerApi for SimulatedScorer {
             response,
         };
         self.calls.send(call).await.map_err(|_| ended())?;
-        answered.await.map_err(|_| ended())
+        let answer = answered.await.map_err(|_| ended())?;
+        if self.has_events {
+            return Ok(answer);
+        }
+
+        // Without events, a scorer counts the tokens and knows no block size. It matches only the text.
+        Ok(v1::ScoreResponse {
+            prompt_tokens: answer.prompt_tokens,
+            unknown_candidates: asked.candidates.iter().map(ToString::to_string).collect(),
+            unlisted_blocks: is_partial.then_some(0),
+            by_text: request.fallback.map(|_| Box::new(answer)),
+            ..Default::default()
+        })
     }
 
     async fn record(&self, route: v1::RecordRouteRequest, _: Duration) -> Result<(), Failure> {
@@ -125,6 +142,10 @@ impl ScorerApi for SimulatedScorer {
 
     fn hub(&self) -> Option<Arc<Hub>> {
         self.hub.clone()
+    }
+
+    fn knows_only_own_routes(&self, _: &str) -> bool {
+        !self.has_events && !self.is_shared
     }
 
     async fn is_serving(&self) -> bool {
@@ -207,7 +228,7 @@ impl Lookup {
 
         v1::ScoreResponse {
             prompt_tokens: self.prompt_tokens,
-            prompt_blocks: self.keys.len() as u32,
+            prompt_blocks: self.blocks,
             endpoints: engines.into_iter().map(engine_row).collect(),
             peers: self.at_peers.iter().enumerate().map(peer_row).collect(),
             unlisted_blocks,

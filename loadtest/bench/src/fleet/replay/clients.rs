@@ -9,9 +9,9 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::replay::SCRAPE_SECONDS;
+use super::SCRAPE_SECONDS;
 use super::setup::Setup;
-use super::trace::{Timing, Trace};
+use crate::fleet::traffic::trace::{Timing, Trace};
 
 /// Users begin within this many seconds.
 const RAMP_SECONDS: f64 = 120.0;
@@ -23,7 +23,7 @@ const PAUSE_JITTER_SECONDS: f64 = 0.5;
 const WAVE_HEIGHT: f64 = 4.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(crate) enum Due {
     Try(usize),
     /// The client's patience with a try ends. `attempt` counts the tries before it.
     Timeout {
@@ -32,7 +32,7 @@ pub(super) enum Due {
     },
 }
 
-pub(super) struct Clients<'a> {
+pub(crate) struct Clients<'a> {
     trace: &'a Trace,
     setup: &'a Setup,
     /// New requests, of which only `remaining` are sent.
@@ -53,7 +53,7 @@ pub(super) struct Clients<'a> {
 struct Schedule<T>(BinaryHeap<Reverse<(Duration, T)>>);
 
 impl<'a> Clients<'a> {
-    pub(super) fn new(trace: &'a Trace, setup: &'a Setup) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &'a Setup) -> Self {
         let mut clients = Self {
             trace,
             setup,
@@ -75,12 +75,12 @@ impl<'a> Clients<'a> {
     }
 
     /// Infinite if nothing is due.
-    pub(super) fn next_at(&self) -> f64 {
+    pub(crate) fn next_at(&self) -> f64 {
         self.next_new_at().min(self.later.next_at())
     }
 
     /// What is due next. There must be something.
-    pub(super) fn take(&mut self) -> Due {
+    pub(crate) fn take(&mut self) -> Due {
         if self.later.next_at() < self.next_new_at() {
             return self.later.take();
         }
@@ -89,7 +89,7 @@ impl<'a> Clients<'a> {
     }
 
     /// A try has begun.
-    pub(super) fn wait_for(&mut self, request: usize, attempt: u32, now: f64) {
+    pub(crate) fn wait_for(&mut self, request: usize, attempt: u32, now: f64) {
         if let Some(patience) = self.setup.clients.patience {
             let timeouts = self.timeouts.get(&request).copied().unwrap_or(0);
             let timeout = Due::Timeout { request, attempt };
@@ -98,17 +98,17 @@ impl<'a> Clients<'a> {
         }
     }
 
-    pub(super) fn lose_patience(&mut self, request: usize) {
+    pub(crate) fn lose_patience(&mut self, request: usize) {
         *self.timeouts.entry(request).or_default() += 1;
     }
 
-    pub(super) fn try_again(&mut self, request: usize, time: f64) {
+    pub(crate) fn try_again(&mut self, request: usize, time: f64) {
         self.later.add(time, Due::Try(request));
     }
 
     /// A user goes on with the session, or begins another. That takes at least until the next scrape,
     /// so that engines can run from one scrape to the next undisturbed.
-    pub(super) fn answered(&mut self, request: usize, now: f64) {
+    pub(crate) fn answered(&mut self, request: usize, now: f64) {
         let leaves_at = self.leaves_at.remove(&request);
         let Some(leaves_at) = leaves_at.filter(|time| now < *time) else {
             return;

@@ -3,74 +3,91 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use router_discovery::Strategy;
 use simulator::engine::EngineConfig;
 
-use super::trace::{Request, Timing, Trace, hash_of};
+use super::SCRAPE_SECONDS;
+use super::conditions::Conditions;
 use crate::fleet::pickers::{NewsOptions, PICKERS_MAX, Topology};
+use crate::fleet::traffic::trace::{Request, Timing, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
 const SESSION_REQUESTS: usize = 6_000;
 
 /// Seconds to which the pauses of sessions are cut, unless another limit is given.
-pub(super) const PAUSE_MAX: f64 = 60.0;
+pub(crate) const PAUSE_MAX: f64 = 60.0;
 
 #[derive(Debug, Clone)]
-pub(super) struct Setup {
-    pub(super) engine: EngineConfig,
-    pub(super) engines: usize,
+pub(crate) struct Setup {
+    pub(crate) engine: EngineConfig,
+    pub(crate) engines: usize,
     /// Users if the trace consists of sessions, and otherwise requests per second.
-    pub(super) load: f64,
+    pub(crate) load: f64,
     /// Longer pauses in a session are cut to this many seconds.
-    pub(super) pause_max: f64,
+    pub(crate) pause_max: f64,
     /// Only so many requests are sent.
-    pub(super) requests_max: Option<usize>,
+    pub(crate) requests_max: Option<usize>,
     /// The load swells and falls again within this many seconds, and then ends.
-    pub(super) wave_seconds: Option<f64>,
+    pub(crate) wave_seconds: Option<f64>,
     /// No new request is sent after this time.
-    pub(super) end_seconds: f64,
-    pub(super) clients: ClientOptions,
-    pub(super) pickers: PickerOptions,
-    pub(super) seed: u64,
+    pub(crate) end_seconds: f64,
+    pub(crate) conditions: Conditions,
+    pub(crate) clients: ClientOptions,
+    pub(crate) pickers: PickerOptions,
+    pub(crate) seed: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
-pub(super) struct ClientOptions {
+pub(crate) struct ClientOptions {
     /// With a trace: a client gives up after so many seconds without a first token, and tries again with
     /// twice the patience. Default: it never gives up.
     #[arg(long)]
-    pub(super) patience: Option<f64>,
+    pub(crate) patience: Option<f64>,
     /// With a trace: how often a client tries again after a refusal or a timeout. Default: without end.
     #[arg(long)]
-    pub(super) retries: Option<u32>,
+    pub(crate) retries: Option<u32>,
     /// With a trace: the share of the conversations whose answers are not streamed, so that KVAtlas does
     /// not see their first tokens. Rivals still do.
     #[arg(long, default_value_t = 0.0)]
-    pub(super) unstreamed: f64,
+    pub(crate) unstreamed: f64,
 }
 
 /// How KVAtlas is deployed. A rival is always a single router without a queue.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(super) struct PickerOptions {
+#[derive(Debug, Clone, Copy, PartialEq, clap::Args)]
+pub(crate) struct PickerOptions {
     /// With a trace: how many pickers of KVAtlas get the requests in turn.
     #[arg(long = "pickers", value_name = "PICKERS", default_value_t = 1)]
-    pub(super) count: usize,
+    pub(crate) count: usize,
+    /// With a trace: the engines publish no KV events, so KVAtlas estimates their caches. Rivals still
+    /// know them.
+    #[arg(long)]
+    pub(crate) no_events: bool,
+    /// KVAtlas ignores the caches.
+    #[arg(skip)]
+    pub(crate) by_load: bool,
+    /// KVAtlas makes no shortlist of a large pool.
+    #[arg(skip)]
+    pub(crate) all_candidates: bool,
     #[command(flatten)]
-    pub(super) news: NewsOptions,
+    pub(crate) news: NewsOptions,
     /// With a trace: requests wait in KVAtlas while all engines are saturated.
     #[arg(long)]
-    pub(super) flow_control: bool,
+    pub(crate) flow_control: bool,
     /// With a trace: new and evicted conversations wait in KVAtlas while live contexts fill the caches.
     #[arg(long)]
-    pub(super) admit_by_cache: bool,
+    pub(crate) admit_by_cache: bool,
     /// With a trace: KVAtlas refuses requests that would wait longer for their first token.
     #[arg(long, value_name = "SECONDS")]
-    pub(super) ttft_objective: Option<f64>,
+    pub(crate) ttft_objective: Option<f64>,
 }
 
 impl Default for PickerOptions {
     fn default() -> Self {
         Self {
             count: 1,
+            no_events: false,
+            by_load: false,
+            all_candidates: false,
             news: NewsOptions::default(),
             flow_control: false,
             admit_by_cache: false,
@@ -80,7 +97,7 @@ impl Default for PickerOptions {
 }
 
 impl Setup {
-    pub(super) fn new(engine: EngineConfig, engines: usize, load: f64) -> Self {
+    pub(crate) fn new(engine: EngineConfig, engines: usize, load: f64) -> Self {
         Self {
             engine,
             engines,
@@ -89,38 +106,48 @@ impl Setup {
             requests_max: None,
             wave_seconds: None,
             end_seconds: f64::INFINITY,
+            conditions: Conditions::default(),
             clients: ClientOptions::default(),
             pickers: PickerOptions::default(),
             seed: 0,
         }
     }
 
-    pub(super) fn with_seed(&self, seed: u64) -> Self {
+    pub(crate) fn with_seed(&self, seed: u64) -> Self {
         Self {
             seed,
             ..self.clone()
         }
     }
 
-    pub(super) fn topology(&self) -> Topology {
+    pub(crate) fn topology(&self) -> Topology {
         let pickers = &self.pickers;
         let mut topology = Topology::new(self.engines, pickers.count, self.seed);
         topology.news = pickers.news;
+        topology.all_candidates = pickers.all_candidates;
+        topology.has_events = !pickers.no_events;
+        topology.prefill_engines = self.conditions.prefill_engines;
+        if pickers.by_load {
+            topology.strategy = Strategy::LoadOnly;
+        }
 
         let settings = &mut topology.settings;
+        settings.always_prefill = self.conditions.prefill_engines > 0;
+        settings.scrape.stale_after +=
+            Duration::from_secs_f64(self.conditions.scrape_seconds - SCRAPE_SECONDS);
         settings.flow_control.enabled = pickers.flow_control;
         settings.flow_control.by_cache = pickers.admit_by_cache;
         settings.ttft_objective = pickers.ttft_objective.map(Duration::from_secs_f64);
         topology
     }
 
-    pub(super) fn requests(&self, trace: &Trace) -> usize {
+    pub(crate) fn requests(&self, trace: &Trace) -> usize {
         let usual = (trace.timing == Timing::Sessions).then_some(SESSION_REQUESTS);
         let limit = self.requests_max.or(usual).unwrap_or(usize::MAX);
         limit.clamp(1, trace.requests.len())
     }
 
-    pub(super) fn validate(&self, trace: &Trace) -> Result<()> {
+    pub(crate) fn validate(&self, trace: &Trace) -> Result<()> {
         let counts = [
             ("engines", self.engines, 1_000),
             ("pickers", self.pickers.count, PICKERS_MAX),
@@ -157,7 +184,7 @@ impl Setup {
 }
 
 impl ClientOptions {
-    pub(super) fn is_streamed(&self, request: &Request) -> bool {
+    pub(crate) fn is_streamed(&self, request: &Request) -> bool {
         let drawn = hash_of(("streamed", request.conversation)) as f64 / u64::MAX as f64;
         drawn >= self.unstreamed
     }

@@ -2,7 +2,8 @@
 
 use std::fmt::{self, Formatter};
 
-use super::summary::{Baseline, Group, TTFT_MEAN};
+use super::figures::Latency;
+use super::summary::{Baseline, Group};
 
 const TITLE: &str = "Mean time to first token, as a multiple of KVAtlas's";
 const SUBTITLE: &str = "Shorter is better. Simulated engines, generated traffic.";
@@ -44,7 +45,7 @@ const GROUP_PITCH: usize = 52;
 const UNIT_WIDTH: f64 = 120.0;
 
 /// Displays as an SVG document. The groups' names must be free of XML's special characters.
-pub(super) struct Chart<'a>(pub(super) &'a [Group]);
+pub(crate) struct Chart<'a>(pub(crate) &'a [Group]);
 
 impl fmt::Display for Chart<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -96,8 +97,8 @@ fn write_group(f: &mut Formatter<'_>, group: &Group, group_top: usize) -> fmt::R
 
     let multiples = [
         Some(1.0),
-        group.multiple(Baseline::BestRival, TTFT_MEAN),
-        group.multiple(Baseline::round_robin(), TTFT_MEAN),
+        group.multiple(Baseline::BestRival, Latency::TtftMean),
+        group.multiple(Baseline::round_robin(), Latency::TtftMean),
     ];
     for (position, ((class, _), multiple)) in SERIES.into_iter().zip(multiples).enumerate() {
         let Some(multiple) = multiple else { continue };
@@ -129,8 +130,8 @@ fn write_text(f: &mut Formatter<'_>, class: &str, x: usize, y: usize, text: &str
 
 #[cfg(test)]
 mod tests {
-    use super::super::summary::tests::row;
     use super::*;
+    use crate::fleet::results::summary::tests::row;
 
     #[test]
     fn bars_are_to_scale_unless_they_are_marked_as_cut() {

@@ -1,23 +1,27 @@
-//! KVAtlas beside the rivals on one trace and fleet.
+//! KVAtlas beside its variants and the rivals on one trace and fleet.
 
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use clap::ValueEnum as _;
 use rayon::prelude::*;
 
-use super::figures::{self, Figures};
-use super::replay::replay;
-use super::rivals::{Rival, RivalRouter};
-use super::setup::{PickerOptions, Setup};
-use super::shipped::ShippedRouter;
-use super::trace::Trace;
+use super::figures::{self, Figures, Latency};
 use crate::Report;
+use crate::fleet::replay::replay;
+use crate::fleet::replay::setup::{ClientOptions, PickerOptions, Setup};
+use crate::fleet::routers::rivals::{Rival, RivalRouter};
+use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::traffic::trace::Trace;
 
 /// Rivals are tuned on these seeds, and everything is measured on others.
 const TUNING_SEEDS: [u64; 2] = [1, 2];
 
+/// KVAtlas may be this many times as slow as a policy that it must not lose to, beyond the seeds' spread.
+const TOLERANCE: f64 = 1.03;
+
 /// An empty report for [`Comparison::add_to`].
-pub(super) fn report(title: String, pickers: &PickerOptions) -> Report {
+pub(crate) fn report(title: String, pickers: &PickerOptions) -> Report {
     let mut columns = vec!["trace, engines, load", "policy"];
     columns.extend(figures::COLUMNS);
     if pickers.ttft_objective.is_some() {
@@ -27,47 +31,113 @@ pub(super) fn report(title: String, pickers: &PickerOptions) -> Report {
     Report::new(title, &columns)
 }
 
-/// The policies that are measured beside KVAtlas.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(super) struct Contenders {
-    /// With a trace: leaves the rivals out, which take nearly all of the time.
+/// The options of every study that compares policies.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Contest {
+    /// With a trace: the requests that an engine runs at the same time, as vLLM's flag. Default: 256.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    max_num_seqs: Option<u16>,
+    #[command(flatten)]
+    pub(crate) pickers: PickerOptions,
+    #[command(flatten)]
+    clients: ClientOptions,
+    /// With a trace: leaves the rivals out, which take most of the time.
     #[arg(long)]
     no_rivals: bool,
-    /// With a trace: also measures KVAtlas with two pickers, and with admission by cache.
-    #[arg(long)]
-    variants: bool,
+    /// With a trace: also measures KVAtlas with these changes, one at a time. Without a value, with all.
+    #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., require_equals = true)]
+    variants: Option<Vec<Variant>>,
+}
+
+impl Contest {
+    pub(crate) fn apply(&self, mut setup: Setup) -> Setup {
+        if let Some(sequences) = self.max_num_seqs {
+            setup.engine.max_num_seqs = sequences.into();
+        }
+        Setup {
+            pickers: self.pickers,
+            clients: self.clients,
+            ..setup
+        }
+    }
+
+    fn variants(&self) -> &[Variant] {
+        match self.variants.as_deref() {
+            None => &[],
+            Some([]) => Variant::value_variants(),
+            Some(named) => named,
+        }
+    }
+}
+
+/// One change to KVAtlas or its engines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Variant {
+    /// The engines publish no KV events.
+    NoEvents,
+    /// Two pickers get the requests in turn.
+    TwoPickers,
+    /// As with --admit-by-cache.
+    AdmitByCache,
+    /// The pickers ignore the caches.
+    ByLoad,
+    /// The pickers compare all engines of a large pool, instead of a shortlist.
+    AllCandidates,
+}
+
+impl Variant {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::NoEvents => "no events",
+            Self::TwoPickers => "two pickers",
+            Self::AdmitByCache => "admission by cache",
+            Self::ByLoad => "by load",
+            Self::AllCandidates => "all candidates",
+        }
+    }
+
+    /// `None` if the variant would change nothing.
+    pub(crate) fn apply(self, setup: &Setup) -> Option<Setup> {
+        let mut changed = setup.clone();
+        let pickers = &mut changed.pickers;
+        match self {
+            Self::NoEvents => pickers.no_events = true,
+            Self::TwoPickers => pickers.count = 2,
+            Self::AdmitByCache => pickers.admit_by_cache = true,
+            Self::ByLoad => pickers.by_load = true,
+            Self::AllCandidates => {
+                pickers.all_candidates = setup.engines > router_cost::COMPARED_WHOLE_MAX;
+            }
+        }
+        (changed.pickers != setup.pickers).then_some(changed)
+    }
 }
 
 /// The figures of all policies on one trace and fleet.
 #[derive(Debug, Clone)]
-pub(super) struct Comparison {
-    pub(super) ours: Figures,
+pub(crate) struct Comparison {
+    pub(crate) ours: Figures,
+    /// Says whether `ours` had KV events.
+    pub(crate) setting: &'static str,
     /// KVAtlas with one setting changed, by the name of the change.
-    pub(super) variants: Vec<(&'static str, Figures)>,
-    pub(super) rivals: Vec<(Rival, Figures)>,
+    pub(crate) variants: Vec<(&'static str, Figures)>,
+    pub(crate) rivals: Vec<(Rival, Figures)>,
 }
 
 impl Comparison {
-    pub(super) fn measure(
+    pub(crate) fn measure(
         trace: &Trace,
         setup: &Setup,
         seeds: &[u64],
-        contenders: Contenders,
+        contest: &Contest,
     ) -> Result<Self> {
         setup.validate(trace)?;
 
         let mut variants = Vec::new();
-        if setup.engines > router_cost::COMPARED_WHOLE_MAX {
-            let figures = mean_of(setup, seeds, |setup| {
-                let mut topology = setup.topology();
-                topology.all_candidates = true;
-                replay(
-                    trace,
-                    setup,
-                    &mut ShippedRouter::with_topology(trace, setup, topology),
-                )
-            });
-            variants.push(("all candidates", figures));
+        for variant in contest.variants() {
+            if let Some(changed) = variant.apply(setup) {
+                variants.push((variant.name(), ours(trace, &changed, seeds)));
+            }
         }
         if setup.pickers.ttft_objective.is_some() {
             let figures = mean_of(setup, seeds, |setup| {
@@ -77,30 +147,26 @@ impl Comparison {
             });
             variants.push(("no objective", figures));
         }
-        if contenders.variants {
-            let mut replicated = setup.clone();
-            replicated.pickers.count = 2;
-            variants.push(("two pickers", ours(trace, &replicated, seeds)));
 
-            let mut admitting = setup.clone();
-            admitting.pickers.admit_by_cache = true;
-            variants.push(("admission by cache", ours(trace, &admitting, seeds)));
-        }
-
-        let rivals = if contenders.no_rivals {
+        // The rivals choose only one engine for a request.
+        let rivals = if contest.no_rivals || setup.conditions.prefill_engines > 0 {
             Vec::new()
         } else {
             tuned_rivals(trace, setup, seeds)
         };
         Ok(Self {
             ours: ours(trace, setup, seeds),
+            setting: match setup.pickers.no_events {
+                true => Variant::NoEvents.name(),
+                false => "defaults",
+            },
             variants,
             rivals,
         })
     }
 
     /// The variants and the rivals, with their names.
-    pub(super) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
         let variants = self.variants.iter().map(|(name, figures)| (*name, figures));
         let rivals = self
             .rivals
@@ -109,8 +175,38 @@ impl Comparison {
         variants.chain(rivals)
     }
 
-    /// Adds a line for each policy.
-    pub(super) fn add_to(&self, report: &mut Report, row_name: &str) {
+    /// A variant or a rival, if it was measured.
+    pub(crate) fn other(&self, name: &str) -> Option<&Figures> {
+        let (_, figures) = self.others().find(|(other, _)| *other == name)?;
+        Some(figures)
+    }
+
+    /// Reports a finding if KVAtlas is clearly behind the policy of this name.
+    pub(crate) fn check_against(
+        &self,
+        name: &str,
+        latency: Latency,
+        report: &mut Report,
+        row_name: &str,
+    ) {
+        let Some(other) = self.other(name) else {
+            return;
+        };
+
+        let ours = latency.of(&self.ours);
+        let theirs = latency.of(other);
+        let spread = latency.spread(&self.ours).max(latency.spread(other));
+        report.check(ours <= TOLERANCE * theirs + spread, || {
+            format!(
+                "{row_name}: the {} is {ours:.3} s, and {theirs:.3} s with the policy \"{name}\"; \
+                 the seeds' spread is {spread:.3} s",
+                latency.name()
+            )
+        });
+    }
+
+    /// Adds a line for each policy, and a finding if events route worse than estimates.
+    pub(crate) fn add_to(&self, report: &mut Report, row_name: &str) {
         let mut add = |policy: &str, setting: &str, figures: &Figures| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
             let values = figures
@@ -120,23 +216,26 @@ impl Comparison {
             report.row(names.chain(values).chain([setting.to_owned()]));
         };
 
-        add("KVAtlas", "defaults", &self.ours);
+        add("KVAtlas", self.setting, &self.ours);
         for (change, figures) in &self.variants {
             add("KVAtlas", change, figures);
         }
         for (rival, figures) in &self.rivals {
             add(rival.name(), &format!("{rival:?}"), figures);
         }
+
+        let estimates = Variant::NoEvents.name();
+        self.check_against(estimates, Latency::TtftMean, report, row_name);
     }
 }
 
-pub(super) fn ours(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
+pub(crate) fn ours(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut ShippedRouter::new(trace, setup))
     })
 }
 
-pub(super) fn theirs(rival: Rival, trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
+pub(crate) fn theirs(rival: Rival, trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut RivalRouter::new(rival, trace, setup))
     })
@@ -174,4 +273,34 @@ fn tuned_rivals(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Vec<(Rival, Figu
 fn mean_of(setup: &Setup, seeds: &[u64], replay: impl Fn(&Setup) -> Figures + Sync) -> Figures {
     let run = |seed: &u64| replay(&setup.with_seed(*seed));
     Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::results::summary::tests::row;
+
+    #[test]
+    fn events_that_are_behind_estimates_beyond_the_spread_are_a_finding() {
+        let of_seeds = |seconds: [f64; 2]| {
+            Figures::mean(&seconds.map(|ttft_mean| Figures {
+                ttft_mean,
+                ..Figures::default()
+            }))
+        };
+        let is_clean = |with_events, without| {
+            let mut comparison = row(1.0, 1.0, 1.0);
+            comparison.ours = of_seeds(with_events);
+            comparison.variants = vec![(Variant::NoEvents.name(), of_seeds(without))];
+
+            let mut report = Report::default();
+            comparison.add_to(&mut report, "row");
+            report.is_clean()
+        };
+
+        assert!(is_clean([1.02, 1.02], [1.0, 1.0]));
+        assert!(!is_clean([1.04, 1.04], [1.0, 1.0]));
+        assert!(is_clean([1.1, 1.1], [0.9, 1.1]));
+        assert!(!is_clean([1.1, 1.3], [1.0, 1.0]));
+    }
 }

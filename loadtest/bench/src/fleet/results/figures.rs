@@ -1,13 +1,14 @@
 //! What is measured of a replay. Times are in seconds, and count from a client's first try.
 
-use super::trace::Request;
+use crate::fleet::traffic::trace::Request;
 use crate::quantiles::Quantiles;
 
 /// The share of the requests that fill the caches, and are not measured.
-pub(super) const WARM_UP: f64 = 0.15;
+pub(crate) const WARM_UP: f64 = 0.15;
 
-pub(super) const COLUMNS: [&str; 9] = [
+pub(crate) const COLUMNS: [&str; 10] = [
     "TTFT mean s",
+    "spread s",
     "P90 s",
     "P99 s",
     "longest s",
@@ -19,63 +20,106 @@ pub(super) const COLUMNS: [&str; 9] = [
 ];
 
 /// The columns that an objective for the first token adds.
-pub(super) const OBJECTIVE_COLUMNS: [&str; 2] = ["met %", "unanswered %"];
+pub(crate) const OBJECTIVE_COLUMNS: [&str; 2] = ["met %", "unanswered %"];
+
+/// A time by which policies are compared. Less is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Latency {
+    TtftMean,
+    TtftP90,
+    Response,
+}
+
+impl Latency {
+    pub(crate) const ALL: [Self; 3] = [Self::TtftMean, Self::TtftP90, Self::Response];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::TtftMean => "mean TTFT",
+            Self::TtftP90 => "P90 TTFT",
+            Self::Response => "response time",
+        }
+    }
+
+    pub(crate) fn of(self, figures: &Figures) -> f64 {
+        match self {
+            Self::TtftMean => figures.ttft_mean,
+            Self::TtftP90 => figures.ttft_p90,
+            Self::Response => figures.answer_mean,
+        }
+    }
+
+    /// Half of the range over the seeds.
+    pub(crate) fn spread(self, figures: &Figures) -> f64 {
+        figures.spreads[self as usize]
+    }
+}
 
 /// What became of one request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Record {
-    pub(super) sent: f64,
-    pub(super) first_token: f64,
-    pub(super) last_token: f64,
-    pub(super) cached_tokens: u32,
+pub(crate) struct Record {
+    pub(crate) sent: f64,
+    pub(crate) first_token: f64,
+    pub(crate) last_token: f64,
+    pub(crate) cached_tokens: u32,
     /// Tries that got 429, or that the client gave up.
-    pub(super) failed_tries: u32,
+    pub(crate) failed_tries: u32,
     /// Its last try has failed too.
-    pub(super) is_unanswered: bool,
+    pub(crate) is_unanswered: bool,
 }
 
 /// Of the requests after the warm-up. Times and hits leave out those that stay unanswered.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Figures {
-    pub(super) ttft_mean: f64,
-    pub(super) ttft_p90: f64,
-    pub(super) ttft_p99: f64,
-    pub(super) ttft_max: f64,
+pub(crate) struct Figures {
+    pub(crate) ttft_mean: f64,
+    pub(crate) ttft_p90: f64,
+    pub(crate) ttft_p99: f64,
+    pub(crate) ttft_max: f64,
     /// The mean time between two tokens of a reply.
-    pub(super) itl_mean: f64,
+    pub(crate) itl_mean: f64,
     /// The mean time to the last token.
-    pub(super) answer_mean: f64,
+    pub(crate) answer_mean: f64,
     /// The share of prompt tokens that engines found in their caches.
-    pub(super) hit_rate: f64,
+    pub(crate) hit_rate: f64,
     /// Answers that were completed in a second, while clients were still sending.
-    pub(super) turns_per_second: f64,
+    pub(crate) turns_per_second: f64,
     /// The share of the requests whose first try has failed.
-    pub(super) refused: f64,
+    pub(crate) refused: f64,
     /// The share of the requests whose last try has failed.
-    pub(super) unanswered: f64,
+    pub(crate) unanswered: f64,
     /// The share of the requests whose first token has come within the objective, if there is one.
-    pub(super) met: Option<f64>,
+    pub(crate) met: Option<f64>,
+    /// See [`Latency::spread`].
+    pub(crate) spreads: [f64; Latency::ALL.len()],
 }
 
 /// The requests after the warm-up.
-pub(super) fn measured<T>(sent: &[T]) -> &[T] {
+pub(crate) fn measured<T>(sent: &[T]) -> &[T] {
     &sent[(sent.len() as f64 * WARM_UP) as usize..]
 }
 
 impl Record {
-    pub(super) fn begins_within(&self, seconds: f64) -> bool {
+    pub(crate) fn begins_within(&self, seconds: f64) -> bool {
         !self.is_unanswered && self.first_token - self.sent <= seconds
     }
 }
 
 impl Figures {
     /// `sent` are all requests, in the order of their first tries.
-    pub(super) fn of(sent: &[(&Request, Record)]) -> Self {
+    pub(crate) fn of(sent: &[(&Request, Record)]) -> Self {
         Self::with_objective(sent, None)
     }
 
-    pub(super) fn with_objective(sent: &[(&Request, Record)], objective: Option<f64>) -> Self {
-        let all = measured(sent);
+    pub(crate) fn with_objective(sent: &[(&Request, Record)], objective: Option<f64>) -> Self {
+        Self::of_part(sent, measured(sent), objective)
+    }
+
+    /// Measures `all`, which is a part of `sent`.
+    pub(crate) fn of_part(
+        sent: &[(&Request, Record)],
+        all: &[(&Request, Record)],
+        objective: Option<f64>,
+    ) -> Self {
         let share = |counts: &dyn Fn(&Record) -> bool| {
             all.iter().filter(|(_, record)| counts(record)).count() as f64 / all.len() as f64
         };
@@ -110,13 +154,20 @@ impl Figures {
             refused: share(&|record| record.failed_tries > 0),
             unanswered: share(&|record| record.is_unanswered),
             met: objective.map(|seconds| share(&|record| record.begins_within(seconds))),
+            spreads: Default::default(),
         }
     }
 
     /// The mean of each figure, but the longest wait of any run.
-    pub(super) fn mean(runs: &[Self]) -> Self {
+    pub(crate) fn mean(runs: &[Self]) -> Self {
         let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        let spread = |latency: Latency| {
+            let values = Quantiles::of(runs.iter().map(|run| latency.of(run)).collect());
+            (values.at(1.0) - values.at(0.0)) / 2.0
+        };
+
         Self {
+            spreads: Latency::ALL.map(spread),
             ttft_mean: mean(|run| run.ttft_mean),
             ttft_p90: mean(|run| run.ttft_p90),
             ttft_p99: mean(|run| run.ttft_p99),
@@ -135,15 +186,16 @@ impl Figures {
     }
 
     /// The values of [`OBJECTIVE_COLUMNS`], or none without an objective.
-    pub(super) fn objective_columns(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn objective_columns(&self) -> impl Iterator<Item = String> {
         let shares = self.met.into_iter().flat_map(|met| [met, self.unanswered]);
         shares.map(|share| format!("{:.1}", share * 100.0))
     }
 
     /// The values of [`COLUMNS`].
-    pub(super) fn columns(&self) -> [String; COLUMNS.len()] {
+    pub(crate) fn columns(&self) -> [String; COLUMNS.len()] {
         [
             format!("{:.3}", self.ttft_mean),
+            format!("{:.3}", Latency::TtftMean.spread(self)),
             format!("{:.3}", self.ttft_p90),
             format!("{:.1}", self.ttft_p99),
             format!("{:.0}", self.ttft_max),

@@ -3,23 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use super::compare::Comparison;
-use super::figures::Figures;
-use super::rivals::Rival;
+use super::compare::{Comparison, Variant};
+use super::figures::Latency;
 use crate::Report;
-
-/// A time of a replay. Less is better.
-pub(super) type Latency = fn(&Figures) -> f64;
-
-pub(super) const TTFT_MEAN: Latency = |figures| figures.ttft_mean;
-const TTFT_P90: Latency = |figures| figures.ttft_p90;
-const RESPONSE_MEAN: Latency = |figures| figures.answer_mean;
+use crate::fleet::routers::rivals::Rival;
 
 const COLUMNS: [&str; 5] = ["rows", "policy", "TTFT mean", "TTFT P90", "response"];
 
 /// What KVAtlas is compared with.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Baseline {
+pub(crate) enum Baseline {
     /// In each row and for each latency, the rival that is best at that latency.
     BestRival,
     /// A rival or a variant of KVAtlas, by its name.
@@ -27,7 +20,7 @@ pub(super) enum Baseline {
 }
 
 impl Baseline {
-    pub(super) fn round_robin() -> Self {
+    pub(crate) fn round_robin() -> Self {
         Self::Policy(Rival::RoundRobin.name())
     }
 
@@ -41,25 +34,22 @@ impl Baseline {
     fn seconds(self, row: &Comparison, latency: Latency) -> Option<f64> {
         match self {
             Self::BestRival => {
-                let seconds = row.rivals.iter().map(|(_, figures)| latency(figures));
+                let seconds = row.rivals.iter().map(|(_, figures)| latency.of(figures));
                 seconds.min_by(f64::total_cmp)
             }
-            Self::Policy(wanted) => {
-                let (_, figures) = row.others().find(|(name, _)| *name == wanted)?;
-                Some(latency(figures))
-            }
+            Self::Policy(name) => Some(latency.of(row.other(name)?)),
         }
     }
 }
 
 /// The rows of one trace or of one family.
-pub(super) struct Group {
-    pub(super) name: &'static str,
-    pub(super) rows: Vec<Comparison>,
+pub(crate) struct Group {
+    pub(crate) name: &'static str,
+    pub(crate) rows: Vec<Comparison>,
 }
 
 impl Group {
-    pub(super) fn union(groups: &[Self]) -> Self {
+    pub(crate) fn union(groups: &[Self]) -> Self {
         let rows = groups.iter().flat_map(|group| &group.rows);
         Self {
             name: "all",
@@ -68,17 +58,17 @@ impl Group {
     }
 
     /// Above 1, KVAtlas is faster than the baseline. `None` if the baseline was not measured.
-    pub(super) fn multiple(&self, baseline: Baseline, latency: Latency) -> Option<f64> {
+    pub(crate) fn multiple(&self, baseline: Baseline, latency: Latency) -> Option<f64> {
         let mut logarithms = 0.0;
         for row in &self.rows {
-            logarithms += (baseline.seconds(row, latency)? / latency(&row.ours)).ln();
+            logarithms += (baseline.seconds(row, latency)? / latency.of(&row.ours)).ln();
         }
         Some((logarithms / self.rows.len() as f64).exp())
     }
 
     fn add_to(&self, report: &mut Report, baseline: Baseline) {
         let mut cells = vec![self.name.to_owned(), baseline.name().to_owned()];
-        for latency in [TTFT_MEAN, TTFT_P90, RESPONSE_MEAN] {
+        for latency in Latency::ALL {
             let Some(multiple) = self.multiple(baseline, latency) else {
                 return;
             };
@@ -88,9 +78,9 @@ impl Group {
     }
 }
 
-/// The best rival and round robin in each group, and then every policy in all rows.
+/// KVAtlas without events, the best rival and round robin in each group, and then every policy in all rows.
 /// `None` if KVAtlas was measured alone.
-pub(super) fn report(groups: &[Group]) -> Option<Report> {
+pub(crate) fn report(groups: &[Group]) -> Option<Report> {
     let all = Group::union(groups);
     let policies = all.rows.iter().flat_map(Comparison::others);
     let names: BTreeSet<_> = policies.map(|(name, _)| name).collect();
@@ -100,6 +90,7 @@ pub(super) fn report(groups: &[Group]) -> Option<Report> {
 
     let mut report = Report::new("Times as multiples of KVAtlas's, geometric means", &COLUMNS);
     for group in groups {
+        group.add_to(&mut report, Baseline::Policy(Variant::NoEvents.name()));
         group.add_to(&mut report, Baseline::BestRival);
         group.add_to(&mut report, Baseline::round_robin());
     }
@@ -112,17 +103,19 @@ pub(super) fn report(groups: &[Group]) -> Option<Report> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::fleet::results::figures::Figures;
 
     /// A row with these mean times to the first token.
-    pub(in crate::fleet::traces) fn row(ours: f64, mooncake: f64, round_robin: f64) -> Comparison {
+    pub(crate) fn row(ours: f64, mooncake: f64, round_robin: f64) -> Comparison {
         let figures = |ttft_mean| Figures {
             ttft_mean,
             ..Figures::default()
         };
         Comparison {
             ours: figures(ours),
+            setting: "defaults",
             variants: Vec::new(),
             rivals: vec![
                 (Rival::Mooncake, figures(mooncake)),
@@ -138,7 +131,7 @@ pub(super) mod tests {
             rows: vec![row(1.0, 2.0, 8.0), row(10.0, 45.0, 5.0)],
         };
         let percent = |baseline| {
-            let multiple = group.multiple(baseline, TTFT_MEAN)?;
+            let multiple = group.multiple(baseline, Latency::TtftMean)?;
             Some((100.0 * multiple).round() as u32)
         };
 

@@ -1,25 +1,34 @@
-//! The scorer's view of a trace's engines: their caches as they are, and the pickers' speculative routes.
+//! The scorer's view of a trace's engines: their caches and the pickers' speculative routes, or without
+//! KV events the pickers' estimated routes.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use proto_api::v1;
 
-use super::engine::Engine;
-use super::trace::{Trace, uniform};
-use crate::fleet::pickers::{Held, Index, Lookup, Query};
+use crate::fleet::engines::cache::Cache;
+use crate::fleet::engines::engine::Engine;
+use crate::fleet::pickers::{BYTES_PER_TOKEN, Held, Index, Lookup, Query};
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::traffic::trace::{Trace, uniform};
 
 /// The mean distance between two keys of a peer's sample: 64 blocks of 16 tokens.
 const SAMPLE_TOKENS: f64 = 1_024.0;
 
 /// What the index keeps between two calls.
-pub(super) struct TraceIndex<'a> {
+pub(crate) struct TraceIndex<'a> {
     trace: &'a Trace,
     seed: u64,
     /// The engines of each cluster, if clusters are peers.
     peer_engines: Option<usize>,
     /// The oldest first.
     routes: VecDeque<Route>,
+    /// From an engine's step to the index.
+    event_seconds: f64,
+    /// By engine: the blocks of the texts that were sent there most recently.
+    texts: HashMap<usize, Cache<'a>>,
+    /// How the last text was looked up.
+    estimation: v1::Estimation,
 }
 
 struct Route {
@@ -28,26 +37,79 @@ struct Route {
     expires_at: Duration,
 }
 
-pub(super) struct IndexOfEngines<'i, 'a> {
+pub(crate) struct IndexOfEngines<'i, 'a> {
     index: &'i mut TraceIndex<'a>,
     engines: &'i [Engine<'a>],
 }
 
 impl<'a> TraceIndex<'a> {
-    pub(super) fn new(trace: &'a Trace, seed: u64, peer_engines: Option<usize>) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &Setup, peer_engines: Option<usize>) -> Self {
         Self {
             trace,
-            seed,
+            seed: setup.seed,
             peer_engines,
             routes: VecDeque::new(),
+            event_seconds: setup.conditions.event_seconds,
+            texts: HashMap::new(),
+            estimation: v1::Estimation::default(),
         }
     }
 
-    pub(super) fn of<'i>(&'i mut self, engines: &'i [Engine<'a>]) -> IndexOfEngines<'i, 'a> {
+    /// The routes to an engine end with it.
+    pub(crate) fn forget(&mut self, engine: usize) {
+        self.routes.retain(|route| route.engine != engine);
+        self.texts.remove(&engine);
+    }
+
+    pub(crate) fn of<'i>(&'i mut self, engines: &'i [Engine<'a>]) -> IndexOfEngines<'i, 'a> {
         IndexOfEngines {
             index: self,
             engines,
         }
+    }
+
+    /// The answer counts blocks of `block_bytes`. Its only key is the request's number, by which
+    /// [`Self::record_text`] finds the text again.
+    fn lookup_text(&mut self, number: usize, estimation: v1::Estimation, engines: usize) -> Lookup {
+        self.estimation = estimation;
+        let request = &self.trace.requests[number];
+        let (text_tokens, _) = request.as_sent();
+        let block_tokens = estimation.block_bytes / BYTES_PER_TOKEN as u32;
+
+        let mut held = vec![Held::default(); engines];
+        for (engine, texts) in &self.texts {
+            let found = texts.find(self.compared_text(number)) as u32;
+            held[*engine].routed = found * self.trace.block_tokens / block_tokens;
+        }
+
+        Lookup {
+            prompt_tokens: request.prompt_tokens,
+            block_tokens,
+            blocks: (text_tokens / block_tokens).min(estimation.max_blocks),
+            keys: vec![number as u64],
+            held,
+            at_peers: Vec::new(),
+        }
+    }
+
+    fn record_text(&mut self, engine: usize, route: &v1::RecordRouteRequest) {
+        let text = self.compared_text(route.keys[0] as usize);
+        let capacity = self.in_trace_blocks(route.capacity);
+        let texts = self.texts.entry(engine);
+        let texts = texts.or_insert_with(|| Cache::new(capacity, self.trace.blocks));
+        texts.store(text);
+    }
+
+    /// The beginning of a request's text that scorers look at.
+    fn compared_text(&self, number: usize) -> &'a [u32] {
+        let (_, blocks) = self.trace.requests[number].as_sent();
+        let most = self.in_trace_blocks(self.estimation.max_blocks);
+        &blocks[..blocks.len().min(most as usize)]
+    }
+
+    fn in_trace_blocks(&self, text_blocks: u32) -> u32 {
+        let bytes = text_blocks * self.estimation.block_bytes;
+        bytes / BYTES_PER_TOKEN as u32 / self.trace.block_tokens
     }
 
     /// What a scorer estimates from each cluster's sample, whose keys lie at random and have no delay.
@@ -77,13 +139,19 @@ impl<'a> TraceIndex<'a> {
 
 impl Index for IndexOfEngines<'_, '_> {
     fn lookup(&mut self, now: Duration, query: &Query) -> Lookup {
+        if let Some(estimation) = query.by_text {
+            let engines = self.engines.len();
+            return self.index.lookup_text(query.request, estimation, engines);
+        }
+
         let trace = self.index.trace;
+        let published_at = now.as_secs_f64() - self.index.event_seconds;
         let request = &trace.requests[query.request];
         let keys: Vec<_> = request.blocks.iter().copied().map(key_of).collect();
 
         let cached = |engine: &Engine<'_>| {
             let in_tier = engine.tier_blocks(request) as u32;
-            let mut on_gpu = engine.cached_blocks(request) as u32;
+            let mut on_gpu = engine.announced_blocks(request, published_at) as u32;
             if engine.has_free_tier() {
                 on_gpu = on_gpu.max(in_tier);
             }
@@ -107,6 +175,7 @@ impl Index for IndexOfEngines<'_, '_> {
         let mut lookup = Lookup {
             prompt_tokens: request.prompt_tokens,
             block_tokens: trace.block_tokens,
+            blocks: keys.len() as u32,
             keys,
             held,
             at_peers: Vec::new(),
@@ -116,6 +185,10 @@ impl Index for IndexOfEngines<'_, '_> {
     }
 
     fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest) {
+        if route.kind() == v1::RouteKind::Estimated {
+            return self.index.record_text(engine, &route);
+        }
+
         self.index.routes.push_back(Route {
             engine,
             expires_at: now + Duration::from_millis(route.lifetime_ms.into()),

@@ -8,11 +8,11 @@ use rand::{Rng as _, SeedableRng as _};
 use router_cost::Load;
 use simulator::engine::Calibration;
 
-use super::engine::{Engine, Output, OutputKind, prefill_seconds};
 use super::router::{Arrival, EngineView, Router};
-use super::setup::Setup;
-use super::trace::{Request, Trace};
+use crate::fleet::engines::engine::{Engine, Output, OutputKind, prefill_seconds};
 use crate::fleet::pickers::{Decision, Destination};
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::traffic::trace::{Request, Trace};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -57,6 +57,7 @@ pub(crate) enum Rival {
         imbalance: f64,
     },
     RoundRobin,
+    Random,
 }
 
 impl Rival {
@@ -114,6 +115,7 @@ impl Rival {
             }
             Self::Sglang { .. } => "SGLang",
             Self::RoundRobin => "round robin",
+            Self::Random => "random",
         }
     }
 }
@@ -132,6 +134,8 @@ struct Outstanding {
 
 /// One engine as a policy sees it for one request.
 struct Choice<'a> {
+    engine: usize,
+    speed: &'a Calibration,
     view: &'a EngineView,
     sent: &'a Outstanding,
     cached: f64,
@@ -144,7 +148,8 @@ struct Choice<'a> {
 pub(crate) struct RivalRouter<'a> {
     rival: Rival,
     trace: &'a Trace,
-    calibration: Calibration,
+    /// These two are by engine.
+    speeds: Vec<Calibration>,
     sent: Vec<Outstanding>,
     /// By request: the tokens that were thought to be cached.
     cached_tokens: Vec<u32>,
@@ -154,11 +159,13 @@ pub(crate) struct RivalRouter<'a> {
 }
 
 impl<'a> RivalRouter<'a> {
-    pub(super) fn new(rival: Rival, trace: &'a Trace, setup: &Setup) -> Self {
+    pub(crate) fn new(rival: Rival, trace: &'a Trace, setup: &Setup) -> Self {
         Self {
             rival,
             trace,
-            calibration: setup.engine.calibration,
+            speeds: (0..setup.engines)
+                .map(|engine| setup.engine_config(engine).calibration)
+                .collect(),
             sent: vec![Outstanding::default(); setup.engines],
             cached_tokens: vec![0; trace.requests.len()],
             routed: 0,
@@ -204,15 +211,15 @@ impl<'a> RivalRouter<'a> {
             Rival::LlmdAffinity { share, behind } => {
                 let load =
                     each(&|at| at.sent.backlog_tokens + at.uncached + 1e-3 * at.sent.requests);
-                weighted(&load, 1.0, &self.affinity(all, share * prompt, behind))
+                weighted(&load, 1.0, &affinity(all, share * prompt, behind))
             }
             Rival::LlmdLatency { share, behind } => {
-                let speed = &self.calibration;
                 let gaps = scaled(each(&|at| {
-                    speed.decode * at.sent.requests + speed.decode_context * at.sent.context_tokens
+                    at.speed.decode * at.sent.requests
+                        + at.speed.decode_context * at.sent.context_tokens
                 }));
                 let latency = weighted(&scaled(each(&|at| at.ttft)), 4.0, &gaps);
-                weighted(&latency, 1.0, &self.affinity(all, share * prompt, behind))
+                weighted(&latency, 1.0, &affinity(all, share * prompt, behind))
             }
             Rival::Sglang { imbalance } => {
                 let requests = each(&|at| at.sent.requests);
@@ -227,23 +234,12 @@ impl<'a> RivalRouter<'a> {
                 let turn = self.routed % all.len();
                 (0..all.len()).map(|at| only(at == turn, 0.0)).collect()
             }
+            Rival::Random => each(&|_| 0.0),
         }
     }
 
-    /// 0 for the choices that llm-d's affinity filter keeps.
-    fn affinity(&self, all: &[Choice<'_>], tokens: f64, behind: f64) -> Vec<f64> {
-        let earliest = |is_warm: bool| {
-            let choices = all.iter().filter(|at| (at.cached >= tokens) == is_warm);
-            let backlogs = choices.map(|at| at.sent.backlog_tokens * self.calibration.prefill);
-            backlogs.fold(f64::INFINITY, f64::min)
-        };
-        let keeps_all = earliest(true).is_infinite() || earliest(true) - earliest(false) > behind;
-        let kept = |at: &Choice<'_>| only(keeps_all || at.cached >= tokens, 0.0);
-        all.iter().map(kept).collect()
-    }
-
     fn route(&mut self, arrival: &Arrival<'_>) -> usize {
-        let (request, speed) = (arrival.request, self.calibration);
+        let request = arrival.request;
         let window = match self.rival {
             Rival::Preble { window } => window,
             _ => 0.0,
@@ -256,9 +252,15 @@ impl<'a> RivalRouter<'a> {
                 sent.history.pop_front();
             }
         }
-        let choices = arrival.engines.iter().zip(&self.sent).map(|(view, sent)| {
-            let own_seconds = prefill_seconds(&speed, view.cached_tokens, request.prompt_tokens);
+        let views = arrival.engines.iter().enumerate();
+        let present = views.filter(|(_, view)| !view.is_absent);
+        let choices = present.map(|(engine, view)| {
+            let speed = &self.speeds[engine];
+            let sent = &self.sent[engine];
+            let own_seconds = prefill_seconds(speed, view.cached_tokens, request.prompt_tokens);
             Choice {
+                engine,
+                speed,
                 view,
                 sent,
                 cached: f64::from(view.cached_tokens),
@@ -273,6 +275,8 @@ impl<'a> RivalRouter<'a> {
         let best: Vec<_> = (0..costs.len()).filter(|at| costs[*at] == least).collect();
         let at = best[self.random.random_range(0..best.len())];
         let Choice {
+            engine,
+            speed,
             view,
             uncached,
             own_seconds,
@@ -288,14 +292,14 @@ impl<'a> RivalRouter<'a> {
         let reply = reply_tokens * (speed.decode + speed.decode_context * prompt);
         self.cached_tokens[arrival.number] = view.cached_tokens;
         self.routed += 1;
-        let sent = &mut self.sent[at];
+        let sent = &mut self.sent[engine];
         sent.requests += 1.0;
         sent.context_tokens += prompt;
         sent.backlog_tokens += uncached;
         sent.backlog_seconds += own_seconds;
         sent.history.push_back((arrival.now, own_seconds + reply));
         sent.history_seconds += own_seconds + reply;
-        at
+        engine
     }
 }
 
@@ -320,12 +324,24 @@ impl Router<'_> for RivalRouter<'_> {
             return;
         }
         sent.backlog_tokens -= f64::from(prompt - cached);
-        sent.backlog_seconds -= prefill_seconds(&self.calibration, cached, prompt);
+        sent.backlog_seconds -= prefill_seconds(&self.speeds[engine], cached, prompt);
         if sent.backlog_tokens == 0.0 {
             // Rounding errors would decide ties.
             sent.backlog_seconds = 0.0;
         }
     }
+}
+
+/// 0 for the choices that llm-d's affinity filter keeps.
+fn affinity(all: &[Choice<'_>], tokens: f64, behind: f64) -> Vec<f64> {
+    let earliest = |is_warm: bool| {
+        let choices = all.iter().filter(|at| (at.cached >= tokens) == is_warm);
+        let backlogs = choices.map(|at| at.sent.backlog_tokens * at.speed.prefill);
+        backlogs.fold(f64::INFINITY, f64::min)
+    };
+    let keeps_all = earliest(true).is_infinite() || earliest(true) - earliest(false) > behind;
+    let kept = |at: &Choice<'_>| only(keeps_all || at.cached >= tokens, 0.0);
+    all.iter().map(kept).collect()
 }
 
 fn only(is_allowed: bool, cost: f64) -> f64 {
@@ -340,7 +356,7 @@ fn range(values: &[f64]) -> (f64, f64) {
 }
 
 /// Scales values to the range from 0 to 1; 0 for all if they are equal.
-pub(crate) fn scaled(mut values: Vec<f64>) -> Vec<f64> {
+fn scaled(mut values: Vec<f64>) -> Vec<f64> {
     let (least, most) = range(&values);
     for value in &mut values {
         *value = (*value - least) / (most - least).max(f64::MIN_POSITIVE);

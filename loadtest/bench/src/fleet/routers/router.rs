@@ -1,37 +1,37 @@
 //! What a routing policy sees of the fleet, and what it decides.
 
-use super::engine::{Engine, Output};
-use super::trace::Request;
-use crate::fleet::metrics::Metrics;
+use crate::fleet::engines::engine::{Engine, Output};
+use crate::fleet::engines::metrics::Metrics;
 use crate::fleet::pickers::Decision;
+use crate::fleet::traffic::trace::Request;
 
 /// What a rival or an autoscaler is told of an engine.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct EngineView {
-    /// It has not started yet, or is shutting down. Only KVAtlas is run on such fleets.
-    pub(super) is_absent: bool,
+pub(crate) struct EngineView {
+    /// It has not started yet, or is shutting down.
+    pub(crate) is_absent: bool,
     /// As of the last scrape.
-    pub(super) metrics: Metrics,
+    pub(crate) metrics: Metrics,
     /// Waiting requests and KV usage at this moment, for llm-d, which scrapes every 50 ms.
-    pub(super) current_load: (u32, f64),
+    pub(crate) current_load: (u32, f64),
     /// Tokens of the arriving prompt that the engine holds or has been sent.
-    pub(super) cached_tokens: u32,
+    pub(crate) cached_tokens: u32,
     /// Tokens of the arriving prompt that requests in flight there have too.
-    pub(super) shared_tokens: u32,
+    pub(crate) shared_tokens: u32,
     /// Prompt tokens of the requests in flight, with shared blocks counted once.
-    pub(super) distinct_tokens: u32,
+    pub(crate) distinct_tokens: u32,
 }
 
-pub(super) struct Arrival<'a> {
-    pub(super) now: f64,
+pub(crate) struct Arrival<'a> {
+    pub(crate) now: f64,
     /// The request's position in the trace.
-    pub(super) number: usize,
-    pub(super) request: &'a Request,
-    pub(super) engines: &'a [EngineView],
+    pub(crate) number: usize,
+    pub(crate) request: &'a Request,
+    pub(crate) engines: &'a [EngineView],
 }
 
 /// Only the shipped router's scorer reads the `engines` themselves, and only their caches.
-pub(super) trait Router<'a> {
+pub(crate) trait Router<'a> {
     /// The request waits in the router until [`Self::next_decision`] names it.
     fn submit(&mut self, arrival: &Arrival<'_>, engines: &[Engine<'a>]);
 
@@ -43,6 +43,9 @@ pub(super) trait Router<'a> {
     fn advance(&mut self, _now: f64, _engines: &[Engine<'a>]) {}
 
     fn scraped(&mut self, _engine: usize, _metrics: &Metrics) {}
+
+    /// An engine has joined the pool with an empty cache, or left it.
+    fn set_present(&mut self, _engine: usize, _is_present: bool) {}
 
     fn has_waiting(&self) -> bool {
         false

@@ -2,47 +2,60 @@
 
 use std::time::Duration;
 
-use super::engine::{Engine, Output, OutputKind};
+use router_cost::{AdapterId, Adapters};
+
 use super::index::TraceIndex;
 use super::router::{Arrival, Router};
-use super::setup::{ClientOptions, Setup};
-use super::trace::{Trace, hash_of};
-use crate::fleet::metrics::{Metrics, MetricsReader};
+use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::metrics::{Metrics, MetricsReader};
 use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, Prompt, Topology, text_of};
+use crate::fleet::replay::setup::{ClientOptions, Setup};
+use crate::fleet::traffic::trace::{Trace, hash_of};
 
-pub(super) struct ShippedRouter<'a> {
-    pub(super) pickers: Pickers,
+pub(crate) struct ShippedRouter<'a> {
+    pub(crate) pickers: Pickers,
     index: TraceIndex<'a>,
     trace: &'a Trace,
     clients: ClientOptions,
     seed: u64,
     picker_count: usize,
     tries: usize,
-    /// By engine.
+    now: f64,
+    adapter_slots: usize,
+    /// These two are by engine.
     readers: Vec<MetricsReader>,
+    adapters: Vec<Adapters>,
 }
 
 impl<'a> ShippedRouter<'a> {
-    pub(super) fn new(trace: &'a Trace, setup: &Setup) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &Setup) -> Self {
         Self::with_topology(trace, setup, setup.topology())
     }
 
-    pub(super) fn with_topology(trace: &'a Trace, setup: &Setup, topology: Topology) -> Self {
+    pub(crate) fn with_topology(trace: &'a Trace, setup: &Setup, mut topology: Topology) -> Self {
+        let adapters = trace.requests.iter().filter_map(|request| request.adapter);
+        if let Some(last) = adapters.max() {
+            topology.adapters = (0..=last).map(adapter_name).collect();
+        }
+
         let peer_engines = topology.peer_round_trip.map(|_| topology.engines);
         Self {
-            index: TraceIndex::new(trace, setup.seed, peer_engines),
+            index: TraceIndex::new(trace, setup, peer_engines),
             trace,
             clients: setup.clients,
             seed: setup.seed,
             picker_count: topology.pickers,
             tries: 0,
+            now: 0.0,
+            adapter_slots: setup.engine.max_loras,
             readers: vec![MetricsReader::default(); setup.engines],
+            adapters: vec![Adapters::default(); setup.engines],
             pickers: Pickers::start(topology),
         }
     }
 
     /// The pickers of a cluster get its requests in turn.
-    pub(super) fn submit_to(
+    pub(crate) fn submit_to(
         &mut self,
         cluster: usize,
         arrival: &Arrival<'_>,
@@ -51,12 +64,16 @@ impl<'a> ShippedRouter<'a> {
         let picker = cluster * self.picker_count + self.tries % self.picker_count;
         self.tries += 1;
 
+        let request = arrival.request;
         let prompt = Prompt {
             number: arrival.number,
-            model: MODEL.to_owned(),
+            model: request
+                .adapter
+                .map_or_else(|| MODEL.to_owned(), adapter_name),
+            tokens: request.prompt_tokens,
             text: self.text(arrival),
-            conversation: hash_of((self.seed, arrival.request.conversation)),
-            is_streamed: self.clients.is_streamed(arrival.request),
+            conversation: hash_of((self.seed, request.conversation)),
+            is_streamed: self.clients.is_streamed(request),
         };
         self.pickers
             .submit(picker, prompt, &mut self.index.of(engines));
@@ -64,13 +81,13 @@ impl<'a> ShippedRouter<'a> {
 
     /// Each block repeats its number. The incomplete block at the end is like no other.
     fn text(&self, arrival: &Arrival<'_>) -> Vec<u8> {
-        let request = arrival.request;
-        let bytes = request.prompt_tokens as usize * BYTES_PER_TOKEN;
+        let (tokens, blocks) = arrival.request.as_sent();
+        let bytes = tokens as usize * BYTES_PER_TOKEN;
         let block_tokens = self.trace.block_tokens as usize;
         let last_block = (self.trace.blocks + arrival.number) as u32;
 
         let mut text = Vec::with_capacity(bytes + block_tokens * BYTES_PER_TOKEN);
-        for block in request.blocks.iter().chain([&last_block]) {
+        for block in blocks.iter().chain([&last_block]) {
             text.append(&mut text_of(*block).repeat(block_tokens));
         }
         text.truncate(bytes);
@@ -102,13 +119,25 @@ impl<'a> Router<'a> for ShippedRouter<'a> {
     }
 
     fn advance(&mut self, now: f64, engines: &[Engine<'a>]) {
+        self.now = now;
         let now = Duration::from_secs_f64(now);
         self.pickers.advance(now, &mut self.index.of(engines));
     }
 
     fn scraped(&mut self, engine: usize, metrics: &Metrics) {
-        let sample = self.readers[engine].read(metrics);
+        let mut sample = self.readers[engine].read(metrics);
+        if self.adapter_slots > 0 {
+            let running = (0..64).filter(|adapter| metrics.adapters >> adapter & 1 == 1);
+            let ids = running.map(|adapter| AdapterId::of(adapter_name(adapter).as_bytes()));
+            self.adapters[engine].note(self.adapter_slots, ids, self.now);
+            sample.adapters = self.adapters[engine].clone();
+        }
         self.pickers.sampled(engine, sample);
+    }
+
+    fn set_present(&mut self, engine: usize, is_present: bool) {
+        self.index.forget(engine);
+        self.pickers.set_present(engine, is_present);
     }
 
     fn has_waiting(&self) -> bool {
@@ -118,4 +147,8 @@ impl<'a> Router<'a> for ShippedRouter<'a> {
     fn withdraw(&mut self, number: usize) {
         self.pickers.abandon(number);
     }
+}
+
+fn adapter_name(number: u8) -> String {
+    format!("adapter-{number}")
 }

@@ -5,17 +5,17 @@
 
 use std::collections::VecDeque;
 
-use super::figures::Record;
-use super::replay::Replay;
-use super::router::EngineView;
-use super::setup::Setup;
-use super::shipped::ShippedRouter;
-use super::trace::{Request, Trace};
-use super::transfers::Transfers;
+use crate::fleet::engines::transfers::Transfers;
 use crate::fleet::pickers::Pickers;
+use crate::fleet::replay::Replay;
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::results::figures::Record;
+use crate::fleet::routers::router::{EngineView, Router as _};
+use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::traffic::trace::{Request, Trace};
 
 /// How often an autoscaler decides, and for how long it must want fewer engines before it stops any.
-pub(super) const PERIOD_SECONDS: f64 = 15.0;
+pub(crate) const PERIOD_SECONDS: f64 = 15.0;
 const STABILIZATION_SECONDS: f64 = 300.0;
 
 /// The signal is the mean of so many periods, as by `avg_over_time` of a minute.
@@ -26,13 +26,13 @@ const TOLERANCE: f64 = 0.1;
 
 /// Wants as many engines as a signal divided by a target.
 #[derive(Clone, Copy)]
-pub(super) struct Autoscaler {
-    pub(super) signal: Signal,
-    pub(super) target: f64,
+pub(crate) struct Autoscaler {
+    pub(crate) signal: Signal,
+    pub(crate) target: f64,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Signal {
+pub(crate) enum Signal {
     /// The requests that wait at the engines.
     Queue,
     /// The sum of the engines' KV usage.
@@ -42,7 +42,7 @@ pub(super) enum Signal {
 }
 
 /// The engines of one run. They are numbered in the order in which they were started.
-pub(super) struct Deployment {
+pub(crate) struct Deployment {
     start_seconds: f64,
     /// When each engine that is paid for is ready, the earliest first.
     ready_at: Vec<f64>,
@@ -53,17 +53,17 @@ pub(super) struct Deployment {
 }
 
 /// The time between two decisions of an autoscaler.
-pub(super) struct Period {
-    pub(super) end: f64,
+pub(crate) struct Period {
+    pub(crate) end: f64,
     /// The engines that were paid for.
-    pub(super) engines: usize,
+    pub(crate) engines: usize,
     /// The averaged signal at its end.
-    pub(super) signal: f64,
+    pub(crate) signal: f64,
 }
 
 impl Autoscaler {
     /// The setup's engines are the most that there can be.
-    pub(super) fn run<'a>(
+    pub(crate) fn run<'a>(
         self,
         trace: &'a Trace,
         setup: &'a Setup,
@@ -73,7 +73,7 @@ impl Autoscaler {
         let mut replay = Replay::new(trace, setup, Transfers::default());
         for engine in deployment.serving..setup.engines {
             replay.stop_engine(engine);
-            router.pickers.set_present(engine, false);
+            router.set_present(engine, false);
         }
 
         let mut periods = Vec::new();
@@ -91,12 +91,7 @@ impl Autoscaler {
             });
 
             let engines = deployment.decide(signal / self.target, now);
-            deployment.resize(
-                engines.min(setup.engines),
-                now,
-                &mut replay,
-                &mut router.pickers,
-            );
+            deployment.resize(engines.min(setup.engines), now, &mut replay, &mut router);
         }
         (periods, replay.records())
     }
@@ -116,7 +111,7 @@ impl Signal {
 }
 
 impl Deployment {
-    pub(super) fn new(engines: usize, start_seconds: f64) -> Self {
+    pub(crate) fn new(engines: usize, start_seconds: f64) -> Self {
         Self {
             start_seconds,
             ready_at: vec![0.0; engines],
@@ -141,19 +136,25 @@ impl Deployment {
         wanted.max(current.min(most_wanted.unwrap_or(wanted)))
     }
 
-    fn resize(&mut self, engines: usize, now: f64, replay: &mut Replay<'_>, pickers: &mut Pickers) {
+    fn resize(
+        &mut self,
+        engines: usize,
+        now: f64,
+        replay: &mut Replay<'_>,
+        router: &mut ShippedRouter<'_>,
+    ) {
         self.ready_at.resize(engines, now + self.start_seconds);
 
         while self.serving > engines {
             self.serving -= 1;
             replay.stop_engine(self.serving);
-            pickers.set_present(self.serving, false);
+            router.set_present(self.serving, false);
         }
         while self.serving < engines
             && self.ready_at[self.serving] <= now
             && replay.try_start_engine(self.serving)
         {
-            pickers.set_present(self.serving, true);
+            router.set_present(self.serving, true);
             self.serving += 1;
         }
     }

@@ -11,17 +11,17 @@ use std::time::Duration;
 use anyhow::Result;
 use rayon::prelude::*;
 
-use super::engine::{Engine, Output, OutputKind};
-use super::figures::WARM_UP;
-use super::replay::replay;
-use super::router::{Arrival, EngineView, Router};
-use super::rows::EngineModel;
-use super::setup::Setup;
-use super::shipped::ShippedRouter;
-use super::trace::{Trace, hash_of, uniform};
 use crate::Report;
-use crate::fleet::metrics::Metrics;
+use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::metrics::Metrics;
+use crate::fleet::engines::models::EngineModel;
 use crate::fleet::pickers::{Decision, Topology};
+use crate::fleet::replay::replay;
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::results::figures::WARM_UP;
+use crate::fleet::routers::router::{Arrival, EngineView, Router};
+use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::traffic::trace::{Trace, hash_of, uniform};
 use crate::quantiles::Quantiles;
 
 #[derive(Debug, clap::Args)]
@@ -189,7 +189,7 @@ fn measure(choice: Choice, trace: &Trace, setup: &Setup) -> [f64; 4] {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
-    let trace = Trace::read(&args.trace, Some(super::BLOCK_TOKENS))?;
+    let trace = Trace::read(&args.trace, Some(crate::fleet::BLOCK_TOKENS))?;
     let (engines, seeds) = (args.engines, args.seed.len());
     let title = format!("{CLUSTERS} clusters of {engines} engines, means of {seeds} seeds");
     let columns = [
@@ -226,8 +226,8 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trace::{Request, Timing, TraceBuilder};
     use super::*;
+    use crate::fleet::traffic::trace::{Request, Timing, TraceBuilder};
 
     #[test]
     fn peers_relieve_a_cluster_at_its_busy_hour_and_keep_requests_near_otherwise() {

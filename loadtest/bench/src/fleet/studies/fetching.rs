@@ -3,15 +3,16 @@
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
-use super::TableArgs;
-use super::figures::{self, Figures, measured};
-use super::replay::Replay;
-use super::rows::{EngineModel, Row};
-use super::setup::Setup;
-use super::shipped::ShippedRouter;
-use super::trace::Trace;
-use super::transfers::{Hardware, Transfers};
+use super::rows::Row;
+use super::traces;
 use crate::Report;
+use crate::fleet::engines::models::EngineModel;
+use crate::fleet::engines::transfers::{Hardware, Transfers};
+use crate::fleet::replay::Replay;
+use crate::fleet::replay::setup::Setup;
+use crate::fleet::results::figures::{self, Figures, measured};
+use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::traffic::trace::Trace;
 
 /// A request of an agent keeps the limits if its first token and the mean time between its tokens
 /// take at most so many seconds.
@@ -21,10 +22,10 @@ const LIMITS: (f64, f64) = (5.0, 0.05);
 const KEPT_MIN: f64 = 0.9;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct FetchingArgs {
+pub(crate) struct FetchingArgs {
     /// Compares KVAtlas with and without fetching instead, on engines with a CPU tier.
     #[arg(long, value_enum)]
-    pub(super) fetching: Option<Table>,
+    pub(crate) fetching: Option<Table>,
     /// The size of the CPU tier, as a multiple of the KV cache.
     #[arg(
         long,
@@ -39,7 +40,7 @@ pub(super) struct FetchingArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Table {
+pub(crate) enum Table {
     /// The rows of the table of traces.
     Rows,
     /// The most users of agents with which 90 % of the requests have their first token within 5 s,
@@ -64,7 +65,7 @@ struct Outcome {
     fetched: f64,
 }
 
-pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
+pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
     let (args, seeds) = (&table.fetching, &table.seed[..]);
     ensure!(
         args.gbits > 0.0,
@@ -97,7 +98,7 @@ pub(super) fn run(table: &TableArgs, mut rows: Vec<Row>) -> Result<Report> {
             .iter()
             .flat_map(|row| args.tier.iter().map(move |it| (row, it)))
         {
-            let mut setup = table.routers.apply(row.setup());
+            let mut setup = table.contest.apply(row.setup());
             setup.validate(&trace)?;
             let hardware = Hardware {
                 tier_tokens: (setup.engine.kv_tokens as f64 * tier) as usize,
@@ -201,9 +202,9 @@ fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Ou
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{HARDWARE, agents, setup};
-    use super::super::trace::Timing;
     use super::*;
+    use crate::fleet::tests::{HARDWARE, agents, setup};
+    use crate::fleet::traffic::trace::Timing;
 
     #[test]
     fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {

@@ -1,85 +1,7 @@
-//! The engines, traces and loads of the published table.
+//! The traces, engines and loads of the table of public traces.
 
-use std::fmt;
-
-use clap::ValueEnum;
-use simulator::engine::{Calibration, EngineConfig};
-
-use super::setup::{PAUSE_MAX, Setup};
-use crate::fleet::FleetOptions;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum EngineModel {
-    /// Qwen3-32B on two H100, as in the published benchmark.
-    Base,
-    /// As base, but prompts take ten times as long.
-    Slow,
-    /// As base, but prompts take a tenth of the time.
-    Fast,
-    /// As base, with a KV cache of 140,000 tokens.
-    Small,
-    /// As base, with a KV cache of 2,000,000 tokens.
-    Large,
-    /// Assumed figures of a small mixture of experts.
-    Moe,
-    /// `loadtest-engine-sim --speed 5`.
-    Sim,
-}
-
-impl fmt::Display for EngineModel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_lowercase())
-    }
-}
-
-impl EngineModel {
-    /// Of the KV cache: that of Qwen3-30B-A3B for the mixture of experts, and otherwise of Qwen3-32B.
-    pub(crate) fn bytes_per_token(self) -> f64 {
-        1_024.0 * if self == Self::Moe { 96.0 } else { 256.0 }
-    }
-
-    pub(crate) fn config(self) -> EngineConfig {
-        let base = FleetOptions::default().engine(0);
-        let speed = base.calibration;
-        let prefill = |times: f64| Calibration {
-            prefill: speed.prefill * times,
-            prefill_attention: speed.prefill_attention * times,
-            ..speed
-        };
-        let moe = Calibration {
-            step: 6e-3,
-            prefill: 15e-6,
-            prefill_attention: 1.6e-9,
-            decode: 0.15e-3,
-            decode_context: 23e-9,
-            ..speed
-        };
-        let sim = Calibration::PUBLISHED;
-        let sim = Calibration {
-            request: sim.request / 5.0,
-            request_per_token: sim.request_per_token / 5.0,
-            step: sim.step / 5.0,
-            prefill: sim.prefill / 5.0,
-            prefill_attention: sim.prefill_attention / 5.0,
-            decode: sim.decode / 5.0,
-            decode_context: sim.decode_context / 5.0,
-        };
-        let (calibration, kv_tokens) = match self {
-            Self::Base => (speed, base.kv_tokens),
-            Self::Slow => (prefill(10.0), base.kv_tokens),
-            Self::Fast => (prefill(0.1), base.kv_tokens),
-            Self::Small => (speed, 140_000),
-            Self::Large => (speed, 2_000_000),
-            Self::Moe => (moe, 750_000),
-            Self::Sim => (sim, base.kv_tokens),
-        };
-        EngineConfig {
-            calibration,
-            kv_tokens,
-            ..base
-        }
-    }
-}
+use crate::fleet::engines::models::EngineModel;
+use crate::fleet::replay::setup::{PAUSE_MAX, Setup};
 
 /// A public trace: its name, and its path below the folder of the checkouts.
 pub(crate) type Source = (&'static str, &'static str);
@@ -147,7 +69,7 @@ pub(crate) const ROWS: [Row; 22] = {
 };
 
 impl Row {
-    pub(super) fn setup(&self) -> Setup {
+    pub(crate) fn setup(&self) -> Setup {
         Setup {
             pause_max: self.pause_max,
             ..Setup::new(self.model.config(), self.engines, self.load)

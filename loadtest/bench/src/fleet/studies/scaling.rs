@@ -6,11 +6,11 @@ use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
 use super::autoscaler::{Autoscaler, Deployment, PERIOD_SECONDS, Signal};
-use super::figures::{self, Figures};
-use super::rows::EngineModel;
-use super::setup::{PickerOptions, Setup};
-use super::trace::{Request, Timing, Trace};
 use crate::Report;
+use crate::fleet::engines::models::EngineModel;
+use crate::fleet::replay::setup::{PickerOptions, Setup};
+use crate::fleet::results::figures::{self, Figures};
+use crate::fleet::traffic::trace::{Request, Timing, Trace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -153,8 +153,8 @@ fn measure(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{agents, setup};
     use super::*;
+    use crate::fleet::tests::{agents, setup};
 
     #[test]
     fn engines_that_are_started_cost_hours_and_shorten_the_wait() {

@@ -10,12 +10,12 @@ use rayon::prelude::*;
 use simulator::engine::EngineConfig;
 
 use super::autoscaler::{Autoscaler, Deployment, Period, Signal};
-use super::figures::Figures;
-use super::generator::{Shape, load_of_engine};
-use super::rows::EngineModel;
-use super::setup::{PickerOptions, Setup};
-use super::trace::{Timing, Trace, hash_of};
 use crate::Report;
+use crate::fleet::engines::models::EngineModel;
+use crate::fleet::replay::setup::{PickerOptions, Setup};
+use crate::fleet::results::figures::Figures;
+use crate::fleet::traffic::generator::{Details, Shape, load_of_engine};
+use crate::fleet::traffic::trace::{Timing, Trace, hash_of};
 
 const COLUMNS: [&str; 8] = [
     "row",
@@ -224,6 +224,7 @@ impl Limit {
             added_tokens: 1.0,
             reply_tokens: random.random_range(reply_tokens),
             pause_seconds: 1.0,
+            details: Details::USUAL,
         };
         (shape, engine)
     }

@@ -71,7 +71,7 @@ fn decode(bytes: Vec<u8>) -> Result<String> {
 }
 
 /// One JSON object a line, or a JSON list of them.
-pub(super) fn json_lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
+pub(crate) fn json_lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
     let text = text_of(path)?;
     let objects = match text.trim_start().starts_with('[') {
         true => serde_json::from_str(&text),

@@ -7,81 +7,130 @@ use rand::Rng as _;
 use rand::rngs::SmallRng;
 use simulator::engine::EngineConfig;
 
-use super::engine::prefill_seconds;
 use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use crate::fleet::engines::engine::prefill_seconds;
 
 /// The share of a KV cache that running requests can use without being preempted.
 const USABLE_KV: f64 = 0.9;
 
-/// The spread of replies and pauses, as the deviation of their logarithm.
-const SPREAD: f64 = 0.8;
+/// The share of a reasoning model's reply that is reasoning.
+const REASONING_SHARE: f64 = 0.7;
 
 /// Conversations that begin with one of some shared prefixes, and grow with each turn. Lengths are medians,
 /// in tokens.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Shape {
+pub(crate) struct Shape {
     /// The prefix of rank `r` is chosen about `1 / r` times as often as the first.
-    pub(super) prefixes: f64,
-    pub(super) prefix_tokens: f64,
+    pub(crate) prefixes: f64,
+    pub(crate) prefix_tokens: f64,
     /// What a conversation's first prompt has after the prefix.
-    pub(super) opening_tokens: f64,
+    pub(crate) opening_tokens: f64,
     /// The spread of openings and additions, as the deviation of their logarithm.
-    pub(super) spread: f64,
+    pub(crate) spread: f64,
     /// The mean number of a conversation's requests.
-    pub(super) turns: f64,
+    pub(crate) turns: f64,
     /// What each later prompt has after the last reply.
-    pub(super) added_tokens: f64,
-    pub(super) reply_tokens: f64,
-    pub(super) pause_seconds: f64,
+    pub(crate) added_tokens: f64,
+    pub(crate) reply_tokens: f64,
+    pub(crate) pause_seconds: f64,
+    pub(crate) details: Details,
+}
+
+/// What only some kinds of traffic change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Details {
+    /// These two are deviations of the logarithm.
+    pub(crate) reply_spread: f64,
+    pub(crate) pause_spread: f64,
+    /// The share of the conversations that take one further prefix instead of their own.
+    pub(crate) common_share: f64,
+    /// Each prefix belongs to one of so many LoRA adapters, at most 64; 0: there are none.
+    pub(crate) adapters: u8,
+    /// The mean number of an agent's requests for one message of its user. With each such message, the
+    /// chat template drops the reasoning of the earlier replies, which the client still sends.
+    pub(crate) task_turns: Option<f64>,
+    /// By default 64, and 256 for long prompts, which then take less time to simulate.
+    pub(crate) block_tokens: Option<u32>,
+}
+
+impl Details {
+    pub(crate) const USUAL: Self = Self {
+        reply_spread: 0.8,
+        pause_spread: 0.8,
+        common_share: 0.0,
+        adapters: 0,
+        task_turns: None,
+        block_tokens: None,
+    };
+}
+
+/// One conversation as it grows. Lengths are in tokens.
+struct Conversation {
+    number: u64,
+    prefix: u64,
+    prefix_blocks: u64,
+    block_tokens: u32,
+    prompt: f64,
+    /// The prompt up to the user's last message, and the reasoning after it.
+    task_start: f64,
+    task_reasoning: f64,
+    /// The reasoning that the template has dropped, and the blocks at which it did.
+    dropped: f64,
+    rewritten_from: Vec<u64>,
 }
 
 impl Shape {
     /// No request is longer than `context_max`. Requests without later turns arrive at random times.
-    pub(super) fn generate(
+    pub(crate) fn generate(
         &self,
         requests: usize,
         context_max: u32,
         random: &mut SmallRng,
     ) -> Trace {
-        let usual_prompt =
-            self.prefix_tokens + self.opening_tokens + self.turns * self.added_tokens;
-        let block_tokens = if usual_prompt < 8_000.0 { 64 } else { 256 };
+        let details = &self.details;
+        let mut builder = TraceBuilder::new(self.block_tokens());
         let half = f64::from(context_max) / 2.0;
 
-        let mut builder = TraceBuilder::new(block_tokens);
-        let (mut conversation, mut count) = (0, 0);
-        while count < requests {
-            conversation += 1;
-            let prefix = (self.prefixes + 1.0).powf(random.random()) as u64;
-            let prefix_tokens = self.prefix_tokens.min(half / 2.0);
-            let prefix_blocks = prefix_tokens as u64 / u64::from(block_tokens);
-            let content = |block: u64| match block < prefix_blocks {
-                true => hash_of(("prefix", prefix)),
-                false => conversation,
-            };
+        let mut count = 0;
+        for number in 1.. {
+            if count >= requests {
+                break;
+            }
 
-            let opening = log_normal(self.opening_tokens, self.spread, random);
-            let mut prompt = (prefix_tokens + opening).min(half);
+            let mut conversation = self.begin(number, half, random);
             loop {
-                let reply = log_normal(self.reply_tokens, SPREAD, random).min(half / 2.0);
-                if prompt + reply > f64::from(context_max) {
+                let reply = log_normal(self.reply_tokens, details.reply_spread, random);
+                let reply = reply.min(half / 2.0);
+                if conversation.prompt + reply > f64::from(context_max) {
                     break;
                 }
 
                 let request = Request {
-                    seconds: log_normal(self.pause_seconds, SPREAD, random),
-                    prompt_tokens: prompt as u32,
+                    seconds: log_normal(self.pause_seconds, details.pause_spread, random),
+                    prompt_tokens: conversation.prompt as u32,
                     reply_tokens: reply as u32,
-                    conversation,
+                    conversation: number,
+                    adapter: (conversation.prefix as u8).checked_rem(details.adapters),
                     ..Request::default()
                 };
-                builder.add(request, (0..).map(content));
+                builder.add(request, (0..).map(|block| conversation.tokens_at(block)));
+                if conversation.dropped > 0.0 {
+                    let tokens = (conversation.prompt + conversation.dropped) as u32;
+                    builder.set_text(tokens, (0..).map(|block| conversation.text_at(block)));
+                }
                 count += 1;
 
                 if random.random_bool(1.0 / self.turns) {
                     break;
                 }
-                prompt += reply + log_normal(self.added_tokens, self.spread, random);
+                conversation.prompt += reply + log_normal(self.added_tokens, self.spread, random);
+
+                if let Some(turns) = details.task_turns {
+                    conversation.task_reasoning += REASONING_SHARE * reply;
+                    if random.random_bool(1.0 / turns) {
+                        conversation.drop_reasoning();
+                    }
+                }
             }
         }
 
@@ -90,9 +139,67 @@ impl Shape {
             false => Timing::Poisson,
         })
     }
+
+    fn block_tokens(&self) -> u32 {
+        let usual_prompt =
+            self.prefix_tokens + self.opening_tokens + self.turns * self.added_tokens;
+        let by_length = if usual_prompt < 8_000.0 { 64 } else { 256 };
+        self.details.block_tokens.unwrap_or(by_length)
+    }
+
+    fn begin(&self, number: u64, prompt_max: f64, random: &mut SmallRng) -> Conversation {
+        let common_share = self.details.common_share;
+        let is_common = common_share > 0.0 && random.random_bool(common_share);
+        let prefix = (self.prefixes + 1.0).powf(random.random()) as u64;
+
+        let prefix_tokens = self.prefix_tokens.min(prompt_max / 2.0);
+        let opening = log_normal(self.opening_tokens, self.spread, random);
+        let prompt = (prefix_tokens + opening).min(prompt_max);
+
+        Conversation {
+            number,
+            prefix: if is_common { 0 } else { prefix },
+            prefix_blocks: prefix_tokens as u64 / u64::from(self.block_tokens()),
+            block_tokens: self.block_tokens(),
+            prompt,
+            task_start: prompt,
+            task_reasoning: 0.0,
+            dropped: 0.0,
+            rewritten_from: Vec::new(),
+        }
+    }
 }
 
-fn log_normal(median: f64, spread: f64, random: &mut SmallRng) -> f64 {
+impl Conversation {
+    /// The content of a block of what the client sends, which only grows.
+    fn text_at(&self, block: u64) -> u64 {
+        if block < self.prefix_blocks {
+            hash_of(("prefix", self.prefix))
+        } else {
+            self.number
+        }
+    }
+
+    /// The content of a block of the prompt.
+    fn tokens_at(&self, block: u64) -> u64 {
+        match self.rewritten_from.partition_point(|from| *from <= block) {
+            0 => self.text_at(block),
+            rewrites => hash_of((self.number, rewrites)),
+        }
+    }
+
+    /// The user has written again.
+    fn drop_reasoning(&mut self) {
+        let first_reply = self.task_start as u64 / u64::from(self.block_tokens);
+        self.rewritten_from.push(first_reply);
+
+        self.prompt -= self.task_reasoning;
+        self.dropped += std::mem::take(&mut self.task_reasoning);
+        self.task_start = self.prompt;
+    }
+}
+
+pub(crate) fn log_normal(median: f64, spread: f64, random: &mut SmallRng) -> f64 {
     let radius = (-2.0 * (1.0 - random.random::<f64>()).ln()).sqrt();
     let normal = radius * (TAU * random.random::<f64>()).cos();
     median * (spread * normal).exp()
@@ -100,7 +207,7 @@ fn log_normal(median: f64, spread: f64, random: &mut SmallRng) -> f64 {
 
 /// The load for one engine: the share `busy` of what it could serve if every repeated token were cached.
 /// Users of sessions are fewer if their contexts would fill more than the share `filled` of its cache.
-pub(super) fn load_of_engine(trace: &Trace, engine: &EngineConfig, busy: f64, filled: f64) -> f64 {
+pub(crate) fn load_of_engine(trace: &Trace, engine: &EngineConfig, busy: f64, filled: f64) -> f64 {
     let speed = &engine.calibration;
     let kv_tokens = engine.kv_tokens as f64;
     let mean = |of: &dyn Fn(&Request) -> f64| {

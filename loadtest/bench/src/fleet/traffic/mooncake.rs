@@ -41,7 +41,7 @@ struct Line {
 }
 
 /// `block_tokens` is the number of tokens for which an id stands, if the user has given it.
-pub(super) fn read(path: &Path, block_tokens: Option<u32>) -> Result<Trace> {
+pub(crate) fn read(path: &Path, block_tokens: Option<u32>) -> Result<Trace> {
     let objects: Vec<Map<String, Value>> = json_lines(path)?;
     let read_line = |(at, object)| {
         Line::of(object).with_context(|| format!("request {} of {}", at + 1, path.display()))

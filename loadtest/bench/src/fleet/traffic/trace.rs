@@ -41,6 +41,17 @@ pub(crate) struct Request {
     pub(crate) is_later_turn: bool,
     /// Tokens that a single cache without a limit would hold.
     pub(crate) repeated_tokens: u32,
+    /// The number of its LoRA adapter, below 64.
+    pub(crate) adapter: Option<u8>,
+    /// Set if the chat template leaves out some of what the client sends.
+    pub(crate) text: Option<Text>,
+}
+
+/// What a client sends, in tokens.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Text {
+    pub(crate) tokens: u32,
+    pub(crate) blocks: Vec<u32>,
 }
 
 /// Collects requests and numbers their blocks.
@@ -66,16 +77,28 @@ impl TraceBuilder {
         request.reply_tokens = request.reply_tokens.max(1);
         let known = self.numbers.len() as u32;
         let unique = std::iter::repeat(hash_of(("unlisted", self.requests.len())));
-        let whole = request.prompt_tokens / self.block_tokens;
-        for content in contents.chain(unique).take(whole as usize) {
-            let next = self.numbers.len() as u32;
-            let key = (request.blocks.last().copied(), content);
-            let number = *self.numbers.entry(key).or_insert(next);
-            request.blocks.push(number);
-        }
+        request.blocks = self.number(request.prompt_tokens, contents.chain(unique));
         let repeated = request.blocks.partition_point(|block| *block < known);
         request.repeated_tokens = request.reusable_tokens(repeated, self.block_tokens);
         self.requests.push(request);
+    }
+
+    /// Gives the last request a text that differs from its prompt.
+    pub(crate) fn set_text(&mut self, tokens: u32, contents: impl Iterator<Item = u64>) {
+        let blocks = self.number(tokens, contents);
+        if let Some(request) = self.requests.last_mut() {
+            request.text = Some(Text { tokens, blocks });
+        }
+    }
+
+    fn number(&mut self, tokens: u32, contents: impl Iterator<Item = u64>) -> Vec<u32> {
+        let mut blocks = Vec::new();
+        for content in contents.take((tokens / self.block_tokens) as usize) {
+            let next = self.numbers.len() as u32;
+            let key = (blocks.last().copied(), content);
+            blocks.push(*self.numbers.entry(key).or_insert(next));
+        }
+        blocks
     }
 
     pub(crate) fn finish(mut self, timing: Timing) -> Trace {
@@ -100,8 +123,16 @@ impl TraceBuilder {
 }
 
 impl Request {
+    /// The length and the whole blocks of what the client sends.
+    pub(crate) fn as_sent(&self) -> (u32, &[u32]) {
+        match &self.text {
+            Some(text) => (text.tokens, &text.blocks),
+            None => (self.prompt_tokens, &self.blocks),
+        }
+    }
+
     /// The tokens that `blocks` cached blocks save. An engine computes at least the last token.
-    pub(super) fn reusable_tokens(&self, blocks: usize, block_tokens: u32) -> u32 {
+    pub(crate) fn reusable_tokens(&self, blocks: usize, block_tokens: u32) -> u32 {
         (blocks as u32).min((self.prompt_tokens - 1) / block_tokens) * block_tokens
     }
 }
@@ -112,6 +143,6 @@ pub(crate) fn hash_of(value: impl Hash) -> u64 {
 }
 
 /// Between 0 and 1, and the same in every run.
-pub(super) fn uniform(value: impl Hash) -> f64 {
+pub(crate) fn uniform(value: impl Hash) -> f64 {
     ((hash_of(value) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
 }

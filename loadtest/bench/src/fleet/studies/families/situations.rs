@@ -1,0 +1,226 @@
+//! What fleets go through. Each situation changes one thing about the same chats, and KVAtlas must not be
+//! behind routing by load or round robin in any.
+
+use super::Family;
+use super::usual::SINGLE;
+use crate::fleet::engines::models::EngineModel::Base;
+use crate::fleet::traffic::generator::Details;
+
+/// Customers with contexts of their own, whose questions are all new.
+const CHATS: Family = Family {
+    models: &[Base],
+    engines: &[8],
+    requests: (3_000, 3_000),
+    prefixes: (150.0, 150.0),
+    prefix_tokens: (6_000.0, 6_000.0),
+    opening_tokens: (1_000.0, 1_400.0),
+    spread: (0.1, 0.1),
+    reply_tokens: (200.0, 250.0),
+    busy: (0.5, 0.75),
+    details: Details {
+        reply_spread: 0.0,
+        ..Details::USUAL
+    },
+    ..SINGLE
+};
+
+const ONE_CONTEXT: Family = Family {
+    prefixes: (1.0, 1.0),
+    ..CHATS
+};
+
+/// Where llm-d's guide advises disaggregated prefill: prompts are ten times as long as replies.
+const LONG_NEW_PROMPTS: Family = Family {
+    prefix_tokens: (1.0, 1.0),
+    opening_tokens: (5_000.0, 5_000.0),
+    reply_tokens: (500.0, 500.0),
+    busy: (0.6, 0.6),
+    ..CHATS
+};
+
+/// Leaves room for engines that are slow or away.
+const LIGHT_CHATS: Family = Family {
+    busy: (0.4, 0.55),
+    ..CHATS
+};
+
+/// Large blocks keep the simulation of a large pool small.
+const LARGE_POOL: Family = Family {
+    details: Details {
+        block_tokens: Some(512),
+        ..CHATS.details
+    },
+    ..LIGHT_CHATS
+};
+
+pub(super) const FAMILIES: &[Family] = &[
+    Family {
+        name: "own contexts",
+        ..CHATS
+    },
+    Family {
+        name: "half share a context",
+        details: Details {
+            common_share: 0.5,
+            ..CHATS.details
+        },
+        ..CHATS
+    },
+    Family {
+        name: "all share a context",
+        ..ONE_CONTEXT
+    },
+    Family {
+        name: "all prompts new",
+        prefix_tokens: (1.0, 1.0),
+        opening_tokens: (3_000.0, 5_000.0),
+        ..CHATS
+    },
+    Family {
+        name: "long new prompts",
+        ..LONG_NEW_PROMPTS
+    },
+    Family {
+        name: "long new prompts, 4 prefill engines",
+        conditions: |setup| setup.conditions.prefill_engines = 4,
+        ..LONG_NEW_PROMPTS
+    },
+    Family {
+        name: "short prompts",
+        prefix_tokens: (192.0, 192.0),
+        opening_tokens: (100.0, 150.0),
+        ..CHATS
+    },
+    Family {
+        name: "short replies",
+        reply_tokens: (15.0, 25.0),
+        ..CHATS
+    },
+    Family {
+        name: "long replies",
+        reply_tokens: (800.0, 1_200.0),
+        ..CHATS
+    },
+    Family {
+        name: "mixed replies",
+        details: Details::USUAL,
+        ..CHATS
+    },
+    Family {
+        name: "conversations",
+        opening_tokens: (300.0, 500.0),
+        turns: (6.0, 6.0),
+        added_tokens: (300.0, 500.0),
+        ..CHATS
+    },
+    Family {
+        name: "agents with long contexts",
+        prefixes: (6.0, 6.0),
+        prefix_tokens: (20_000.0, 20_000.0),
+        opening_tokens: (4_000.0, 4_000.0),
+        turns: (19.0, 19.0),
+        added_tokens: (3_000.0, 5_000.0),
+        requests: (1_000, 1_000),
+        ..CHATS
+    },
+    Family {
+        name: "burst",
+        opening_tokens: (100.0, 150.0),
+        requests: (300, 300),
+        conditions: |setup| setup.load = 300.0,
+        ..ONE_CONTEXT
+    },
+    Family {
+        name: "cold start",
+        requests: (500, 500),
+        ..CHATS
+    },
+    Family {
+        name: "one slow engine",
+        conditions: |setup| setup.conditions.slow_engines = 1,
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "two kinds of engines",
+        conditions: |setup| setup.conditions.slow_engines = 4,
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "two engines added",
+        conditions: |setup| setup.conditions.take_out(0..2, 0.0..0.4),
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "two engines removed",
+        conditions: |setup| setup.conditions.take_out(0..2, 0.4..f64::INFINITY),
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "two engines restarted",
+        conditions: |setup| setup.conditions.take_out(0..2, 0.4..0.5),
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "metrics 5 s old",
+        conditions: |setup| setup.conditions.scrape_seconds = 5.0,
+        ..CHATS
+    },
+    Family {
+        name: "no metrics",
+        conditions: |setup| setup.conditions.engines_without_metrics = 8,
+        ..CHATS
+    },
+    Family {
+        name: "no metrics of two engines",
+        conditions: |setup| setup.conditions.engines_without_metrics = 2,
+        ..CHATS
+    },
+    Family {
+        name: "events 2 s late",
+        conditions: |setup| setup.conditions.event_seconds = 2.0,
+        ..CHATS
+    },
+    Family {
+        name: "32 adapters, 4 slots",
+        details: Details {
+            adapters: 32,
+            ..CHATS.details
+        },
+        conditions: |setup| setup.engine.max_loras = 4,
+        ..LIGHT_CHATS
+    },
+    Family {
+        name: "3 pickers",
+        conditions: |setup| setup.pickers.count = 3,
+        ..CHATS
+    },
+    Family {
+        name: "3 pickers, all share a context",
+        conditions: |setup| setup.pickers.count = 3,
+        ..ONE_CONTEXT
+    },
+    Family {
+        name: "8 pickers",
+        conditions: |setup| setup.pickers.count = 8,
+        ..CHATS
+    },
+    Family {
+        name: "8 pickers, all share a context",
+        conditions: |setup| setup.pickers.count = 8,
+        ..ONE_CONTEXT
+    },
+    Family {
+        name: "64 engines",
+        engines: &[64],
+        prefixes: (1_200.0, 1_200.0),
+        requests: (6_000, 6_000),
+        ..LARGE_POOL
+    },
+    Family {
+        name: "1,000 engines",
+        engines: &[1_000],
+        prefixes: (18_750.0, 18_750.0),
+        requests: (20_000, 20_000),
+        ..LARGE_POOL
+    },
+];
