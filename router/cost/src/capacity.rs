@@ -15,6 +15,7 @@
 //! | the predicted wait | `Load::batch_seconds`, `cache_seconds` |
 //! | autoscalers | `Policy::utilization` |
 
+mod cache_writes;
 mod learning;
 
 pub use self::learning::{CapacityLearner, Counters};

@@ -116,6 +116,15 @@ impl EngineLoad {
         load.extrapolated(requests)
     }
 
+    /// See [`CapacityLearner::turnover`]. `None` also if the engine may keep blocks in a tier, which only
+    /// vLLM's metrics rule out.
+    #[must_use]
+    pub fn turnover(&self) -> Option<Duration> {
+        let has_tier = self.has_kv_store || self.external_hit_tokens.is_some_and(|hits| hits > 0);
+        let is_gpu_only = self.kind == Some(EngineKind::Vllm) && !has_tier;
+        self.learner.turnover().filter(|_| is_gpu_only)
+    }
+
     /// At least 1.
     #[must_use]
     pub fn rank_count(&self) -> u32 {

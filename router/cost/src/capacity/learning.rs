@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::cache_writes::CacheWrites;
 use super::{EngineCapacity, FULL_KV_USAGE, unreserved};
 use crate::candidate::Load;
 use crate::speed::{DecodeSpeed, PrefillSpeed, work};
@@ -34,6 +35,8 @@ pub struct CapacityLearner {
     stays: Stays,
     #[serde(skip)]
     prefill: PrefillTimes,
+    #[serde(skip)]
+    writes: CacheWrites,
     /// Of one rank.
     #[serde(skip)]
     mean_running: Option<f64>,
@@ -89,6 +92,7 @@ impl CapacityLearner {
             return;
         };
         let rank_count = ranks.clone().count() as f64;
+        let cache_tokens: f64 = ranks.clone().map(|load| f64::from(load.kv_tokens)).sum();
         let running: f64 = ranks.map(|load| f64::from(load.running)).sum();
         let seconds = elapsed.as_secs_f64();
 
@@ -103,10 +107,17 @@ impl CapacityLearner {
         self.batch.note(fullest, steps, seconds);
         self.stays.note(running, seconds, gained.begun_requests);
         self.prefill.note(gained, seconds * rank_count);
+        self.writes.note(gained, cache_tokens, elapsed);
 
         let mean = self.mean_running.get_or_insert(running / rank_count);
         let newer_share = (seconds / Self::MEAN_RUNNING_WINDOW_SECONDS).min(1.0);
         *mean += newer_share * (running / rank_count - *mean);
+    }
+
+    /// The time in which the engine has last written as many tokens as its KV cache holds. It has evicted
+    /// what no request has used in this time. `None` until it has written that many.
+    pub fn turnover(&self) -> Option<Duration> {
+        self.writes.turnover()
     }
 
     /// Takes the batch limit of another picker, if that picker has seen more.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::ranks::Target;
 use crate::history::Placement;
-use crate::history::memory::{CONFIRMED_TTL, PrefixMemory, PromptKeys, Recall, Recalled, SentKeys};
+use crate::history::memory::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys, retention};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
@@ -87,7 +87,7 @@ impl<'a> CachedPrefixes<'a> {
             age_max: if known.is_complete {
                 self.memory.speculation()
             } else {
-                CONFIRMED_TTL
+                retention(target.engine)
             },
         });
         let recalled = self.memory.recall(self.hashes, recalls, Instant::now());

@@ -4,7 +4,7 @@
 //! | a prefix is | from | at | until |
 //! |---|---|---|---|
 //! | *pending* | the decision | the engine that has the request | its first token |
-//! | *confirmed* | the first token | the engine that answered | [`CONFIRMED_TTL`] later |
+//! | *confirmed* | the first token | the engine that answered | its [`retention`] has passed |
 //!
 //! Other pickers learn of a pending prefix by a speculative route, and of a confirmed one by an
 //! estimated route. The next process reads confirmed prefixes from a [file](super::saved_prompts).
@@ -36,7 +36,7 @@ use crate::request::prompt_hashes::PromptHashes;
 
 pub(crate) use sent_keys::{PromptKeys, SentKeys};
 
-/// How long a computed prompt counts where the index cannot say what an engine holds.
+/// How long a computed prompt counts at most, where the index cannot say what an engine holds.
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// The hashes of all confirmed prefixes together: some 20,000 prompts of 10 KB, in about 60 MB at most.
@@ -47,6 +47,15 @@ const CONFIRMED_HASHES_MIN: usize = 8;
 
 /// The most confirmed prefixes that one request evicts, which bounds its latency.
 const EVICTIONS_MAX: usize = 16;
+
+/// A request that lasts for one in so many parts of its engine's turnover is confirmed again at its end.
+const LONG_REQUEST_PARTS: u32 = 4;
+
+/// How long an engine is assumed to keep a prompt that it has computed.
+pub(crate) fn retention(engine: &Engine) -> Duration {
+    let turnover = engine.last_load().and_then(|sample| sample.turnover());
+    turnover.map_or(CONFIRMED_TTL, |turnover| turnover.min(CONFIRMED_TTL))
+}
 
 pub(crate) struct PrefixMemory {
     known: Mutex<Known>,
@@ -153,7 +162,7 @@ impl PrefixMemory {
         self.recent.lock().shared_blocks(endpoint, text_hash, keys)
     }
 
-    /// Adds a prefix that an earlier process has confirmed.
+    /// Adds a prefix that was confirmed before, by this process or by an earlier one.
     pub(super) fn restore(&self, prefix: ConfirmedPrefix) {
         let mut known = self.known();
         known.add_pending(prefix.endpoint, &prefix.hashes, prefix.confirmed_at);
@@ -307,8 +316,8 @@ impl PendingPrefix {
         }
     }
 
-    /// The engine has computed the prompt.
-    pub(crate) fn confirm(mut self, scorers: &Scorers) {
+    /// The engine has computed the prompt. Keep the result until the request ends.
+    pub(crate) fn confirm(mut self, scorers: &Scorers) -> Option<PrefixInUse> {
         if let Some(media) = &self.media {
             media.received_by(self.placement.engine);
         }
@@ -323,7 +332,7 @@ impl PendingPrefix {
             recent.confirm(self.placement, number, expires_at);
         }
         if self.hashes.is_empty() {
-            return;
+            return None;
         }
 
         let prefix = ConfirmedPrefix {
@@ -339,7 +348,13 @@ impl PendingPrefix {
         {
             permit.send(prefix.clone());
         }
-        self.memory.known().confirm(prefix);
+        self.memory.known().confirm(prefix.clone());
+
+        Some(PrefixInUse {
+            memory: Arc::clone(&self.memory),
+            engine: Arc::clone(&self.engine),
+            prefix,
+        })
     }
 
     fn remove_recent(&mut self) -> Option<SentKeys> {
@@ -367,6 +382,27 @@ impl Drop for PendingPrefix {
             self.memory
                 .known()
                 .remove_pending(self.placement, &self.hashes);
+        }
+    }
+}
+
+/// The prompt of a request that is being answered. The engine cannot evict it meanwhile, so after a long
+/// answer its age must count from the answer's end.
+pub(crate) struct PrefixInUse {
+    memory: Arc<PrefixMemory>,
+    engine: Arc<Engine>,
+    prefix: ConfirmedPrefix,
+}
+
+impl Drop for PrefixInUse {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        if now - self.prefix.confirmed_at > retention(&self.engine) / LONG_REQUEST_PARTS {
+            self.memory.restore(ConfirmedPrefix {
+                confirmed_at: now,
+                hashes: take(&mut self.prefix.hashes),
+                ..self.prefix
+            });
         }
     }
 }

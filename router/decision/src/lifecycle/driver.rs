@@ -13,7 +13,7 @@ use super::observer::{Explanation, RequestEvent, ResponseObserver};
 use super::prediction::{FetchTokens, Prediction, PrefillTokens};
 use super::summary::Summary;
 use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::PendingPrefix;
+use crate::history::memory::{PendingPrefix, PrefixInUse};
 use crate::history::tenants::TenantPermit;
 use crate::{Prefill, Scorers, needs_prefill};
 
@@ -39,6 +39,7 @@ struct Request {
     in_flight: InFlightGuard,
     /// `None` once the engine has computed or refused the prompt.
     pending_prefix: Option<PendingPrefix>,
+    prefix_in_use: Option<PrefixInUse>,
     /// For the report. Retries may replace or drop the chosen one.
     prefill_engine: Option<Arc<Engine>>,
     /// The prefill engine that a header names, until the first token.
@@ -94,6 +95,7 @@ impl Driver {
             engine: committed.engine,
             in_flight: committed.in_flight,
             pending_prefix: Some(committed.pending_prefix),
+            prefix_in_use: None,
             prefill_engine: committed.prefill_engine,
             prefill: committed.prefill,
             attempt: committed.attempt,
@@ -367,7 +369,7 @@ impl Request {
 
     fn confirm_prefix(&mut self) {
         if let Some(pending) = self.pending_prefix.take() {
-            pending.confirm(&self.scorers);
+            self.prefix_in_use = pending.confirm(&self.scorers);
         }
         if let Some(mut prefill) = self.prefill.take() {
             prefill.computed(false);

@@ -12,6 +12,7 @@ use router_decision::{
     Mode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
 };
 use router_discovery::Strategy;
+use router_monitor::EngineLoad;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -156,6 +157,51 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
     own.has_events.store(true, Relaxed);
     picker.first(completion("hi")).await;
     assert_eq!(asked(), 101, "the first event ends that");
+}
+
+#[tokio::test]
+async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cache_anew() {
+    let offloading = "vllm:kv_offload_store_bytes_total 0";
+    let external_hits = "vllm:external_prefix_cache_hits_total 64";
+
+    for (more_metrics, is_kept) in [("", false), (offloading, true), (external_hits, true)] {
+        let (own, picker) = picker();
+        *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
+            prompt_tokens: 1000,
+            ..Default::default()
+        }));
+        let prompt = "word ".repeat(1000);
+        let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
+        routed.observer.on(RequestEvent::Progressed);
+        drop(routed);
+
+        let expected_tokens = async || {
+            let routed = picker.route(completion(&prompt)).await.ok().unwrap();
+            routed.observer.explanation().reusable_tokens[0]
+        };
+        let computed = |tokens: u32, sampled_at| {
+            let text = format!(
+                "vllm:num_requests_waiting 0\n\
+                 vllm:num_requests_running 0\n\
+                 vllm:kv_cache_usage_perc 0\n\
+                 vllm:cache_config_info{{kv_cache_size_tokens=\"10000\"}} 1\n\
+                 vllm:request_prefill_kv_computed_tokens_sum {tokens}\n\
+                 {more_metrics}\n"
+            );
+            let mut sample = EngineLoad::parse(&text).unwrap();
+            sample.sampled_at = sampled_at;
+            picker.sampled(&sample);
+        };
+
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        let later = Instant::now();
+        computed(0, later);
+        computed(9_000, later + Duration::from_millis(1));
+        assert!(expected_tokens().await > 0, "{more_metrics}");
+
+        computed(12_000, later + Duration::from_millis(2));
+        assert_eq!(expected_tokens().await > 0, is_kept, "{more_metrics}");
+    }
 }
 
 #[tokio::test]

@@ -100,7 +100,7 @@ impl<'a> Engine<'a> {
             waiting: VecDeque::new(),
             running: Vec::new(),
             busy_until: 0.0,
-            metrics: [Metrics::of_new_engine(config.kv_tokens); 2],
+            metrics: [Metrics::of_new_engine(config); 2],
             outputs: VecDeque::new(),
         }
     }

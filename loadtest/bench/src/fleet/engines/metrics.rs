@@ -3,6 +3,7 @@
 use std::fmt::{self, Formatter};
 
 use router_monitor::EngineLoad;
+use simulator::engine::EngineConfig;
 
 /// An engine's gauges, and its counters since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -13,6 +14,7 @@ pub(crate) struct Metrics {
     pub(crate) running: u32,
     pub(crate) kv_usage: f64,
     pub(crate) kv_tokens: usize,
+    pub(crate) tier_tokens: usize,
     /// One bit for each adapter in the batch.
     pub(crate) adapters: u64,
 
@@ -51,9 +53,10 @@ impl MetricsReader {
 }
 
 impl Metrics {
-    pub(crate) fn of_new_engine(kv_tokens: usize) -> Self {
+    pub(crate) fn of_new_engine(config: &EngineConfig) -> Self {
         Self {
-            kv_tokens,
+            kv_tokens: config.kv_tokens,
+            tier_tokens: config.cpu_tokens,
             ..Self::default()
         }
     }
@@ -79,6 +82,7 @@ impl fmt::Display for Metrics {
             running,
             kv_usage,
             kv_tokens,
+            tier_tokens,
             adapters: _,
             prompts,
             tokens,
@@ -90,6 +94,12 @@ impl fmt::Display for Metrics {
         } = self;
         let generated_tokens = prompts + tokens;
 
+        if *tier_tokens > 0 {
+            writeln!(
+                f,
+                "vllm:kv_offload_config_info{{cpu_kv_cache_size_tokens=\"{tier_tokens}\"}} 1"
+            )?;
+        }
         writeln!(
             f,
             "vllm:num_requests_waiting {waiting}\n\

@@ -159,7 +159,7 @@ impl Family {
         let requests = ((load * REQUESTS_OF_USER) as usize).clamp(requests_min, requests_max);
 
         Row {
-            name: format!("{} {number}, {engines} {model}, {load}", self.name),
+            name: format!("{} {number}, {engines} {model}", self.name),
             setup: Setup {
                 requests_max: Some(requests),
                 ..Setup::new(engine, engines, load)
@@ -175,7 +175,7 @@ impl Row {
         let (trace, mut setup) = published::traffic(number);
         setup.load *= load_factor;
         Self {
-            name: format!("{} {number}", published::NAME),
+            name: format!("{} {number}, {} base", published::NAME, setup.engines),
             trace,
             setup,
             conditions: published::add_proxy,
@@ -187,12 +187,13 @@ impl Row {
         (self.conditions)(&mut setup);
 
         let comparison = Comparison::measure(&self.trace, &setup, &args.seed, &args.contest)?;
-        comparison.add_to(report, &self.name);
+        let name = format!("{}, {:.1}", self.name, setup.load);
+        comparison.add_to(report, &name);
 
         if args.set == Set::Situations {
             for simpler in [Variant::ByLoad.name(), Rival::RoundRobin.name()] {
                 for latency in Latency::ALL {
-                    comparison.check_against(simpler, latency, report, &self.name);
+                    comparison.check_against(simpler, latency, report, &name);
                 }
             }
         }

@@ -100,8 +100,9 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
         {
             let mut setup = table.contest.apply(row.setup());
             setup.validate(&trace)?;
+            setup.engine.cpu_tokens = (setup.engine.kv_tokens as f64 * tier) as usize;
             let hardware = Hardware {
-                tier_tokens: (setup.engine.kv_tokens as f64 * tier) as usize,
+                tier_tokens: setup.engine.cpu_tokens,
                 bytes_per_token: row.model.bytes_per_token(),
                 bits_per_second: args.gbits * 1e9,
                 is_pooled: false,

@@ -73,6 +73,36 @@ fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
 }
 
 #[test]
+fn a_prompt_ages_from_the_end_of_a_long_answer() {
+    let (memory, engine) = (PrefixMemory::new(SECOND), engine(1));
+    let begun = Instant::now();
+    for (seconds, tokens) in [(0, 0), (20, 2_000)] {
+        let text = format!(
+            "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\nvllm:kv_cache_usage_perc 0\n\
+             vllm:cache_config_info{{kv_cache_size_tokens=\"1000\"}} 1\n\
+             vllm:request_prefill_kv_computed_tokens_sum {tokens}\n"
+        );
+        let mut sample = EngineLoad::parse(&text).unwrap();
+        sample.sampled_at = begun + seconds * SECOND;
+        engine.sampled(sample);
+    }
+    assert_eq!(retention(&engine), 20 * SECOND);
+
+    let prefix = fact(&engine, &[1], begun - 10 * SECOND);
+    memory.restore(prefix.clone());
+    let in_use = PrefixInUse {
+        memory: Arc::clone(&memory),
+        engine: Arc::clone(&engine),
+        prefix,
+    };
+    let share = || recalled(&memory, &engine, &[1], begun).share;
+
+    assert_eq!(share(), 0.0);
+    drop(in_use);
+    assert_eq!(share(), 1.0);
+}
+
+#[test]
 fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
     for number in 1..=5 {
