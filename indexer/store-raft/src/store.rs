@@ -174,8 +174,8 @@ impl IndexWriter for RaftStore {
 
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         // A new store has no rules until it has negotiated, and would refuse a lease as an old store does.
-        let leads = self.leads();
-        if leads {
+        let has_waited = self.leads();
+        if has_waited {
             self.node.proposals.negotiated().await;
         }
 
@@ -184,7 +184,7 @@ impl IndexWriter for RaftStore {
         }
 
         // A follower may not have applied the newest configuration yet.
-        if leads && self.leads() {
+        if has_waited && self.leads() {
             Err(AppendError::older_format())
         } else {
             let leader = self.leader();

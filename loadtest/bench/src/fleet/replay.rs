@@ -59,6 +59,8 @@ pub(crate) struct Replay<'a> {
     /// The requests in the order of their first tries.
     sent: Vec<usize>,
     unfinished: usize,
+    /// Those of the unfinished requests that an engine has.
+    at_engines: usize,
 }
 
 /// Where a request is.
@@ -103,6 +105,7 @@ impl<'a> Replay<'a> {
             places: vec![Place::Client; trace.requests.len()],
             sent: Vec::new(),
             unfinished: 0,
+            at_engines: 0,
         }
     }
 
@@ -234,6 +237,7 @@ impl<'a> Replay<'a> {
             OutputKind::Aborted => {}
         }
 
+        self.at_engines -= 1;
         let blocks = self.members[engine].leave(request);
         self.views[engine].distinct_tokens -= blocks * self.trace.block_tokens;
     }
@@ -281,7 +285,7 @@ impl<'a> Replay<'a> {
         }
         self.clients.wait_for(number, record.failed_tries, now);
 
-        if self.unfinished > self.setup.conditions.requests_under_way_max {
+        if self.at_engines >= self.setup.conditions.requests_under_way_max {
             return self.fail(number, now, RETRY_SECONDS);
         }
         if let Some(engine) = self.setup.bypassed_to(number, &self.trace.requests[number]) {
@@ -310,6 +314,7 @@ impl<'a> Replay<'a> {
         let engine = destination.engine;
 
         self.places[number] = Place::Engine(engine);
+        self.at_engines += 1;
         let blocks = self.members[engine].enter(request);
         self.views[engine].distinct_tokens += blocks * self.trace.block_tokens;
         match (destination.prefill, destination.source) {

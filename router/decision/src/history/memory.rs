@@ -48,8 +48,9 @@ const CONFIRMED_HASHES_MIN: usize = 8;
 /// The most confirmed prefixes that one request evicts, which bounds its latency.
 const EVICTIONS_MAX: usize = 16;
 
-/// A request that lasts for one in so many parts of its engine's turnover is confirmed again at its end.
-const LONG_REQUEST_PARTS: u32 = 4;
+/// A request that outlasts this share of its engine's retention is confirmed again at its end. It then
+/// counts twice towards [`HASHES_MAX`].
+const LONG_REQUEST_SHARE: f64 = 0.25;
 
 /// How long an engine is assumed to keep a prompt that it has computed.
 pub(crate) fn retention(engine: &Engine) -> Duration {
@@ -397,7 +398,11 @@ pub(crate) struct PrefixInUse {
 impl Drop for PrefixInUse {
     fn drop(&mut self) {
         let now = Instant::now();
-        if now - self.prefix.confirmed_at > retention(&self.engine) / LONG_REQUEST_PARTS {
+        let duration = now - self.prefix.confirmed_at;
+        let was_long = duration > retention(&self.engine).mul_f64(LONG_REQUEST_SHARE);
+
+        // After a restart, this would overwrite what the new process has confirmed.
+        if was_long && process_start_ms(&self.engine) == self.prefix.process_start_ms {
             self.memory.restore(ConfirmedPrefix {
                 confirmed_at: now,
                 hashes: take(&mut self.prefix.hashes),

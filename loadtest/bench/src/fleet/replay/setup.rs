@@ -163,6 +163,12 @@ impl Setup {
                 "--ttft-objective is {seconds}; give 0.001 to 3600"
             );
         }
+        let conditions = &self.conditions;
+        ensure!(
+            conditions.absences.is_empty()
+                || (conditions.bypass.is_none() && self.engine.cpu_tokens == 0),
+            "absent engines cannot be simulated together with a CPU tier or with other senders"
+        );
         self.pickers.news.validate()?;
         self.clients.validate()?;
 

@@ -84,6 +84,7 @@ fn a_prompt_ages_from_the_end_of_a_long_answer() {
         );
         let mut sample = EngineLoad::parse(&text).unwrap();
         sample.sampled_at = begun + seconds * SECOND;
+        sample.process_start_ms = Some(7);
         engine.sampled(sample);
     }
     assert_eq!(retention(&engine), 20 * SECOND);
