@@ -149,7 +149,9 @@ fn dropped_reasoning_changes_the_prompt_and_not_the_text() {
         let (text_tokens, text) = turns[1].as_sent();
         assert!(text.starts_with(earlier_text) && text_tokens >= turns[1].prompt_tokens);
         assert!(turns[1].repeated_tokens >= 640);
-        rewrites += usize::from(!turns[1].blocks.starts_with(&turns[0].blocks));
+
+        let mut pairs = turns[0].blocks.iter().zip(&turns[1].blocks);
+        rewrites += usize::from(pairs.any(|(earlier, later)| earlier != later));
     }
     assert!(
         (2..trace.requests.len() / 2).contains(&rewrites),
