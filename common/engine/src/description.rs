@@ -1,6 +1,7 @@
 //! What is known about an engine, apart from its load and its state.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -25,9 +26,11 @@ pub struct EngineDescription {
     pub revision: EngineRevision,
     /// `None` until the engine has listed its models.
     pub models: Option<Arc<ModelList>>,
-    /// The data-parallel ranks that its metrics name, in order.
+    /// The data-parallel ranks that take the requests to this address, in order.
     pub ranks: Vec<u32>,
-    /// The sockets that the engine listens on. `None`: the engine does not say.
+    /// The engine's other nodes, as far as the pool lists them.
+    pub nodes: Vec<IpAddr>,
+    /// `None`: the engine does not say.
     pub event_sources: Option<Vec<EventSource>>,
     /// Grows with each restart of the engine's process that is seen.
     pub run: u64,

@@ -1,5 +1,7 @@
-//! An engine's kind and version, its role in disaggregated prefill, and where it publishes its events.
+//! An engine's kind and version, its role in disaggregated prefill, its ranks, and where they publish.
 
+use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -11,7 +13,7 @@ use crate::{CallError, EngineClient, EngineKind};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranks that are taken from one engine.
-const RANKS_MAX: usize = 1024;
+pub const RANKS_MAX: usize = 1024;
 const VERSION_CHARS_MAX: usize = 64;
 /// Messages with a longer topic are not read.
 const TOPIC_BYTES_MAX: usize = 1024;
@@ -20,6 +22,9 @@ const TOPIC_BYTES_MAX: usize = 1024;
 pub struct Identity {
     pub kind: EngineKind,
     pub version: Option<String>,
+    /// The data-parallel ranks that take the requests to this address. SGLang's metrics have those of
+    /// one node instead. Empty if the engine has only one rank, or does not say.
+    pub ranks: Range<u32>,
     /// `None`: the engine does not say.
     pub event_sources: Option<Vec<EventSource>>,
     /// `None`: the engine does not say.
@@ -40,11 +45,13 @@ pub enum TransferRole {
     Whole,
 }
 
-/// The sockets of one rank. They have no host: whatever an engine names, only its own address is
-/// connected to.
+/// The sockets of one rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSource {
     pub rank: u32,
+    /// The engine may listen there, or connect to there. `None`: it listens on every address of the
+    /// rank's node.
+    pub host: Option<IpAddr>,
     pub port: u16,
     pub replay_port: Option<u16>,
     pub topic: String,
@@ -70,6 +77,7 @@ impl EngineClient {
             return Ok(Identity {
                 kind: candidate,
                 version: version.map(printable_version),
+                ranks: sglang_ranks(&server_info),
                 event_sources: self.event_sources(candidate, &server_info).await?,
                 role: self.role(&server_info).await?,
                 bootstrap_port: bootstrap_port(&server_info),
@@ -107,14 +115,8 @@ impl EngineClient {
                 Ok(by_rank.and_then(|by_rank| self.vllm_sources(&by_rank)))
             }
             EngineKind::Sglang => {
-                let Some(events) = server_info.get("kv_events") else {
-                    return Ok(None);
-                };
-                let host = events["endpoint_host"].as_str().unwrap_or("*");
-                if !self.listens_at(host) {
-                    return Ok(Some(Vec::new()));
-                }
-                Ok(Some(sglang_sources(events)))
+                let has_field = server_info.get("kv_events").is_some();
+                Ok(has_field.then(|| self.sglang_sources(server_info)))
             }
             _ => Ok(None),
         }
@@ -138,14 +140,15 @@ impl EngineClient {
         Ok(serde_json::from_slice(&answer.body).ok())
     }
 
-    /// A socket with another host than the engine's is one that the engine connects to. With
-    /// `tcp://*:0` vLLM names the address that it has bound.
-    fn listens_at(&self, host: &str) -> bool {
+    /// The value of [`EventSource::host`]. `None` for the name of another host, which is one that the
+    /// engine connects to. With `tcp://*:0`, vLLM names the address that it has bound.
+    fn socket_host(&self, host: &str) -> Option<Option<IpAddr>> {
         let own = self.location();
-        let host = host.trim_matches(['[', ']']);
-        matches!(host, "*" | "0.0.0.0" | "::")
-            || host.parse() == Ok(own.address.ip())
-            || host == own.url.host()
+        match host.trim_matches(['[', ']']) {
+            "*" | "0.0.0.0" | "::" => Some(None),
+            host if host == own.url.host() => Some(Some(own.address.ip())),
+            host => host.parse().ok().map(Some),
+        }
     }
 
     /// vLLM lists its settings by rank.
@@ -160,17 +163,57 @@ impl EngineClient {
 
     fn vllm_source(&self, rank: &str, settings: &Value) -> Option<EventSource> {
         let (host, port) = tcp_host_and_port(&settings["endpoint"])?;
-        let is_enabled = settings["enable_kv_cache_events"] != false;
-        if !is_enabled || !self.listens_at(host) {
+        if settings["enable_kv_cache_events"] == false {
             return None;
         }
 
         Some(EventSource {
             rank: rank.parse().ok()?,
+            host: self.socket_host(host)?,
             port,
             replay_port: tcp_host_and_port(&settings["replay_endpoint"]).map(|(_, port)| port),
             topic: topic(settings)?,
         })
+    }
+
+    /// SGLang names the ports of rank 0; each further rank has the next ones.
+    fn sglang_sources(&self, server_info: &Value) -> Vec<EventSource> {
+        let events = &server_info["kv_events"];
+        let source = |rank: u32| {
+            let port = |field: &str| {
+                let port = events[field].as_u64()?.checked_add(rank.into())?;
+                u16::try_from(port).ok()
+            };
+            Some(EventSource {
+                rank,
+                host: self.socket_host(events["endpoint_host"].as_str().unwrap_or("*"))?,
+                port: port("endpoint_port_base")?,
+                replay_port: port("replay_endpoint_port_base"),
+                topic: topic(events)?,
+            })
+        };
+
+        let ranks = sglang_ranks(server_info);
+        let ranks = if ranks.is_empty() { 0..1 } else { ranks };
+        ranks.filter_map(source).collect()
+    }
+}
+
+/// See [`Identity::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
+/// describes the whole engine too.
+fn sglang_ranks(server_info: &Value) -> Range<u32> {
+    let size = |field: &str| server_info[field].as_u64().unwrap_or(1);
+    let listener = &server_info["deployment_info"];
+    let count = server_info["kv_events"]["dp_size"]
+        .as_u64()
+        .or_else(|| listener["dp_size"].as_u64())
+        .unwrap_or_else(|| size("dp_size").saturating_mul(size("attn_dp_size")))
+        .min(RANKS_MAX as u64) as u32;
+
+    match listener["dp_rank"].as_u64() {
+        _ if count <= 1 => 0..0,
+        Some(own) if own < count.into() => own as u32..own as u32 + 1,
+        _ => 0..count,
     }
 }
 
@@ -199,27 +242,6 @@ fn topic(settings: &Value) -> Option<String> {
     (topic.len() <= TOPIC_BYTES_MAX).then(|| topic.to_owned())
 }
 
-/// SGLang names the ports of rank 0; each further rank has the next ones.
-fn sglang_sources(events: &Value) -> Vec<EventSource> {
-    let source = |rank: u32| {
-        let port = |field: &str| {
-            let port = events[field].as_u64()?.checked_add(rank.into())?;
-            u16::try_from(port).ok()
-        };
-        Some(EventSource {
-            rank,
-            port: port("endpoint_port_base")?,
-            replay_port: port("replay_endpoint_port_base"),
-            topic: topic(events)?,
-        })
-    };
-
-    let ranks = events["dp_size"].as_u64().unwrap_or(1);
-    (0..ranks.min(RANKS_MAX as u64) as u32)
-        .filter_map(source)
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -227,32 +249,65 @@ mod tests {
     use super::*;
     use crate::{EngineKey, EngineLocation};
 
+    fn client() -> EngineClient {
+        let location = EngineLocation::of("10.0.0.1:8000".parse().unwrap());
+        EngineClient::new(location, EngineKey::None)
+    }
+
     fn ports(sources: &[EventSource]) -> Vec<(u32, u16, Option<u16>)> {
         let ports = sources.iter().map(|at| (at.rank, at.port, at.replay_port));
         ports.collect()
     }
 
     #[test]
-    fn only_sockets_on_the_engines_own_host_are_sources() {
-        let location = EngineLocation::of("10.0.0.1:8000".parse().unwrap());
-        let client = EngineClient::new(location, EngineKey::None);
+    fn vllms_sources_are_its_tcp_sockets_with_the_hosts_that_it_names() {
         let listed = json!({
             "0": {"endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:5567"},
             "1": {"endpoint": "tcp://10.0.0.1:38211", "replay_endpoint": null},
             "2": {"endpoint": "tcp://10.0.0.2:5557"},
             "3": {"endpoint": "ipc:///tmp/events"},
             "4": {"endpoint": "tcp://*:5561", "enable_kv_cache_events": false},
+            "5": {"endpoint": "tcp://kvatlas.example:5557"},
         });
-        let sources = client.vllm_sources(&listed).unwrap();
-        assert_eq!(ports(&sources), [(0, 5557, Some(5567)), (1, 38211, None)]);
+        let sources = client().vllm_sources(&listed).unwrap();
+
+        let expected = [(0, 5557, Some(5567)), (1, 38211, None), (2, 5557, None)];
+        assert_eq!(ports(&sources), expected);
+        let hosts = Vec::from_iter(sources.iter().map(|source| source.host));
+        let ip = |last| Some(IpAddr::from([10, 0, 0, last]));
+        assert_eq!(hosts, [None, ip(1), ip(2)]);
     }
 
     #[test]
     fn sglangs_ranks_have_neighbouring_ports() {
-        let events =
-            json!({"endpoint_port_base": 65534, "replay_endpoint_port_base": 7, "dp_size": 3});
+        let mut info = json!({"kv_events":
+            {"endpoint_port_base": 65534, "replay_endpoint_port_base": 7, "dp_size": 3}});
         let expected = [(0, 65534, Some(7)), (1, 65535, Some(8))];
-        assert_eq!(ports(&sglang_sources(&events)), expected);
-        assert_eq!(sglang_sources(&Value::Null), []);
+        assert_eq!(ports(&client().sglang_sources(&info)), expected);
+
+        info["deployment_info"] = json!({"dp_size": 3, "dp_rank": 1});
+        assert_eq!(ports(&client().sglang_sources(&info)), expected[1..]);
+        assert_eq!(client().sglang_sources(&Value::Null), []);
+    }
+
+    #[test]
+    fn sglang_names_its_ranks_with_and_without_events() {
+        for (info, expected) in [
+            (json!({"dp_size": 1, "attn_dp_size": 1}), 0..0),
+            (json!({"dp_size": 2, "attn_dp_size": 4}), 0..8),
+            (json!({"dp_size": 8, "enable_dp_attention": true}), 0..8),
+            (json!({"dp_size": 1, "kv_events": {"dp_size": 4}}), 0..4),
+            (
+                json!({"deployment_info": {"dp_size": 4, "dp_rank": 2}}),
+                2..3,
+            ),
+            (
+                json!({"deployment_info": {"dp_size": 1, "dp_rank": 0}}),
+                0..0,
+            ),
+            (json!({"dp_size": u64::MAX, "attn_dp_size": 2}), 0..1024),
+        ] {
+            assert_eq!(sglang_ranks(&info), expected, "{info}");
+        }
     }
 }

@@ -21,7 +21,7 @@ pub use connector::{ConnectorMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};
 pub use hybrid_cache::is_hybrid_cache_metric;
 pub use hyper::body::Bytes;
-pub use identity::{EventSource, Identity, TransferRole};
+pub use identity::{EventSource, Identity, RANKS_MAX, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 #[cfg(feature = "in-memory")]
 pub use in_memory::connect_in_memory;

@@ -1,9 +1,10 @@
 //! Follows the engines of a pool: connects to the sockets that they name, for as long as they do.
 
 mod plan;
+mod unheard_ranks;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,14 +13,15 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{Plan, Subscription, left_to_others, names, ranks_unheard};
+use self::plan::{Plan, Subscription, left_to_others, names};
+use self::unheard_ranks::ranks_unheard;
 use crate::findings::{Description, FindingKind};
 use crate::lease::Division;
 use crate::receive::ReceiveContext;
-use crate::receive::dial::stay_connected;
+use crate::receive::dial::Redialler;
 use crate::receive::queue::Inbound;
 use crate::receive::resolver::PublisherResolver;
-use crate::{IngestSettings, Monitor, TcpAddress};
+use crate::{IngestSettings, Monitor};
 
 /// How often the ranks that engines have are compared with those that are heard.
 const RANKS_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,23 +29,37 @@ const RANKS_INTERVAL: Duration = Duration::from_secs(2);
 /// What an engine of the pool says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolEngine {
-    /// Where it takes requests. Only this IP address is connected to.
+    /// Where it takes requests.
     pub address: SocketAddr,
+    /// Its other nodes. No host but these and that of `address` is connected to, whatever the engine
+    /// names.
+    pub nodes: Vec<IpAddr>,
     /// Its base model; `None` until that is known.
     pub model: Option<String>,
     /// Whether engines of its kind can publish events.
     pub can_publish: bool,
     pub sockets: Vec<RankSockets>,
-    /// The data-parallel ranks that its metrics name.
+    /// The data-parallel ranks that take the requests to `address`.
     pub ranks: Vec<u32>,
     /// Grows when its process restarts.
     pub run: u64,
+}
+
+impl PoolEngine {
+    /// Whether an ingestor may connect to this host for the engine's events.
+    #[must_use]
+    pub fn has_node(&self, host: IpAddr) -> bool {
+        let host = host.to_canonical();
+        host == self.address.ip().to_canonical() || self.nodes.contains(&host)
+    }
 }
 
 /// Where one rank of an engine listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RankSockets {
     pub rank: u32,
+    /// `None`: any of the engine's nodes.
+    pub host: Option<IpAddr>,
     pub port: u16,
     pub replay_port: Option<u16>,
     pub topic: String,
@@ -66,11 +82,18 @@ pub(crate) struct PoolFollower {
     bound: Vec<SocketAddr>,
     monitor: Monitor,
     engines: Arc<[PoolEngine]>,
-    connections: HashMap<Subscription, (CancellationToken, JoinHandle<()>)>,
+    connections: HashMap<Subscription, Connection>,
     /// The subjects of the findings that are currently reported.
     reported: BTreeMap<FindingKind, BTreeSet<String>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
     incomplete: BTreeSet<String>,
+}
+
+struct Connection {
+    /// Where the next attempt looks for the rank. A change leaves an open connection alone.
+    sockets: watch::Sender<Vec<SocketAddr>>,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
 }
 
 impl PoolFollower {
@@ -125,7 +148,7 @@ impl PoolFollower {
 
             let replayed = plan
                 .subscriptions
-                .iter()
+                .keys()
                 .filter(|subscription| subscription.replay.is_some())
                 .map(|subscription| subscription.publisher.clone())
                 .collect();
@@ -151,9 +174,9 @@ impl PoolFollower {
         let mut replaced = BTreeSet::new();
         let ended: Vec<_> = self
             .connections
-            .extract_if(|subscription, _| !plan.subscriptions.contains(subscription))
+            .extract_if(|subscription, _| !plan.subscriptions.contains_key(subscription))
             .collect();
-        for (subscription, (stop, task)) in ended {
+        for (subscription, Connection { stop, task, .. }) in ended {
             stop.cancel();
             // The driver must learn of the end before anything that follows.
             task.await.ok();
@@ -169,9 +192,11 @@ impl PoolFollower {
             self.context.queue.send(Inbound::Replaced(endpoint)).await;
         }
 
-        for subscription in plan.subscriptions {
-            if !self.connections.contains_key(&subscription) {
-                let connection = self.connect(&subscription);
+        for (subscription, sockets) in plan.subscriptions {
+            if let Some(connection) = self.connections.get(&subscription) {
+                connection.sockets.send_replace(sockets);
+            } else {
+                let connection = self.connect(&subscription, sockets);
                 self.connections.insert(subscription, connection);
             }
         }
@@ -199,37 +224,56 @@ impl PoolFollower {
         endpoints
     }
 
-    fn connect(&self, subscription: &Subscription) -> (CancellationToken, JoinHandle<()>) {
+    fn connect(&self, subscription: &Subscription, sockets: Vec<SocketAddr>) -> Connection {
         let Subscription {
             publisher,
             model,
-            socket,
             topic,
             replay,
+            is_first_rank,
             ..
         } = subscription.clone();
-        tracing::info!(%publisher, %socket, replay, "connecting to the engine's events");
+        tracing::info!(%publisher, ?sockets, replay, "connecting to the engine's events");
 
-        let replay = replay.and_then(|port| TcpAddress::new(&socket.ip().to_string(), port).ok());
         let resolver = PublisherResolver::pooled(publisher, model, topic, replay);
         let context = Arc::clone(&self.context);
-        let backoff = self.settings.backoff;
-
+        let (sockets, current) = watch::channel(sockets);
         let stop = context.stop.child_token();
-        let until = stop.clone();
+        let dialler = Redialler {
+            backoff: self.settings.backoff,
+            stop: stop.clone(),
+            // Further ranks may be on other nodes. One finding names all that are not heard.
+            reports_failures: is_first_rank,
+        };
+
         let task = tokio::spawn(async move {
-            stay_connected(&context, &resolver, &[socket], backoff, &until, || true).await;
+            let sockets = || current.borrow().clone();
+            dialler.stay_connected(&context, &resolver, sockets).await;
         });
-        (stop, task)
+        Connection {
+            sockets,
+            stop,
+            task,
+        }
     }
 
     async fn check_ranks(&mut self) {
+        // Behind a service, ranks that connect to us reach different ingestors.
+        let is_checked = |engine: &PoolEngine| {
+            engine.ranks.len() > 1 && (self.settings.is_alone || !engine.sockets.is_empty())
+        };
+
         let mut found = BTreeMap::new();
-        // Behind a service, ranks connect to different ingestors.
-        if self.settings.is_alone && self.engines.iter().any(|engine| engine.ranks.len() > 1) {
+        if self.engines.iter().any(is_checked) {
             let views = self.monitor.publishers().await;
             let silent = self.monitor.silent_peers().await;
-            found = ranks_unheard(&self.engines, &self.settings.cluster, &views, &silent);
+            found = ranks_unheard(
+                &self.engines,
+                is_checked,
+                &self.settings.cluster,
+                &views,
+                &silent,
+            );
         }
 
         // Only an engine that lacks ranks at two checks in a row is reported.

@@ -5,6 +5,10 @@ use serde::{Deserialize, Serialize};
 /// A token id as the model's tokenizer and the engine number them.
 pub type TokenId = u32;
 
+/// The ids from here on are in no vocabulary. They stand for the ids of 62 bits with which SGLang fills
+/// the place of a picture, sound or video. No query names them, so a collision does no harm.
+pub const FIRST_MEDIA_TOKEN: TokenId = 1 << 31;
+
 /// Our 64-bit key of one block *in its prefix*: equal prefixes in one
 /// [`KeySpace`](crate::KeySpace) have equal keys, whatever engine holds them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

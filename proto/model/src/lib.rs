@@ -16,7 +16,10 @@ pub mod processor;
 mod state;
 
 pub use endpoint::{Endpoint, EndpointError, Publisher, Rank, Trust};
-pub use ids::{BlockKey, EngineHash, Holder, Incarnation, Revision, StreamId, Timestamp, TokenId};
+pub use ids::{
+    BlockKey, EngineHash, FIRST_MEDIA_TOKEN, Holder, Incarnation, Revision, StreamId, Timestamp,
+    TokenId,
+};
 pub use keys::content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
 pub use keys::extras::{
     CacheSalt, ExtraKey, ExtraRef, ItemForm, Lora, MediaItem, PromptContext, PromptExtras,

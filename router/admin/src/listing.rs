@@ -9,6 +9,7 @@ use std::ops::Not;
 
 use common_engine::EngineKind;
 use common_server::diagnosis::Level;
+use router_monitor::EngineState;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -123,6 +124,12 @@ impl EndpointListing {
     pub fn decodes(&self) -> bool {
         let role = self.role.as_deref();
         !matches!(role, Some("prefill" | "encode" | "encode-prefill"))
+    }
+
+    /// Whether it is a node of another endpoint's engine, and no engine itself.
+    #[must_use]
+    pub fn is_worker(&self) -> bool {
+        self.state == EngineState::Worker.as_str()
     }
 }
 

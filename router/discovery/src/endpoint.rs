@@ -1,6 +1,6 @@
 //! Endpoints: as operators name them, and as requests reach them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use common_engine::{BaseUrl, EngineLocation};
 use common_server::config::host_port;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use http::Uri;
 
 use crate::PeerSettings;
@@ -27,6 +27,8 @@ pub struct PoolEndpoint {
     /// Where connections go. Endpoints with different URLs may share it.
     pub address: SocketAddr,
     pub url: BaseUrl,
+    /// The other nodes of an engine whose ranks run on several. Ingestors may connect to them.
+    pub nodes: Vec<IpAddr>,
     /// The pod's labels.
     pub labels: BTreeMap<String, String>,
     /// Kubernetes' UID of the pod, which tells it from a successor with the same name and address.
@@ -48,6 +50,7 @@ impl PoolEndpoint {
             name: name.into(),
             address,
             url: BaseUrl::of(address),
+            nodes: Vec::new(),
             labels: BTreeMap::new(),
             pod_uid: String::new(),
             is_terminating: false,
@@ -91,7 +94,8 @@ pub(crate) fn is_id_of(id: &str, name: &str, address: Option<SocketAddr>, url: &
 }
 
 /// An endpoint as an operator names it: `ip:port`, `host:port`, or a URL with an
-/// optional path prefix, each with an optional `=name`.
+/// optional path prefix, each with an optional `=name`. `+host` after the port adds another node of
+/// the same engine.
 ///
 /// A host name stands for an endpoint at every address that it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,6 +105,8 @@ pub struct NamedEndpoint {
     port: u16,
     /// `None` where the host is a name.
     address: Option<SocketAddr>,
+    /// The hosts of [`PoolEndpoint::nodes`].
+    nodes: Vec<String>,
     labels: BTreeMap<String, String>,
     peer: Option<Arc<PeerSettings>>,
 }
@@ -112,7 +118,8 @@ const ENDPOINT_BYTES_MAX: usize = 2048;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "endpoint {given:?} is not accepted; accepted is an address with its port: ip:port, [ip]:port, \
-     host:port, http://host:port, https://host:port/prefix, each also with =name"
+     host:port, http://host:port, https://host:port/prefix, each also with =name. An engine's \
+     other nodes follow without a port, as in host:port+host+host"
 )]
 pub struct EndpointError {
     given: String,
@@ -145,7 +152,7 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         return None;
     }
 
-    let typed = location.trim();
+    let (typed, nodes) = split_nodes(location)?;
     let location = host_port::tidy(typed);
     let mut endpoint = match location.parse() {
         Ok(address) => endpoint_at(address),
@@ -155,10 +162,33 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         return None;
     }
 
+    endpoint.nodes = nodes;
     if let Some(name) = name {
         name.clone_into(&mut endpoint.name);
     }
     Some(endpoint)
+}
+
+/// Splits `host:port+host+host`. In a URL's path, `+` is an ordinary character.
+fn split_nodes(location: &str) -> Option<(&str, Vec<String>)> {
+    let has_path = |url: &str| {
+        url.rsplit("://")
+            .next()
+            .is_some_and(|rest| rest.contains('/'))
+    };
+    let Some((first, others)) = location
+        .split_once('+')
+        .filter(|(first, _)| !has_path(first))
+    else {
+        return Some((location.trim(), Vec::new()));
+    };
+
+    let node = |text: &str| {
+        let host = text.trim().trim_matches(['[', ']']);
+        (host.parse::<IpAddr>().is_ok() || is_host_name(host)).then(|| host.to_owned())
+    };
+    let nodes = others.split('+').map(node).collect::<Option<_>>()?;
+    Some((first.trim(), nodes))
 }
 
 fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
@@ -168,6 +198,7 @@ fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
         url: BaseUrl::of(address),
         port: address.port(),
         address: Some(address),
+        nodes: Vec::new(),
         labels: BTreeMap::new(),
         peer: None,
     }
@@ -205,6 +236,7 @@ fn parse_url(location: &str, typed: &str) -> Option<NamedEndpoint> {
         port,
         address: ip.map(|ip| canonical(SocketAddr::new(ip, port))),
         url,
+        nodes: Vec::new(),
         labels: BTreeMap::new(),
         peer: None,
     })
@@ -245,28 +277,21 @@ impl NamedEndpoint {
         &self,
         resolver: &dyn Resolver,
     ) -> io::Result<Vec<Arc<PoolEndpoint>>> {
-        let mut addresses = match self.address {
+        let addresses = match self.address {
             Some(address) => vec![address],
-            None => {
-                let found = resolver.look_up(self.url.host().to_owned(), self.port);
-                tokio::time::timeout(LOOKUP_TIMEOUT, found).await??
-            }
+            None => addresses_of(self.url.host(), self.port, resolver).await?,
         };
-
-        // Prefer IPv4. A name with both families is usually one engine, which may listen on IPv4
-        // only.
-        if addresses.iter().any(SocketAddr::is_ipv4) {
-            addresses.retain(SocketAddr::is_ipv4);
-        }
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no address"));
         }
 
+        let nodes = self.look_up_nodes(resolver).await;
         let endpoint = |address: SocketAddr| {
             Arc::new(PoolEndpoint {
                 name: self.name.clone(),
                 address: canonical(address),
                 url: self.url.clone(),
+                nodes: nodes.clone(),
                 labels: self.labels.clone(),
                 pod_uid: String::new(),
                 is_terminating: false,
@@ -274,6 +299,19 @@ impl NamedEndpoint {
             })
         };
         Ok(addresses.into_iter().map(endpoint).collect())
+    }
+
+    /// A node without an address is left out, because the engine may work all the same. Ingestors
+    /// report its ranks.
+    async fn look_up_nodes(&self, resolver: &dyn Resolver) -> Vec<IpAddr> {
+        let lookups = self
+            .nodes
+            .iter()
+            .map(|host| addresses_of(host, self.port, resolver));
+        let found = join_all(lookups).await.into_iter().flatten().flatten();
+
+        let nodes: BTreeSet<_> = found.map(|address| address.ip().to_canonical()).collect();
+        nodes.into_iter().collect()
     }
 
     #[must_use]
@@ -284,6 +322,24 @@ impl NamedEndpoint {
     pub fn matches_id(&self, id: &str) -> bool {
         self.name == id || self.url.matches_text(id)
     }
+}
+
+async fn addresses_of(
+    host: &str,
+    port: u16,
+    resolver: &dyn Resolver,
+) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let found = resolver.look_up(host.to_owned(), port);
+    let mut addresses = tokio::time::timeout(LOOKUP_TIMEOUT, found).await??;
+
+    // Prefer IPv4. A name with both families is usually one engine, which may listen on IPv4 only.
+    if addresses.iter().any(SocketAddr::is_ipv4) {
+        addresses.retain(SocketAddr::is_ipv4);
+    }
+    Ok(addresses)
 }
 
 /// Finds the addresses of host names. A name that does not exist has none, which is no error.
@@ -413,6 +469,35 @@ mod tests {
         fn look_up(&self, _: String, _: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
             let found = self.0.clone();
             Box::pin(async move { Ok(found) })
+        }
+    }
+
+    #[tokio::test]
+    async fn an_engines_other_nodes_follow_its_port() {
+        let resolver = Always(vec!["10.0.0.9:8000".parse().unwrap()]);
+        for (given, name, nodes) in [
+            ("10.0.0.1:8000+10.0.0.2", "10.0.0.1:8000", &["10.0.0.2"][..]),
+            (
+                "http://10.0.0.1:8000 + worker + [fd00::2]=e",
+                "e",
+                &["10.0.0.9", "fd00::2"],
+            ),
+            ("http://10.0.0.1/a+b", "10.0.0.1/a+b", &[]),
+        ] {
+            let found = read(given).look_up(&resolver).await.unwrap();
+            assert_eq!(found[0].name, name);
+            assert_eq!(
+                Vec::from_iter(found[0].nodes.iter().map(IpAddr::to_string)),
+                nodes
+            );
+        }
+
+        let without_address = read("10.0.0.1:8000+worker");
+        let found = without_address.look_up(&Always(Vec::new())).await.unwrap();
+        assert!(found[0].nodes.is_empty());
+        for wrong in ["10.0.0.1:8000+", "10.0.0.1:8000+10.0.0.2:8000"] {
+            let error = wrong.parse::<NamedEndpoint>().expect_err(wrong);
+            assert!(error.to_string().contains("without a port"));
         }
     }
 

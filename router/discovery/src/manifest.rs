@@ -12,6 +12,7 @@
 
 mod document;
 mod endpoints;
+mod groups;
 #[cfg(test)]
 mod hostile;
 mod mistake;
@@ -25,6 +26,7 @@ mod routing;
 
 pub(crate) use document::{Document, documents};
 pub(crate) use endpoints::{DELETION_COST, Readiness};
+pub(crate) use groups::{add_workers, selector_of_sets};
 pub use mistake::{ManifestMistake, ManifestMistakes, ManifestOrigin};
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;

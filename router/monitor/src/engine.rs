@@ -4,12 +4,13 @@ mod abilities;
 mod alternation;
 mod drain;
 mod named_prefill;
+mod nodes;
 mod ranks;
 mod responses;
 mod weights;
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
@@ -99,6 +100,8 @@ pub(crate) struct ProcessInfo {
     pub(crate) configured_connector: Option<KvConnector>,
     pub(crate) reported_weights: Option<ReportedWeights>,
     revision_label: Option<String>,
+    /// [`PoolEndpoint::nodes`] in the newest view.
+    nodes: Vec<IpAddr>,
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
     pub(crate) alternation: Alternation,
@@ -193,7 +196,10 @@ impl Engine {
     /// Whether the engine's server is there and has started, whatever its core does.
     pub fn answers(&self) -> bool {
         let state = self.cause().map(|cause| cause.explain().state);
-        !matches!(state, Some(EngineState::Starting | EngineState::Silent))
+        !matches!(
+            state,
+            Some(EngineState::Starting | EngineState::Silent | EngineState::Worker)
+        )
     }
 
     /// Whether the engine does not answer, or says itself that it does not work.
@@ -292,7 +298,10 @@ impl Engine {
     pub fn description(&self) -> Option<EngineDescription> {
         let process = self.process.lock();
         let identity = process.identity.clone()?;
-        let ranks = self.last_load().map(|load| load.rank_numbers().collect());
+        let ranks = match self.last_load() {
+            Some(load) if identity.ranks.is_empty() => load.rank_numbers().collect(),
+            _ => identity.ranks.collect(),
+        };
 
         // Weights that are replaced in place keep their tokenizer. So the reported weights are left out, or
         // scorers would probe every engine again after each step of a training.
@@ -314,7 +323,8 @@ impl Engine {
             location: self.endpoint.location(),
             revision,
             models,
-            ranks: ranks.unwrap_or_default(),
+            ranks,
+            nodes: process.nodes.clone(),
             event_sources: identity.event_sources,
             run: process.run,
             only_decodes: self.endpoint.role() == Some("decode"),
@@ -458,6 +468,9 @@ impl Engine {
         let endpoint = self.endpoint.name.as_str();
         let address = self.id.address;
         match cause.map(Cause::explain) {
+            Some(explanation) if explanation.state == EngineState::Worker => {
+                tracing::info!(endpoint, %address, "{}", explanation.seen);
+            }
             Some(explanation) => {
                 let state = explanation.state.as_str();
                 let cause = explanation.seen;

@@ -229,7 +229,8 @@ impl Engines {
         let mut descriptions = self.descriptions();
         loop {
             let roster = self.current();
-            let own_engines = roster.all().filter(|engine| engine.peer.is_none()).count();
+            let is_described = |engine: &&Arc<Engine>| engine.peer.is_none() && !engine.is_worker();
+            let own_engines = roster.all().filter(is_described).count();
             if roster.view.synced && descriptions.borrow_and_update().len() >= own_engines {
                 return;
             }
@@ -238,6 +239,8 @@ impl Engines {
                 Ok(()) = pool.changed() => {}
                 // The sender lives as long as `self`.
                 _ = descriptions.changed() => {}
+                // A worker that is recognised changes no description.
+                () = self.changed() => {}
             }
         }
     }
@@ -280,7 +283,7 @@ impl Engines {
         };
 
         for engine in self.current().all() {
-            if !engine.takes_requests() || engine.peer.is_some() {
+            if !engine.takes_requests() || engine.peer.is_some() || engine.is_worker() {
                 continue;
             }
             counters.endpoints += 1;
@@ -317,7 +320,7 @@ fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
 /// llm-d gives every pod the label `decode`, also in a pool without prefill engines. Such an engine
 /// computes its prompts itself.
 fn description_in(roster: &Arc<Roster>, engine: &Engine) -> Option<EngineDescription> {
-    let mut description = engine.description()?;
+    let mut description = engine.description().filter(|_| !engine.is_worker())?;
     let computes_prompts =
         |pool: &Arc<Roster>| pool.prefill.is_empty() && pool.of(&engine.endpoint).is_some();
 

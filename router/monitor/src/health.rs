@@ -131,6 +131,8 @@ pub(crate) struct Health {
     /// The engine's metrics say that it sleeps.
     pub(crate) sleeps: bool,
     pub(crate) is_paused: bool,
+    /// It is a node of another endpoint's engine, and has no API.
+    pub(crate) is_worker: bool,
     /// Its health route or its list of models answers 5xx.
     pub(crate) is_unhealthy: bool,
     /// Answers in a row that the engine began and did not finish.
@@ -414,7 +416,7 @@ impl Health {
             self.abandoned = Abandoned::default();
             let tier = match cause {
                 Cause::NotAsked => HealthTier::Healthy,
-                Cause::Sleeps => HealthTier::Excluded,
+                Cause::Sleeps | Cause::Worker => HealthTier::Excluded,
                 _ => HealthTier::LastResort,
             };
             return (Some(cause), tier);
@@ -564,7 +566,9 @@ impl Health {
         // SGLang also says that it is not ready after it has failed to generate.
         let is_paused = self.is_paused && !(self.is_stalled && self.generation.has_failed());
 
-        if self.is_unreachable && !self.has_been_up {
+        if self.is_worker {
+            Some(Cause::Worker)
+        } else if self.is_unreachable && !self.has_been_up {
             Some(Cause::NotListening)
         } else if self.is_unreachable {
             Some(Cause::Unreachable)

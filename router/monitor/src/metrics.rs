@@ -3,12 +3,14 @@
 mod adapter_series;
 mod capacity;
 mod error;
+mod rank_loads;
 mod series;
 mod served;
 mod text;
 
 use std::time::Duration;
 
+pub(crate) use common_engine::RANKS_MAX;
 use common_engine::{EngineKind, KvConnector};
 use router_cost::{Adapters, CapacityLearner, Counters, Load, Policy};
 use serde::{Deserialize, Serialize};
@@ -17,11 +19,9 @@ use tokio::time::Instant;
 pub(crate) use self::adapter_series::without_old_adapter_series;
 pub use self::error::ScrapeTrouble;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
+pub(crate) use self::rank_loads::RankLoads;
 pub use self::served::Served;
 pub(crate) use self::text::read;
-
-/// The most ranks that are read of one engine.
-pub(crate) const RANKS_MAX: usize = 1024;
 
 /// An older sample's KV usage says nothing about the sizes of the present requests.
 const KV_USAGE_TTL: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const KV_USAGE_TTL: Duration = Duration::from_secs(60);
 pub struct EngineLoad {
     /// Requests of all data-parallel ranks together, and the mean of their caches' usage.
     pub load: Load,
-    /// The data-parallel ranks that the metrics name, in order, each with its own load.
+    /// The data-parallel ranks behind the engine's address, in order, each with its own load.
     pub ranks: Vec<(u32, Load)>,
     pub adapters: Adapters,
     /// When the engine's process started, in Unix milliseconds, if reported.

@@ -67,7 +67,7 @@ impl<'a> Fleet<'a> {
             .iter()
             .flat_map(|pool| pool.distinct_endpoints());
         let (pooled, peers): (Vec<_>, Vec<_>) = endpoints
-            .filter(|endpoint| endpoint.state != "removed")
+            .filter(|endpoint| endpoint.state != "removed" && !endpoint.is_worker())
             .partition(|endpoint| endpoint.peer.is_none());
 
         let mut engines: Vec<_> = pooled.iter().copied().map(Component::of).collect();

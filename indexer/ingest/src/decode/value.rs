@@ -1,7 +1,7 @@
 //! Values of one type each, under limits. A nil is `None` where a field may be nil.
 
 use proto_model::processor::{equal_bytes, high_bits};
-use proto_model::{EngineHash, TokenId};
+use proto_model::{EngineHash, FIRST_MEDIA_TOKEN, TokenId};
 use rmp::Marker;
 
 use super::FieldError;
@@ -291,11 +291,17 @@ pub(super) fn read_tokens(
         // Near the payload's ends, and for other encodings, one number is read at a time.
         if read == 0 {
             let marker = reader.marker()?;
-            let limit = TokenId::MAX.into();
-            tokens.push(integer(reader, field, "integer", marker, limit)?);
+            let id = integer(reader, field, "integer", marker, u64::MAX)?;
+            tokens.push(narrowed(id));
         }
     }
     Ok(())
+}
+
+/// Folds a wider id into those from [`FIRST_MEDIA_TOKEN`] on.
+#[expect(clippy::cast_possible_truncation, reason = "both halves are used")]
+fn narrowed(id: u64) -> TokenId {
+    TokenId::try_from(id).unwrap_or((id ^ (id >> 32)) as TokenId | FIRST_MEDIA_TOKEN)
 }
 
 /// The fast path for most of a payload: reads the leading unsigned numbers of at most 32 bits in a

@@ -1,12 +1,11 @@
 //! Which sockets of a pool's engines to connect to, and what is wrong with them. Pure.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
 
 use proto_model::{Endpoint, Publisher, Rank};
 
-use super::PoolEngine;
-use crate::PublisherView;
+use super::{PoolEngine, RankSockets};
 use crate::decode::Topic;
 use crate::findings::Description;
 use crate::lease::Division;
@@ -16,7 +15,9 @@ use crate::lease::Division;
 pub(super) struct Subscription {
     pub(super) publisher: Publisher,
     pub(super) model: String,
+    /// On the node that the engine names for the rank, or else at the engine's own address.
     pub(super) socket: SocketAddr,
+    pub(super) is_first_rank: bool,
     pub(super) topic: String,
     pub(super) replay: Option<u16>,
     /// The engine's run, since a host that restarts closes no connection. `None` without a replay,
@@ -29,7 +30,8 @@ type EnginesBySocket = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
 
 #[derive(Debug)]
 pub(super) struct Plan {
-    pub(super) subscriptions: HashSet<Subscription>,
+    /// Each with the sockets at one of which its rank listens.
+    pub(super) subscriptions: HashMap<Subscription, Vec<SocketAddr>>,
     /// The sockets that several engines name. Their owner is unknown, so they are not used.
     pub(super) contested: EnginesBySocket,
 }
@@ -48,9 +50,12 @@ impl Plan {
         for engine in engines {
             let is_own = !left_to_others.contains(&engine.address);
             let identity = identity(engine, cluster).filter(|_| is_own);
-            let socket = |port| SocketAddr::new(engine.address.ip().to_canonical(), port);
+            let first_rank = engine.sockets.iter().map(|rank| rank.rank).min();
             for rank in &engine.sockets {
-                if is_taken(socket(rank.port)) {
+                let host = rank.host.unwrap_or_else(|| engine.address.ip());
+                let socket = |port| SocketAddr::new(host.to_canonical(), port);
+                let elsewhere = sockets_on_other_nodes(engine, rank);
+                if is_taken(socket(rank.port)) || elsewhere.iter().copied().any(&is_taken) {
                     continue;
                 }
                 for port in rank.replay_port.into_iter().chain([rank.port]) {
@@ -63,37 +68,58 @@ impl Plan {
                 let Some((endpoint, model)) = &identity else {
                     continue;
                 };
-                wanted.push(Subscription {
+                let subscription = Subscription {
                     publisher: Publisher {
                         endpoint: endpoint.clone(),
                         rank: Rank(rank.rank),
                     },
                     model: (*model).to_owned(),
                     socket: socket(rank.port),
+                    is_first_rank: first_rank == Some(rank.rank),
                     topic: rank.topic.clone(),
                     replay: rank.replay_port,
                     run: rank.replay_port.is_some().then_some(engine.run),
-                });
+                };
+                wanted.push((subscription, elsewhere));
             }
         }
 
-        let mut contested = by_socket;
-        contested.retain(|_, engines| engines.len() > 1);
-
-        wanted.retain(|subscription| !contested.contains_key(&subscription.socket));
-        for subscription in &mut wanted {
-            if let Some(port) = subscription.replay
-                && contested.contains_key(&SocketAddr::new(subscription.socket.ip(), port))
-            {
-                subscription.replay = None;
+        let is_contested = |socket| {
+            by_socket
+                .get(&socket)
+                .is_some_and(|engines| engines.len() > 1)
+        };
+        let mut subscriptions = HashMap::new();
+        for (mut subscription, mut sockets) in wanted {
+            let socket = subscription.socket;
+            if is_contested(socket) {
+                continue;
             }
+            subscription
+                .replay
+                .take_if(|port| is_contested(SocketAddr::new(socket.ip(), *port)));
+
+            // Another node may be an engine of its own, with the same ports.
+            sockets.retain(|other| !by_socket.contains_key(other));
+            sockets.insert(0, socket);
+            subscriptions.insert(subscription, sockets);
         }
 
+        by_socket.retain(|_, engines| engines.len() > 1);
         Self {
-            subscriptions: wanted.into_iter().collect(),
-            contested,
+            subscriptions,
+            contested: by_socket,
         }
     }
+}
+
+/// Engines do not say on which node a rank runs. But each rank has a port of its own, which is open on
+/// that node only.
+fn sockets_on_other_nodes(engine: &PoolEngine, rank: &RankSockets) -> Vec<SocketAddr> {
+    let nodes = engine.nodes.iter().filter(|_| rank.host.is_none());
+    nodes
+        .map(|node| SocketAddr::new(*node, rank.port))
+        .collect()
 }
 
 /// The endpoint and the model under which an engine's events are stored. `None` if this ingestor
@@ -160,46 +186,4 @@ pub(super) fn names(engine: &PoolEngine, pool: &[PoolEngine], cluster: &str) -> 
         .chain([address.to_string()])
         .filter_map(|name| endpoint(cluster, &name))
         .collect()
-}
-
-/// The engines of which some ranks are connected and others are not. Each `silent` connection from
-/// an engine's host may be a rank that has had no request.
-pub(super) fn ranks_unheard(
-    engines: &[PoolEngine],
-    cluster: &str,
-    views: &[PublisherView],
-    silent: &[IpAddr],
-) -> BTreeMap<String, Description> {
-    let mut connected: HashMap<&Endpoint, Vec<u32>> = HashMap::new();
-    for view in views.iter().filter(|view| view.connections > 0) {
-        let ranks = connected.entry(&view.publisher.endpoint).or_default();
-        ranks.push(view.publisher.rank.0);
-    }
-
-    let mut findings = BTreeMap::new();
-    for engine in engines.iter().filter(|engine| engine.ranks.len() > 1) {
-        let heard = names(engine, engines, cluster)
-            .iter()
-            .filter_map(|name| connected.get(name))
-            .flatten()
-            .collect::<BTreeSet<_>>()
-            .len();
-        let ip = engine.address.ip().to_canonical();
-        let idle = silent.iter().filter(|host| **host == ip).count();
-        let ranks = engine.ranks.len();
-        if heard == 0 || heard + idle >= ranks {
-            continue;
-        }
-
-        let description = Description {
-            seen: format!("it has {ranks} data-parallel ranks; {heard} of them publish here"),
-            expected: "the events of every rank".to_owned(),
-            advice: format!(
-                "each rank adds its number to the port: set ranks: {ranks} in ingest.bind or \
-                 ingest.connect, or let the engine listen (endpoint tcp://*:PORT)"
-            ),
-        };
-        findings.insert(engine.address.to_string(), description);
-    }
-    findings
 }

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::select_ok;
 use indexer_store::Backoff;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -114,67 +115,88 @@ async fn dial_engine(
 ) {
     context.configured.send_modify(|all| all.extend(&engine));
 
-    let is_listed = || listed.borrow().contains(&engine);
-    stay_connected(
-        &context,
-        &target.resolver,
-        &engine,
-        target.backoff,
-        &context.stop,
-        is_listed,
-    )
-    .await;
+    let dialler = Redialler {
+        backoff: target.backoff,
+        stop: context.stop.clone(),
+        reports_failures: true,
+    };
+    let while_listed = || {
+        let listed = listed.borrow();
+        let own = listed.iter().find(|addresses| **addresses == engine);
+        own.cloned().unwrap_or_default()
+    };
+    dialler
+        .stay_connected(&context, &target.resolver, while_listed)
+        .await;
 
     context
         .configured
         .send_modify(|all| all.retain(|address| !engine.contains(address)));
 }
 
-/// Connects to an engine again and again while it `is_wanted`. `stop` also ends an open connection.
-pub(crate) async fn stay_connected(
-    context: &ReceiveContext,
-    resolver: &PublisherResolver,
-    engine: &[SocketAddr],
-    backoff: Backoff,
-    stop: &CancellationToken,
-    is_wanted: impl Fn() -> bool,
-) {
-    let addresses: Vec<_> = engine.iter().map(ToString::to_string).collect();
-    let subject = format!("tcp://{}", addresses.join(" or "));
-    let mut failures = 0_u32;
-
-    while !stop.is_cancelled() && is_wanted() {
-        let opening = async {
-            let (stream, remote) = connect(engine).await?;
-            Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
-        };
-        match stop.run_until_cancelled(opening).await {
-            None => break,
-            Some(Ok((connection, remote))) => {
-                failures = 1;
-                context.findings.clear(FindingKind::NotConnected, &subject);
-                context
-                    .receive_all(connection, resolver, remote, Dialler::Ingestor, stop)
-                    .await;
-            }
-            Some(Err(error)) => {
-                failures = failures.saturating_add(1);
-                context.metrics.connection_errors.add(error.label(), 1);
-                context.report_not_connected(&subject, resolver, &error);
-            }
-        }
-
-        let pause = tokio::time::sleep(backoff.delay(failures));
-        stop.run_until_cancelled(pause).await;
-    }
-
-    context.findings.clear(FindingKind::NotConnected, &subject);
+/// Connects to one publisher again and again.
+pub(crate) struct Redialler {
+    pub(crate) backoff: Backoff,
+    /// Also ends an open connection.
+    pub(crate) stop: CancellationToken,
+    /// Whether a failed attempt is a finding.
+    pub(crate) reports_failures: bool,
 }
 
-async fn connect(engine: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
-    let connecting = network::connect(engine);
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
-        Ok(result) => result,
+impl Redialler {
+    /// Each attempt tries all `addresses` of that moment. Ends when there are none.
+    pub(crate) async fn stay_connected(
+        &self,
+        context: &ReceiveContext,
+        resolver: &PublisherResolver,
+        addresses: impl Fn() -> Vec<SocketAddr>,
+    ) {
+        let stop = &self.stop;
+        let mut next = addresses();
+        let names: Vec<_> = next.iter().map(ToString::to_string).collect();
+        let subject = format!("tcp://{}", names.join(" or "));
+        let mut failures = 0_u32;
+
+        while !stop.is_cancelled() && !next.is_empty() {
+            let opening = async {
+                let (stream, remote) = connect(&next).await?;
+                Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
+            };
+            match stop.run_until_cancelled(opening).await {
+                None => break,
+                Some(Ok((connection, remote))) => {
+                    failures = 1;
+                    context.findings.clear(FindingKind::NotConnected, &subject);
+                    context
+                        .receive_all(connection, resolver, remote, Dialler::Ingestor, stop)
+                        .await;
+                }
+                Some(Err(error)) => {
+                    failures = failures.saturating_add(1);
+                    context.metrics.connection_errors.add(error.label(), 1);
+                    if self.reports_failures {
+                        context.report_not_connected(&subject, resolver, &error);
+                    }
+                }
+            }
+
+            let pause = tokio::time::sleep(self.backoff.delay(failures));
+            stop.run_until_cancelled(pause).await;
+            next = addresses();
+        }
+
+        context.findings.clear(FindingKind::NotConnected, &subject);
+    }
+}
+
+/// Tries all addresses at once, so that one that drops packets does not hide the others. Panics
+/// without an address.
+async fn connect(addresses: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
+    let attempts = addresses
+        .chunks(1)
+        .map(|one| Box::pin(network::connect(one)));
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, select_ok(attempts)).await {
+        Ok(first) => Ok(first?.0),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }

@@ -48,7 +48,7 @@ enum ReplaySocket {
     Address(TcpAddress),
     /// On the topic's host, this port + rank.
     TopicPort(u16),
-    /// On the connection's remote address, because the configured host name may have many.
+    /// On the connection's remote address, because a host name may have many, and an engine many nodes.
     RemotePort(u16),
 }
 
@@ -136,14 +136,14 @@ impl PublisherResolver {
         publisher: Publisher,
         model: String,
         topic: String,
-        replay: Option<TcpAddress>,
+        replay_port: Option<u16>,
     ) -> Self {
         Self {
             cluster: publisher.endpoint.cluster().to_owned(),
             identity: Some((publisher.endpoint, model)),
             identity_overrides: true,
             rank: publisher.rank.0,
-            replay: replay.map_or(ReplaySocket::Absent, ReplaySocket::Address),
+            replay: replay_port.map_or(ReplaySocket::Absent, ReplaySocket::RemotePort),
             require_source_address: false,
             is_pooled: true,
             topic_prefix: topic,

@@ -325,10 +325,12 @@ impl RunningIngestor {
 fn described(engine: &Engine, ingestor: usize) -> PoolEngine {
     let port = events_port(ingestor);
     PoolEngine {
+        nodes: Vec::new(),
         address: address_of(engine.number),
         model: Some("m".to_owned()),
         can_publish: true,
         sockets: vec![RankSockets {
+            host: None,
             rank: 0,
             port,
             replay_port: (engine.kept > 0).then_some(port + 1),

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use proto_model::engine::{EngineChain, EngineDigest, EngineExtras, EngineHasher};
-use proto_model::{EngineHash, ExtraKey, Lora, event_extras};
+use proto_model::{EngineHash, ExtraKey, FIRST_MEDIA_TOKEN, Lora, event_extras};
 
 use crate::decode::BlockStored;
 
@@ -18,7 +18,7 @@ pub(super) enum HashVerdict {
     Match,
     /// The rules give this hash instead.
     Mismatch(EngineHash),
-    /// The parent's digest, the adapter or the tokens after the block are not known.
+    /// The parent's digest, the adapter, the block's media or the tokens after it are not known.
     Unknown,
 }
 
@@ -93,7 +93,11 @@ impl HashCheck {
         for chunk in chunks {
             let hash = chunk.hash;
             // Without the right tokens after a block, neither its hash nor a later one is known.
-            if chunk.lookahead.len() != hasher.lookahead_tokens() {
+            // The engine has hashed the ids of media in their full width.
+            let mut tokens = chunk.tokens.iter().chain(chunk.lookahead);
+            if chunk.lookahead.len() != hasher.lookahead_tokens()
+                || tokens.any(|token| *token >= FIRST_MEDIA_TOKEN)
+            {
                 chain = None;
             }
             let Some(current) = &mut chain else {

@@ -279,9 +279,8 @@ fn numbers_out_of_range() {
             "token_ids",
             Value::Array(vec![Value::Signed(-1)]),
             -1,
-            token,
+            u64::MAX,
         ),
-        ("token_ids", Value::numbers(&[1 << 32]), 1 << 32, token),
         ("block_size", Value::Signed(-16), -16, token),
         ("group_idx", Value::Unsigned(65536), 65536, 65535),
         (

@@ -23,6 +23,7 @@ fn port(address: &Value) -> Option<u16> {
 
 fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
     PoolEngine {
+        nodes: Vec::new(),
         address: engine.name.parse().expect("an address"),
         model: Some("m".to_owned()),
         can_publish: true,
@@ -38,6 +39,7 @@ async fn listen(peers: &mut Peers, engine: &Engine) -> PoolEngine {
     let open = json!({"op": "open", "name": engine.name, "topic": "", "bind": any, "replay": any});
     let opened = peers.call(&open).await;
     let sockets = RankSockets {
+        host: None,
         rank: 0,
         port: port(&opened["address"]).expect("bound"),
         replay_port: port(&opened["replay"]),
@@ -203,6 +205,7 @@ async fn sockets_that_are_heard_in_another_way_are_left_alone() {
     subscribed(&mut peers, &named).await;
     let naming = |name, port| {
         let sockets = RankSockets {
+            host: None,
             rank: 0,
             port,
             replay_port: Some(port - 1),

@@ -99,8 +99,8 @@ pub(super) fn targets<'a>(
     targets
 }
 
-/// The ranks that an engine has now, by its metrics. Where metrics name none, the ranks of its events
-/// share its load evenly.
+/// The ranks that an engine has now. Where its sample has none, those that it names share its load
+/// evenly, or else those of its events.
 fn loads_by_rank(
     engine: &Engine,
     sample: Option<&EngineLoad>,
@@ -116,7 +116,10 @@ fn loads_by_rank(
             .collect();
     }
 
-    let ranks = holdings.ranks(engine.id);
+    let ranks = match engine.reported_ranks() {
+        Some(reported) if !reported.is_empty() => reported.collect(),
+        _ => holdings.ranks(engine.id),
+    };
     let share = sample.map(|sample| sample.load.per_rank(ranks.len() as u32));
     ranks.into_iter().map(|id| (id, share)).collect()
 }

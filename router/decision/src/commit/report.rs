@@ -137,6 +137,7 @@ fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
     let obstacle = prompt.trace.obstacle();
 
     let is_exact = prompt.is_exact()
+        && !has_extra_key(decision.request)
         && obstacle != v1::prefix_trace::Obstacle::SeveralPrompts
         && row.is_complete()
         && !prompt.holdings.is_rank_unknown(computing);
@@ -150,6 +151,11 @@ fn is_predicted_by_events(row: &v1::EndpointScore, choice: &Choice) -> bool {
         && row.speculative_tokens == 0
         && predicted <= row.reusable_tokens
         && choice.source().is_none()
+}
+
+/// SGLang's events omit this field, although it separates caches as a salt does.
+fn has_extra_key(request: &Admitted<'_>) -> bool {
+    request.parsed.member(Member::ExtraKey).is_some()
 }
 
 fn has_several_samples(request: &Admitted<'_>) -> bool {
@@ -189,6 +195,11 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
         ..
     } = decision;
     if prompt.fallback.is_some() || choice.prefill.is_some() || choice.source().is_some() {
+        return None;
+    }
+
+    // SGLang may keep these requests apart from others with the same tokens, and the scorer cannot know.
+    if request.parsed.has_media() || has_extra_key(request) {
         return None;
     }
 

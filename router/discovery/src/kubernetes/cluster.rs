@@ -8,7 +8,7 @@ use super::KubernetesSettings;
 use super::follow::Object;
 use crate::manifest::{
     InferencePool, Kind, ManifestMistake, ManifestMistakes, PoolGroup, PoolRules, Readiness,
-    Resolved, ResolvedEndpoint, Resource, ResourceName, Spec, endpoints_of, rules_of,
+    Resolved, ResolvedEndpoint, Resource, ResourceName, Spec, add_workers, endpoints_of, rules_of,
 };
 
 /// The objects of the cluster that concern one pool.
@@ -187,8 +187,7 @@ impl Cluster {
     /// The current pool and its mistakes.
     pub(super) fn resolve(&mut self) -> (Resolved, Option<ManifestMistakes>) {
         let mut mistakes: Vec<ManifestMistake> = self
-            .objects
-            .values()
+            .pool_objects()
             .flat_map(|objects| objects.invalid.values())
             .flatten()
             .cloned()
@@ -205,7 +204,7 @@ impl Cluster {
             Err(conflicts) => mistakes.extend(conflicts),
         }
 
-        let settled = self.objects.values().all(|objects| objects.settled);
+        let settled = self.pool_objects().all(|objects| objects.settled);
         self.synced |= settled && self.pool().is_some();
 
         let resolved = Resolved {
@@ -237,6 +236,12 @@ impl Cluster {
                 );
             }
         }
+
+        let group_pods = self.objects.get(&Kind::GroupPod);
+        add_workers(
+            &mut endpoints,
+            group_pods.into_iter().flat_map(|pods| pods.valid.values()),
+        );
         endpoints
     }
 
@@ -252,8 +257,16 @@ impl Cluster {
     }
 
     fn valid_resources(&self) -> impl Iterator<Item = &Resource> {
-        self.objects
-            .values()
+        self.pool_objects()
             .flat_map(|objects| objects.valid.values())
+    }
+
+    /// Without the pods of groups, which are no endpoints and which the pool does not wait for.
+    fn pool_objects(&self) -> impl Iterator<Item = &Objects> {
+        let of_pool = self
+            .objects
+            .iter()
+            .filter(|(kind, _)| **kind != Kind::GroupPod);
+        of_pool.map(|(_, objects)| objects)
     }
 }

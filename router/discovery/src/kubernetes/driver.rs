@@ -17,7 +17,7 @@ use super::deletion_costs::{CostEvent, CostWriter};
 use super::follow::{KindChange, KindFollower, Progress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{Kind, ManifestMistakes, Resolved, ResourceName};
+use crate::manifest::{Kind, ManifestMistakes, Resolved, ResourceName, selector_of_sets};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::PoolView;
 
@@ -78,7 +78,7 @@ fn is_followed_from_start(kind: Kind, settings: &KubernetesSettings) -> bool {
     match kind {
         Kind::Pool(group) => settings.pool_group.is_none_or(|wanted| wanted == group),
         // Pods are followed once it is known which the pool selects.
-        Kind::Pod | Kind::Endpoints => false,
+        Kind::Pod | Kind::GroupPod | Kind::Endpoints => false,
         Kind::Policy | Kind::Model | Kind::Rewrite(_) | Kind::Objective(_) => true,
     }
 }
@@ -127,6 +127,7 @@ impl ClusterDriver {
                     }
                     self.follow_pods();
                     self.publish();
+                    self.follow_selected(Kind::GroupPod, selector_of_sets(&self.resolved.endpoints));
                 }
                 _ = ticks.tick() => self.check_departures(),
                 (gone, verdict) = self.checks.next() => self.on_verdict(gone, &verdict),
@@ -180,18 +181,23 @@ impl ClusterDriver {
             let pair = |(key, value)| format!("{key}={value}");
             pool.selector.iter().map(pair).collect::<Vec<_>>().join(",")
         });
-        let followed = self.followers.get(&Kind::Pod);
-        if followed.and_then(|pods| pods.labels.as_ref()) == labels.as_ref() {
+        self.follow_selected(Kind::Pod, labels);
+    }
+
+    /// Follows the objects with these labels, or none.
+    fn follow_selected(&mut self, kind: Kind, labels: Option<String>) {
+        let followed = self.followers.get(&kind);
+        if followed.and_then(|objects| objects.labels.as_ref()) == labels.as_ref() {
             return;
         }
 
-        self.troubles.readable(Kind::Pod);
+        self.troubles.readable(kind);
         if labels.is_some() {
-            // Old pods that also match the new selector stay until the new list arrives.
-            self.follow(Kind::Pod, labels);
+            // Old objects that also match the new selector stay until the new list arrives.
+            self.follow(kind, labels);
         } else {
-            self.followers.remove(&Kind::Pod);
-            self.cluster.unfollow(Kind::Pod);
+            self.followers.remove(&kind);
+            self.cluster.unfollow(kind);
         }
     }
 

@@ -182,7 +182,7 @@ impl KindFollower {
 
     /// Asks for the kinds of the API group, which every service account may list.
     async fn is_not_installed(&self) -> bool {
-        if self.kind == Kind::Pod {
+        if matches!(self.kind, Kind::Pod | Kind::GroupPod) {
             return false;
         }
 

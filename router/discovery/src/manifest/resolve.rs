@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::endpoints::Readiness;
+use super::groups::add_workers;
 use super::mistake::ManifestMistake;
 use super::pool::{InferencePool, PoolChoice};
 use super::resource::{Kind, Resource, RouterGroup, Spec};
@@ -226,7 +227,12 @@ pub(crate) fn resolve(
     }
 
     let chosen = choose(&pools, all_pools_read, choice, mistakes)?;
-    let endpoints = distinct_endpoints(chosen, resources, mistakes);
+    let mut endpoints = distinct_endpoints(chosen, resources, mistakes);
+    let in_namespace = resources
+        .iter()
+        .filter(|resource| resource.refers_to(chosen));
+    add_workers(&mut endpoints, in_namespace);
+
     let (_, rules) = rules_by_pool
         .into_iter()
         .find(|(pool, _)| *pool == chosen)?;

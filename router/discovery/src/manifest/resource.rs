@@ -87,6 +87,9 @@ pub(crate) enum Kind {
     Objective(RouterGroup),
     Endpoints,
     Pod,
+    /// The pods of the LeaderWorkerSets in a pool, which its selector may leave out. They are watched
+    /// apart, and read as [`Kind::Pod`].
+    GroupPod,
 }
 
 /// The API group of InferenceObjective and InferenceModelRewrite.
@@ -168,7 +171,7 @@ impl Kind {
                 of_router(group),
             ),
             Self::Endpoints => ("KVAtlasEndpoints", "kvatlasendpoints", "kvatlas/v1"),
-            Self::Pod => ("Pod", "pods", "v1"),
+            Self::Pod | Self::GroupPod => ("Pod", "pods", "v1"),
         }
     }
 
@@ -361,7 +364,7 @@ fn read_spec(
 ) -> (Option<PoolReferences>, Spec) {
     let one = |node| PoolReferences::one(&node);
     let pool = match kind {
-        Kind::Pool(_) | Kind::Pod => None,
+        Kind::Pool(_) | Kind::Pod | Kind::GroupPod => None,
         Kind::Endpoints => spec.optional("poolRef").present().map(one),
         Kind::Policy | Kind::Model | Kind::Rewrite(_) => Some(one(spec.required("poolRef"))),
         Kind::Objective(_) => Some(PoolReferences::of_objective(spec)),
@@ -387,7 +390,7 @@ fn read_spec(
             Spec::Objective(priority.unwrap_or(0))
         }
         Kind::Endpoints => Spec::Endpoints(endpoint_list(spec)),
-        Kind::Pod => Spec::Pod(None),
+        Kind::Pod | Kind::GroupPod => Spec::Pod(None),
     };
     (pool, spec)
 }

@@ -1,5 +1,6 @@
 //! What an engine can do, as its metrics and its routes report it.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::{Identity, KvConnector, RankRoute, Release, TransferRole};
@@ -56,6 +57,11 @@ impl Engine {
 
     pub fn reported_bootstrap_port(&self) -> Option<u16> {
         self.reported(|identity| identity.bootstrap_port)
+    }
+
+    /// See [`Identity::ranks`]. `None` before the first check has ended.
+    pub fn reported_ranks(&self) -> Option<Range<u32>> {
+        self.reported(|identity| Some(identity.ranks.clone()))
     }
 
     /// `None` if the engine does not say. Only SGLang does.

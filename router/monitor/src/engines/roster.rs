@@ -76,6 +76,7 @@ impl Roster {
                     .or_insert_with(|| self.kept_or_new(id, endpoint, shared));
                 engine.set_drained(is_drained);
                 engine.follow_revision_label(endpoint);
+                engine.follow_nodes(endpoint);
                 engines.push(Arc::clone(engine));
             }
             engines

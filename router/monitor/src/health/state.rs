@@ -12,10 +12,12 @@ pub enum EngineState {
     Silent,
     /// An operator has drained it, or its pod is terminating.
     Draining,
+    /// A node of another endpoint's engine.
+    Worker,
 }
 
 impl EngineState {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Starting,
         Self::Up,
         Self::Asleep,
@@ -23,6 +25,7 @@ impl EngineState {
         Self::Stalled,
         Self::Silent,
         Self::Draining,
+        Self::Worker,
     ];
 
     #[must_use]
@@ -35,6 +38,7 @@ impl EngineState {
             Self::Stalled => "stalled",
             Self::Silent => "silent",
             Self::Draining => "draining",
+            Self::Worker => "worker",
         }
     }
 }
@@ -73,6 +77,7 @@ pub enum Cause {
     NoProgress,
     Unreachable,
     NoAnswer,
+    Worker,
 }
 
 /// The one wording of a cause, for the log, metrics, `kvatlas pool` and `kvatlas doctor`.
@@ -93,7 +98,7 @@ impl Cause {
 
     #[must_use]
     pub fn explain(self) -> CauseExplanation {
-        use EngineState::{Asleep, Failing, Silent, Stalled, Starting};
+        use EngineState::{Asleep, Failing, Silent, Stalled, Starting, Worker};
         const START: &str = "start the engine, check its address, or remove the endpoint";
         const RESTART: &str = "read the engine's log, and restart it";
 
@@ -143,9 +148,16 @@ impl Cause {
                 "it has answered nothing for 3 s",
                 "check the engine's process, its machine and the network",
             ),
+            Self::Worker => (
+                Worker,
+                "worker",
+                "it is a worker of an engine on several nodes, and serves no requests",
+                "list the node that serves HTTP",
+            ),
         };
 
-        let is_temporary = state == Asleep || matches!(self, Self::NotAsked | Self::Loading);
+        let is_temporary =
+            state == Asleep || matches!(self, Self::NotAsked | Self::Loading | Self::Worker);
         let level = if is_temporary {
             Level::Warning
         } else {

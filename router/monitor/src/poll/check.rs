@@ -19,8 +19,10 @@ const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 /// What one check of an engine leaves for the next.
 #[derive(Default)]
 struct CheckHistory {
-    /// The run of the engine for which the next two fields hold.
+    /// The run of the engine for which the next three fields hold.
     run: u64,
+    /// `None` unless the engine lacks a list of models.
+    answers_only_health_checks: Option<bool>,
     lacks_paused_route: bool,
     missing_weights_routes: Vec<&'static str>,
     /// The last check found the port open again.
@@ -65,12 +67,15 @@ impl Engine {
         let run = self.process.lock().run;
         if history.run != run {
             history.run = run;
+            history.answers_only_health_checks = None;
             history.lacks_paused_route = false;
             history.missing_weights_routes.clear();
         }
 
-        // The list of models stands in for a health route that the engine lacks.
         let statuses = self.query_models_and_health().await;
+        self.detect_worker(statuses.models, history).await;
+
+        // The list of models stands in for a health route that the engine lacks.
         let health_status = statuses
             .health
             .filter(|status| *status != StatusCode::NOT_FOUND);
@@ -109,6 +114,26 @@ impl Engine {
                 self.observe(|health, _| health.is_paused = is_paused);
             }
         }
+    }
+
+    /// `models` is the status of the list of models. vLLM's workers open no port, and so only their
+    /// labels tell them from an engine that has not started.
+    async fn detect_worker(&self, models: Option<StatusCode>, history: &mut CheckHistory) {
+        let found = &mut history.answers_only_health_checks;
+        let is_worker = match models {
+            Some(StatusCode::NOT_FOUND) => {
+                if found.is_none() {
+                    *found = self.answers_only_health_checks(CHECK_TIMEOUT).await;
+                }
+                *found == Some(true)
+            }
+            Some(_) => {
+                *found = None;
+                false
+            }
+            None => self.endpoint.is_worker_pod() && self.models().is_none(),
+        };
+        self.set_worker(is_worker);
     }
 
     async fn query_models_and_health(&self) -> Statuses {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use common_engine::{EngineClient, EngineKind};
 use common_server::backoff::Backoff;
 use http::StatusCode;
+use router_cost::Load;
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::{self, ScrapeError};
+use crate::metrics::{self, RankLoads, ScrapeError};
 use crate::{Engine, EngineLoad, MonitorSettings, ScrapeTrouble};
 
 /// Unreadable metrics are logged after this many failures in a row.
@@ -69,8 +70,8 @@ impl<'e> Scraper<'e> {
             };
             let _early_scrape = engine.early_scrape.requested_or(due).await;
 
-            // Ollama has no metrics.
-            if engine.kind() != Some(EngineKind::Ollama) {
+            // Ollama has no metrics, and a worker's load counts at its leader.
+            if engine.kind() != Some(EngineKind::Ollama) && !engine.is_worker() {
                 self.scrape().await;
             }
         }
@@ -116,7 +117,50 @@ impl<'e> Scraper<'e> {
         };
     }
 
+    /// The load of the ranks behind the engine's address.
     async fn fetch_sample(&self) -> Result<EngineLoad, ScrapeError> {
+        let began = Instant::now();
+        let mut from_metrics = self.fetch_metrics().await;
+
+        let Some(ranks) = self.engine.reported_ranks() else {
+            // SGLang's metrics do not tell which of their ranks this address serves.
+            if let Ok(sample) = &mut from_metrics
+                && sample.kind == Some(EngineKind::Sglang)
+            {
+                sample.ranks.clear();
+            }
+            return from_metrics;
+        };
+
+        let without_metrics = EngineLoad {
+            sampled_at: began,
+            ..EngineLoad::of(Load::default())
+        };
+        let sample = match &from_metrics {
+            _ if ranks.is_empty() => return from_metrics,
+            Ok(sample) => sample,
+            Err(ScrapeError::Status { status: 404 } | ScrapeError::Missing { .. }) => {
+                &without_metrics
+            }
+            Err(_) => return from_metrics,
+        };
+
+        let others = if sample.has_all(ranks.clone()) {
+            RankLoads::default()
+        } else {
+            self.fetch_rank_loads().await.unwrap_or_default()
+        };
+        sample.for_ranks(ranks, &others).map_or(from_metrics, Ok)
+    }
+
+    /// Older releases ask their schedulers for this, so a timeout does not count against the engine.
+    async fn fetch_rank_loads(&self) -> Option<RankLoads> {
+        let timeout = self.engine.shared.settings.timeout;
+        let answer = self.engine.client.get(RankLoads::PATH, timeout).await;
+        serde_json::from_slice(&answer.ok()?.body).ok()
+    }
+
+    async fn fetch_metrics(&self) -> Result<EngineLoad, ScrapeError> {
         let engine = self.engine;
         let failures = engine.scrape_failures.load(Relaxed) as usize;
         let guess = GUESSED_KINDS[failures % GUESSED_KINDS.len()];

@@ -78,7 +78,7 @@ const FLAGS: &[Flag] = &[
     Flag {
         commands: "standalone gateway scorer",
         name: "shared-tier",
-        value_name: "disk|remote",
+        value_name: "cpu|disk|remote",
         setting: "scorer.shared_tiers",
         arity: List(tier),
         help: "A cache tier that all engines share, so that each can read the others' blocks",

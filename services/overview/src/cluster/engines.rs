@@ -245,6 +245,7 @@ impl EngineGroup {
                 revision: revision.clone(),
                 models: models.clone(),
                 ranks: Vec::new(),
+                nodes: Vec::new(),
                 event_sources: None,
                 only_decodes: traits.only_decodes,
             }))

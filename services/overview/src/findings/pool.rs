@@ -12,7 +12,7 @@ pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
 
     for endpoint in pool
         .distinct_endpoints()
-        .filter(|endpoint| !endpoint.drained)
+        .filter(|endpoint| !endpoint.drained && !endpoint.is_worker())
     {
         found.extend(match &endpoint.peer {
             Some(peer) => diagnose_peer(endpoint, peer),
@@ -84,12 +84,19 @@ fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
 
 /// The finding for a pool that refuses every request, although its engines may all work.
 pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> {
-    let takes_requests = |endpoint: &EndpointListing| endpoint.decodes() && !endpoint.drained;
+    let takes_requests = |endpoint: &EndpointListing| {
+        endpoint.decodes() && !endpoint.drained && !endpoint.is_worker()
+    };
     if endpoints.is_empty() || endpoints.iter().any(takes_requests) {
         return None;
     }
 
-    let (seen, advice) = if endpoints.iter().any(EndpointListing::decodes) {
+    let (seen, advice) = if endpoints.iter().all(EndpointListing::is_worker) {
+        (
+            "it has only workers of engines on several nodes",
+            "list the node that serves HTTP, or select the leader's pod",
+        )
+    } else if endpoints.iter().any(EndpointListing::decodes) {
         (
             "all engines that answer are drained",
             "kvatlas pool add ENDPOINT, or start new pods if these are terminating",

@@ -101,10 +101,17 @@ pub(super) fn hashes(value: &ValueRef<'_>, limits: &Limits) -> Result<Vec<Engine
 
 fn token(value: &ValueRef<'_>, field: &'static str) -> Result<TokenId, FieldError> {
     let found = integer(value).ok_or_else(|| wrong_type(value, field, "integer"))?;
-    TokenId::try_from(found).map_err(|_| FieldError::OutOfRange {
+    let id = u64::try_from(found).map_err(|_| FieldError::OutOfRange {
         field,
         found,
-        limit: TokenId::MAX.into(),
+        limit: u64::MAX,
+    })?;
+
+    let [high, low] = [id >> 32, id & 0xffff_ffff].map(|half| TokenId::try_from(half).unwrap());
+    Ok(if high == 0 {
+        low
+    } else {
+        (high ^ low) | 1 << 31
     })
 }
 

@@ -23,7 +23,7 @@ use crate::trust::EngineTrust;
 pub struct SharedTierSettings {
     /// A [cache tier that engines
     /// share](../guides/engines/kv-offloading.md#share-a-directory-between-engines), as their KV
-    /// events name it: `disk` or `remote`. Required.
+    /// events name it: `cpu`, `disk` or `remote`. Required.
     pub medium: String,
     /// The engines that share the tier, as `[cluster/]ip[:port]`. An empty list means all engines
     /// of a store.
@@ -34,8 +34,12 @@ pub struct SharedTierSettings {
 impl SharedTierSettings {
     pub(crate) fn validate(&self, mistakes: &mut Mistakes) {
         let medium = self.medium.parse::<Medium>();
-        if !medium.is_ok_and(|medium| medium > Medium::Cpu) {
-            mistakes.push("medium", format!("{:?}", self.medium), "disk or remote");
+        if !medium.is_ok_and(|medium| medium != Medium::Gpu) {
+            mistakes.push(
+                "medium",
+                format!("{:?}", self.medium),
+                "cpu, disk or remote",
+            );
         }
 
         for endpoint in &self.endpoints {

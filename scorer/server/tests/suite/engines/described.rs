@@ -35,6 +35,7 @@ pub(super) fn described(
         },
         models: ModelList::read(list.as_bytes()).map(Arc::new),
         ranks: Vec::new(),
+        nodes: Vec::new(),
         event_sources: None,
         run: 0,
         only_decodes: false,

@@ -75,30 +75,35 @@ pub(crate) async fn follow_engines(mut descriptions: Descriptions, monitor: Moni
 }
 
 fn pool_engine(engine: &EngineDescription) -> PoolEngine {
-    let sockets = engine
-        .event_sources
-        .iter()
-        .flatten()
-        .map(|source| RankSockets {
-            rank: source.rank,
-            port: source.port,
-            replay_port: source.replay_port,
-            topic: source.topic.clone(),
-        });
     let base_model = engine
         .models
         .as_ref()
         .and_then(|models| models.base_models().next());
 
-    PoolEngine {
+    let mut described = PoolEngine {
         address: engine.location.address,
+        nodes: engine.nodes.clone(),
         model: base_model.map(|model| model.id.clone()),
         can_publish: !matches!(
             engine.revision.kind,
             EngineKind::TensorrtLlm | EngineKind::LlamaServer | EngineKind::Ollama
         ),
-        sockets: sockets.collect(),
+        sockets: Vec::new(),
         ranks: engine.ranks.clone(),
         run: engine.run,
+    };
+
+    // Any other host is one that the engine connects to, or one that the operator has not allowed.
+    for source in engine.event_sources.iter().flatten() {
+        if source.host.is_none_or(|host| described.has_node(host)) {
+            described.sockets.push(RankSockets {
+                rank: source.rank,
+                host: source.host,
+                port: source.port,
+                replay_port: source.replay_port,
+                topic: source.topic.clone(),
+            });
+        }
     }
+    described
 }
