@@ -50,6 +50,8 @@ class Conversation:
     turns: int = 0
     has_text_parts: bool = False
     schema: dict[str, Any] = field(default_factory=lambda: SCHEMA)
+    # A URL for each question of the chat API.
+    picture: str | None = None
 
     def send_next_turn(self, request_id: str) -> Usage:
         """With tools every second turn brings a tool's result. Half of all answers are streamed."""
@@ -64,6 +66,8 @@ class Conversation:
         return send.get(self.api, self._completions)(common, random.random() < 0.5)
 
     def _question(self) -> object:
+        if self.picture:
+            return [{"type": "image_url", "image_url": {"url": self.picture}}, {"type": "text", "text": text(25)}]
         if not self.has_text_parts:
             return text(25)
         kind = "input_text" if self.api == "responses" else "text"

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from install import Installation
-from model import ADAPTER, ALIAS, MODEL, hub_home, random_adapter, template_with_tools
+from model import ADAPTER, ALIAS, MODEL, VISION_MODEL, hub_home, random_adapter, template_with_tools, vision_model
 from processes import Server
 
 CACHE_TOKENS = 2048
@@ -41,12 +41,25 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
         sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
+        *with_vision(installation),
         *warm(installation),
         *apart(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),
     ]
     return {engine.name: engine for engine in engines}
+
+
+def with_vision(installation: Installation) -> list[Server]:
+    folder = vision_model(installation)
+    engines = [
+        vllm(installation, "vllm-vision", 8000, FREE_PORTS, f"--model {folder} --limit-mm-per-prompt.video 0"),
+        sglang(installation, "sglang-vision", 8003, fixed_ports(5577)),
+    ]
+    engines[1].command += ["--model-path", str(folder), "--page-size", "16"]
+    for server in engines:
+        server.command += ["--load-format", "dummy", "--served-model-name", VISION_MODEL]
+    return engines
 
 
 def warm(installation: Installation) -> list[Server]:
@@ -158,13 +171,15 @@ def vllm(
     return server
 
 
-def sglang(installation: Installation, name: str, port: int, events: Mapping[str, object]) -> Server:
+def sglang(
+    installation: Installation, name: str, port: int, events: Mapping[str, object], *, host: str = "127.0.0.1"
+) -> Server:
     command = f"""-m sglang.launch_server --model-path {MODEL} --device cpu --attention-backend torch_native
         --disable-overlap-schedule --skip-server-warmup --sleep-on-idle --max-total-tokens {CACHE_TOKENS}
         --context-length {CONTEXT_TOKENS} --enable-metrics --enable-cache-report --tool-call-parser qwen
         --admin-api-key {ADMIN_KEY}"""
     environment = {"PYTHONPATH": str(installation.sglang), "SGLANG_USE_CPU_ENGINE": "1"}
-    return engine(installation, name, ("127.0.0.1", port), command, {"publisher": "zmq", **events}, environment)
+    return engine(installation, name, (host, port), command, {"publisher": "zmq", **events}, environment)
 
 
 def engine(

@@ -58,6 +58,9 @@ class Installation:
         self.install_apart(self.sglang, [SGLANG, *SGLANG_LIBRARIES])
         # SGLang's transfers take every KV cache for a GPU's memory.
         patch(self.sglang / "sglang/srt/disaggregation/nixl/transport.py", ' if device < 0 else "VRAM"', "")
+        # Data-parallel attention pads its batches with a value that only the attention backend for AMX has.
+        batches = self.sglang / "sglang/srt/model_executor/forward_batch_info.py"
+        patch(batches, "model_runner.attn_backend.get_cpu_graph_seq_len_fill_value()", "1")
         # Without a timeout, in microseconds, NIXL's progress threads keep the processors busy in an idle engine.
         nixl = self.root / "venv/lib/python3.12/site-packages/nixl_cu13/_api.py"
         patch(nixl, "pthrDelay = 0\n", "pthrDelay = 10_000\n")

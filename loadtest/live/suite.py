@@ -10,6 +10,7 @@ import apart
 import causes
 import full_batch
 import litellm_proxy
+import pictures
 import rolling_update
 import scenarios
 import sglang_apart
@@ -35,6 +36,7 @@ SCENARIOS = {
     **full_batch.SCENARIOS,
     **streams.SCENARIOS,
     **two_kinds.SCENARIOS,
+    **pictures.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,

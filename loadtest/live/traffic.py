@@ -73,9 +73,9 @@ class Traffic:
             while len(self._open) < conversations:
                 self._open.append((self._new_conversation(models), None))
             conversation, previous = self._take_due_conversation()
-            self.turns.append(self._send_turn(conversation, previous))
+            turn = self.send_turn(conversation, previous)
             if conversation.turns < TURNS:
-                self._open.append((conversation, self.turns[-1]))
+                self._open.append((conversation, turn))
         return self.turns[-requests:]
 
     def _new_conversation(self, models: Sequence[str]) -> Conversation:
@@ -94,12 +94,12 @@ class Traffic:
         time.sleep(max(0, min(due_at) - time.monotonic()))
         return self._open.pop(random.choice([index for index, at in enumerate(due_at) if at <= time.monotonic()]))
 
-    def _send_turn(self, conversation: Conversation, previous: Turn | None) -> Turn:
+    def send_turn(self, conversation: Conversation, previous: Turn | None = None) -> Turn:
         request_id = uuid.uuid4().hex[:12]
         usage = conversation.send_next_turn(request_id)
         ended_at = time.monotonic()
         decision = self._front_end.decision(request_id)
-        return Turn(
+        turn = Turn(
             request_id=request_id,
             api=conversation.api,
             has_tools=conversation.has_tools,
@@ -110,3 +110,5 @@ class Traffic:
             ended_at=ended_at,
             previous=previous,
         )
+        self.turns.append(turn)
+        return turn

@@ -13,12 +13,14 @@ from install import REPOSITORY, Installation
 from processes import Failure
 from release import Release
 
+PAIRED_RELEASES = [("vllm", "0.36.0"), ("sglang", "1.0.1")]
+
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
     parser = argparse.ArgumentParser(prog="python3 loadtest/record", description=__doc__)
-    parser.add_argument("engine", choices=["vllm", "sglang"])
-    parser.add_argument("version", help="as on PyPI, such as 0.36.0")
+    parser.add_argument("engine", choices=["vllm", "sglang", "pairs"], help="pairs runs 'pairs/*' for both engines")
+    parser.add_argument("version", nargs="?", help="as on PyPI, such as 0.36.0")
     parser.add_argument("checks", nargs="*", default=["*"], help="patterns, as in 'layouts/gemma*'; default: all")
     parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     parser.add_argument("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
@@ -26,7 +28,11 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--again", action="store_true", help="replace the recordings of an earlier run")
     parser.add_argument("--late", action="store_true", help="start KVAtlas when the engine's cache is warm")
     parser.add_argument("--show", type=int, default=5, help="differences to print per check; default: %(default)s")
-    return parser.parse_intermixed_args()
+
+    args = parser.parse_intermixed_args()
+    if (args.engine == "pairs") == bool(args.version):
+        parser.error("vllm and sglang need a version, and pairs takes none")
+    return args
 
 
 def main() -> None:
@@ -35,11 +41,16 @@ def main() -> None:
         sys.exit(f"no kvatlas at {args.kvatlas}. Run `cargo build --release --bin kvatlas`, or give --kvatlas.")
 
     installation = Installation(args.folder.resolve())
-    release = Release(args.engine, args.version, installation)
-    try:
-        release.install(args.python)
-    except CalledProcessError:
-        sys.exit(f"{args.engine} {args.version} could not be installed. The installer's reason is above.")
+    named, patterns = [(args.engine, args.version)], args.checks
+    if args.engine == "pairs":
+        named, patterns = PAIRED_RELEASES, ["pairs/*"]
+
+    releases = [Release(engine, version, installation) for engine, version in named]
+    for release in releases:
+        try:
+            release.install(args.python)
+        except CalledProcessError:
+            sys.exit(f"{release.engine} {release.version} could not be installed. The installer's reason is above.")
 
     # ZeroMQ and the tokenizer are among vLLM's packages.
     if Path(sys.prefix) != installation.python.parents[1]:
@@ -47,11 +58,14 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     from checks import Checks
 
-    checks = Checks(release, args.kvatlas.resolve(), args.again, args.late, args.show)
+    is_equal = True
     try:
-        sys.exit(0 if checks.run(args.checks) else 1)
+        for release in releases:
+            print(release.engine, release.version, flush=True)
+            is_equal &= Checks(release, args.kvatlas.resolve(), args.again, args.late, args.show).run(patterns)
     except Failure as failure:
         sys.exit(str(failure))
+    sys.exit(0 if is_equal else 1)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import encoders
 from layouts import all_layouts
+from pairs import all_setups
 from play_layout import play_layout
+from play_pairs import play_setup
 from play_prompts import play_prompts
 from processes import Failure
 from recordings import Outcome
@@ -25,7 +27,10 @@ class Checks:
 
     def run(self, patterns: list[str]) -> bool:
         """Whether KVAtlas agrees with the engine in all checks whose names match a pattern."""
-        kinds = {"prompts": (all_models(), self._prompts)}
+        kinds = {
+            "prompts": (all_models(), self._prompts),
+            "pairs": (list(all_setups(self.release.engine)), self._pairs),
+        }
         if self.release.engine == "vllm":
             kinds["layouts"] = (list(all_layouts()), self._layouts)
             kinds["encoders"] = (encoders.NAMES, self._encoders)
@@ -55,6 +60,11 @@ class Checks:
         files = {name: self.release.folder / f"layouts/{name}.jsonl.gz" for name in names}
         return self._compare("layouts", files, lambda file: play_layout(self.kvatlas, file, self.starts_late))
 
+    def _pairs(self, names: list[str]) -> bool:
+        files = {name: self.release.folder / f"pairs/{name}.jsonl.gz" for name in names}
+        setups = {files[name]: all_setups(self.release.engine)[name] for name in names}
+        return self._compare("pairs", files, lambda file: play_setup(self.kvatlas, file, setups[file]))
+
     def _encoders(self, names: list[str]) -> bool:
         return encoders.compare(self.release, self.kvatlas, names)
 
@@ -65,7 +75,8 @@ class Checks:
         due = [file for file in files.values() if self._is_due(file)]
         for file in due:
             file.unlink(missing_ok=True)
-        log = self.release.run(f"{self.release.engine}_{kind}.py", *due) if due else None
+        script = f"{self.release.engine}_{'prompts' if kind == 'prompts' else 'caches'}.py"
+        log = self.release.run(script, *due) if due else None
 
         equal = 0
         for name, file in files.items():

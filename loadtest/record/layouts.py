@@ -140,6 +140,14 @@ SMALL = {
 }
 
 
+# For the set-ups of `pairs.py`.
+PAIRED = {
+    "full": small(Layer("full", 16)),
+    "windows": small(Layer("full", 16), Layer("window", 16, 64)),
+    "mamba": SMALL["small-mamba"],
+}
+
+
 def all_layouts() -> dict[str, Layout]:
     drawn = {f"random-{seed:02}": random_layout(Random(seed)) for seed in range(RANDOM_LAYOUTS)}
     return MODELS | BY_HAND | SMALL | drawn

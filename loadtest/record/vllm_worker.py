@@ -7,13 +7,14 @@ from typing import Any
 import torch
 from vllm.config import set_current_vllm_config
 from vllm.distributed import ensure_model_parallel_initialized, init_distributed_environment
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.model_executor.model_loader.utils import initialize_model
 from vllm.utils.torch_utils import set_default_torch_dtype
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheGroup, KVCacheLayerConfig, MambaSpec
-from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 from vllm.v1.worker.worker_base import CompilationTimes, WorkerBase
 
@@ -87,6 +88,8 @@ class WeightlessWorker(WorkerBase):  # type: ignore[misc]
 
         sampled = [self._sample(name, computed[name] + count) for name, count in step.num_scheduled_tokens.items()]
         self._output = ModelRunnerOutput(req_ids=list(step.num_scheduled_tokens), sampled_token_ids=sampled)
+        if step.kv_connector_metadata is not None:
+            self._output.kv_connector_output = finish_transfers(step.kv_connector_metadata)
         return self._output
 
     def sample_tokens(self, grammar: object) -> ModelRunnerOutput:
@@ -117,6 +120,15 @@ class WithoutMemory(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             named["device"] = "meta"
         named.pop("pin_memory", None)
         return function(*arguments, **named)
+
+
+def finish_transfers(jobs: Any) -> KVConnectorOutput:
+    """Copies to and from the CPU tier end in the step that begins them."""
+    done = dict.fromkeys([*jobs.load_jobs, *jobs.store_jobs], 1)
+    return KVConnectorOutput(
+        finished_recving={job.req_id for job in jobs.load_jobs.values() if not job.sync},
+        kv_connector_worker_meta=OffloadingWorkerMetadata(done) if done else None,
+    )
 
 
 def reach(group: KVCacheGroup) -> int:

@@ -1,15 +1,13 @@
 """The engines under the routers: vLLMs that this command starts, or the user's own."""
 
 import json
-import shutil
 from dataclasses import dataclass
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from engines import FREE_PORTS, vllm
 from figures import Counters, cache_config
 from install import Installation
-from model import template_with_tools
+from model import narrow_model
 from processes import Failure, Server, ask, call, wait_for
 
 NARROW_MODEL = "narrow"
@@ -99,32 +97,7 @@ def local_engines(installation: Installation, count: int, usage_details: bool) -
 
     events = {**FREE_PORTS, "buffer_steps": REPLAY_MESSAGES}
     engines = [vllm(installation, f"routers-{n}", FIRST_PORT + n, events, flags) for n in range(count)]
-    model = narrow_model(installation)
+    model = narrow_model(installation, NARROW_MODEL)
     for engine in engines:
         engine.command += ["--model", str(model)]
     return engines
-
-
-def narrow_model(installation: Installation) -> Path:
-    """Returns the folder of a model with two narrow layers and a real tokenizer. vLLM draws its weights."""
-    folder = Path(installation.root, "routers/model")
-    folder.mkdir(parents=True, exist_ok=True)
-    for file in ("tokenizer.json", "special_tokens_map.json"):
-        shutil.copyfile(installation.weights / file, folder / file)
-
-    changes: dict[str, dict[str, object]] = {
-        "config.json": {
-            "num_hidden_layers": 2,
-            "hidden_size": 32,
-            "intermediate_size": 64,
-            "num_attention_heads": 1,
-            "num_key_value_heads": 1,
-            "tie_word_embeddings": False,
-        },
-        "generation_config.json": {"temperature": 0},
-        # With this class vLLM follows tokenizer.json, as it does for Qwen3 and Llama 3.
-        "tokenizer_config.json": {"tokenizer_class": "PreTrainedTokenizerFast", "chat_template": template_with_tools()},
-    }
-    for file, changed in changes.items():
-        (folder / file).write_text(json.dumps(json.loads((installation.weights / file).read_text()) | changed))
-    return folder

@@ -1,13 +1,15 @@
-"""Records layouts with the vLLM on Python's path. Arguments: the files to write, each named after its layout."""
+"""Records the cache of the vLLM on Python's path. Arguments: the files to write, each named after its layout or set-up."""
 
 import gc
 import importlib
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from absent_gpu import pretend_gpu
-from layouts import all_layouts
+from layouts import PAIRED, all_layouts
+from pairs import REQUESTS, Features, all_setups
 from recordings import record_in_fork
 
 # vLLM imports these late, which would cost each fork seconds.
@@ -23,10 +25,13 @@ def main() -> None:
 
     # Otherwise each fork's garbage collector visits, and so copies, all that was imported.
     gc.freeze()
-    layouts = all_layouts()
+    known = {name: (layout, Features()) for name, layout in all_layouts().items()}
+    for name, setup in all_setups("vllm").items():
+        known[name] = (replace(PAIRED[setup.layout], requests=REQUESTS), setup.features)
+
     for file in map(Path, sys.argv[1:]):
         name = file.name.removesuffix(".jsonl.gz")
-        record_in_fork(name, partial(record, name, layouts[name], file))
+        record_in_fork(name, partial(record, name, *known[name], file))
 
 
 if __name__ == "__main__":
