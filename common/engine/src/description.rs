@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::{EngineKind, EngineLocation, EngineRevision, EventSource};
+use crate::{CacheSize, EngineKind, EngineLocation, EngineRevision, EventSource};
 
 /// A model with a longer name is left out. Requests cannot name it.
 const NAME_BYTES_MAX: usize = 512;
@@ -28,6 +28,7 @@ pub struct EngineDescription {
     pub models: Option<Arc<ModelList>>,
     /// The data-parallel ranks that take the requests to this address, in order.
     pub ranks: Vec<u32>,
+    pub cache_size: CacheSize,
     /// The engine's other nodes, as far as the pool lists them.
     pub nodes: Vec<IpAddr>,
     /// `None`: the engine does not say.

@@ -2,6 +2,7 @@
 //! the table of kinds, and what an engine says about itself.
 
 mod action;
+mod cache_size;
 mod client;
 mod connector;
 mod description;
@@ -16,6 +17,7 @@ mod rank_header;
 mod revision;
 
 pub use action::Action;
+pub use cache_size::CacheSize;
 pub use client::{Answer, CallError, EngineClient, EngineKey};
 pub use connector::{ConnectorMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};

@@ -134,6 +134,9 @@ impl<'a, 'c> Changes<'a, 'c> {
         let is_followed = removal.is_eviction && self.state.healing.follows_evictions();
         if is_followed {
             self.state.count_evictions(evicted, medium, group);
+            if medium == Medium::Gpu && self.context.limits.sweeps_on_command() {
+                self.state.spare_offloaded_copies(evicted);
+            }
         }
 
         // A stretch does not find a tier's private entries.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use proto_model::{Configuration, Delta, Fingerprint, Medium, Outcome, Publisher};
 
+use crate::limits::StateLimits;
 use crate::publisher::PublisherState;
 use crate::state::State;
 
@@ -50,10 +51,26 @@ impl State {
             fingerprint.add_words(members.into_iter().chain([state.holder.0.into()]));
         }
 
-        let healed_before = self.limits.heals();
+        let before = self.limits.clone();
         self.adopt(new, fingerprint.hash);
-        if self.limits.heals() && !healed_before {
+        if before.heals() {
+            self.announce_other_phases(&before, deltas);
+        } else if self.limits.heals() {
             self.change_all(deltas, |state| state.healing.note_loss(state.trust));
+        }
+    }
+
+    /// Newer rules may give the same state another phase.
+    fn announce_other_phases(&self, before: &StateLimits, deltas: &mut Vec<Delta>) {
+        for (publisher, state) in &self.publishers {
+            let learning = state.learning(&self.limits);
+            if learning != state.learning(before) {
+                let publisher = Publisher::clone(publisher);
+                deltas.push(Delta::Learning {
+                    publisher,
+                    learning,
+                });
+            }
         }
     }
 

@@ -14,24 +14,33 @@
 //!
 //! | step | module | rule |
 //! |---|---|---|
-//! | begin | `rounds` | A loss of trust begins a round, and so does a store below an unknown parent |
+//! | begin | `rounds` | A loss of trust begins a round on the GPU, and so does a store below an unknown parent |
 //! | ask | `questions` | A store below a parent that was not stored in this round opens a question |
 //! | link | `answers` | An answer confirms the parent's ancestors, and adds the missing ones |
 //! | mark | `markers` | So it does for the windows and states that a hit at the parent needs |
-//! | count | `copies` | A count that may be too high becomes one. When such a block goes, the state asks again |
-//! | end | `rounds` | A block of the round has been evicted, and enough others have been too |
-//! | sweep | `rounds` | If removals may have been missed, all that is not confirmed goes, and trust rises to `partial` |
+//! | end | `rounds` | A block of the round has been evicted, and enough others have been too. Trust rises to `partial` |
 //!
 //! Only stores on the GPU open questions, because other tiers need not evict a chain from its end.
-//! Nothing here applies before [`Rules::FOURTH`](proto_model::Rules::FOURTH).
+//!
+//! Such a round leaves the ghosts. They go with a *sweep*, a round that scorers ask for when a medium
+//! [lists more than fits](proto_model::CacheFill):
+//!
+//! | step | module | rule |
+//! |---|---|---|
+//! | count | `copies` | A count that may be too high becomes one. When such a block goes, the state asks again |
+//! | sweep | `sweeps` | At the round's end, all that is not confirmed goes |
+//!
+//! Nothing here applies before [`Rules::FOURTH`](proto_model::Rules::FOURTH). Under those rules, every
+//! loss that may have included a removal begins a sweep of all media.
 
 mod answers;
 mod copies;
 mod markers;
 mod questions;
 mod rounds;
+mod sweeps;
 
-use proto_model::{Learning, LearningPhase, Medium, Trust};
+use proto_model::{Learning, LearningPhase, Medium, MediumSet, Trust};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::copies::CopyOrigin;
@@ -106,19 +115,36 @@ impl PublisherState {
 
         let has_proven_hashes = healing.has_proven_hashes;
         let phase = if self.trust < Trust::Partial {
-            let sweeping = healing.rounds.iter().filter(|round| round.sweeps());
-            let slowest = sweeping.map(|round| round.percent(has_proven_hashes)).min();
+            let checks = healing.rounds.iter().filter(|round| round.is_check(limits));
+            let slowest = checks
+                .map(|round| round.percent(has_proven_hashes, limits))
+                .min();
             slowest.map(|percent| LearningPhase::Checking { percent })?
-        } else if healing.is_active() {
+        } else if healing.is_active() || (limits.sweeps_on_command() && !self.can_be_learnt()) {
             LearningPhase::Linking
         } else {
             LearningPhase::Done
         };
 
+        let swept = healing
+            .rounds
+            .iter()
+            .filter(|round| round.sweeps() && limits.sweeps_on_command());
         Some(Learning {
             phase,
             has_proven_hashes,
+            sweeping: swept
+                .map(|round| round.medium)
+                .fold(MediumSet::EMPTY, MediumSet::with),
         })
+    }
+
+    /// Whether rounds find all that is in use. A tier never announces again what it keeps. With a hybrid
+    /// model's large blocks, many requests store nothing, and so show nothing.
+    fn can_be_learnt(&self) -> bool {
+        let only_gpu = MediumSet::EMPTY.with(Medium::Gpu);
+        matches!(self.groups.list(), [group] if group.media == only_gpu)
+            && !self.spaces.iter().any(|known| known.is_group)
     }
 
     /// The whole cache is known to be empty.

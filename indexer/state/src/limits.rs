@@ -64,6 +64,11 @@ impl StateLimits {
         self.rules >= Rules::FOURTH
     }
 
+    /// Whether a command begins a sweep. Under older rules that heal, every loss does.
+    pub(crate) fn sweeps_on_command(&self) -> bool {
+        self.rules >= Rules::FIFTH
+    }
+
     pub(crate) fn spaces(&self) -> usize {
         self.spaces_per_publisher.min(SPACES_MAX)
     }

@@ -14,7 +14,8 @@
 //! | a copy is not counted, or a held hash is stored with another content | at most suspect |
 //! | the state is restored from a backup | at most suspect, until a message is applied or the newest is repeated |
 //! | an answer adds a block | at most partial |
-//! | every medium has been swept or cleared since the last loss (module `healing`) | at least partial |
+//! | a sweep begins | at most suspect |
+//! | the GPU's round after the last loss has ended, and no sweep runs (module `healing`) | at least partial |
 //!
 //! `Cleared` of one medium does not make a publisher exact, because lost messages may concern another
 //! medium. A parked copy leaves the trust, because no prompt can hit it without its parent.

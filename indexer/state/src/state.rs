@@ -109,6 +109,13 @@ impl State {
                 });
                 Outcome::default()
             }
+            Command::Sweep(sweep) => {
+                self.change(&sweep.publisher, deltas, |state, context| {
+                    state.begin_sweep(sweep.medium, sweep.above, context);
+                    Outcome::default()
+                });
+                Outcome::default()
+            }
         };
 
         if let Some(fingerprint) = &mut self.fingerprint {

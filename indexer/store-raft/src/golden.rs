@@ -291,6 +291,20 @@ fn an_answer_in_a_batch() {
     assert_bytes(&command, b"\x0a\x01c\x01a\x06\x07\x01\x08\x01\x09");
 }
 
+/// What format 7 adds to entries. Its snapshots are those of format 6.
+#[test]
+fn a_sweep_in_a_batch() {
+    let command = Command::Sweep(proto_model::Sweep {
+        publisher: Publisher {
+            endpoint: Endpoint::new("c", "a").expect("a valid address"),
+            rank: Rank(6),
+        },
+        medium: Medium::Cpu,
+        above: 7,
+    });
+    assert_bytes(&command, b"\x0b\x01c\x01a\x06\x01\x07");
+}
+
 #[test]
 fn a_store_in_a_group() {
     let change = Change::StoredInGroup(Box::new(GroupStore {

@@ -78,9 +78,9 @@ impl Keys {
     }
 }
 
-/// The newest format. Format 4 lacks healing, format 3 also drains, format 2 also a configuration, and
-/// format 1 also routes.
-pub const FORMAT: u8 = 5;
+/// The newest format. Format 5 lacks the command for a sweep, format 4 also healing, format 3 also drains,
+/// format 2 also a configuration, and format 1 also routes.
+pub const FORMAT: u8 = 6;
 
 /// The oldest format that has `rules`. A value is written with it, so that older releases read all
 /// that they can.
@@ -89,6 +89,7 @@ fn format_of(rules: Rules) -> u8 {
         Rules::FIRST => 2,
         Rules::SECOND => 3,
         Rules::THIRD => 4,
+        Rules::FOURTH => 5,
         _ => FORMAT,
     }
 }

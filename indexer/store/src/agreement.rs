@@ -67,6 +67,7 @@ impl Offer {
         let missing = match in_force {
             Rules::FIRST | Rules::SECOND => "healing, leases and shared drains are off",
             Rules::THIRD => "healing is off",
+            Rules::FOURTH => "every lost message begins a check that drops blocks in use",
             _ => return None,
         };
         let (cause, advice) = if self.keeps_format() {
@@ -184,6 +185,12 @@ mod tests {
             ),
             (Rules::FIRST, Rules::FIRST, "leases", "keep_format is set"),
             (Rules::NEWEST, Rules::THIRD, "healing is", "another"),
+            (
+                Rules::NEWEST,
+                Rules::FOURTH,
+                "every lost message",
+                "another",
+            ),
         ] {
             let seen = finding(offered, in_force).expect("a finding").seen;
             assert!(seen.contains(missing) && seen.contains(cause), "{seen}");

@@ -37,6 +37,7 @@ fn command(command: &Command) -> usize {
         Command::RenewLease(renewal) => {
             lease_weight(renewal.publishers.as_deref()) + 3 * renewal.ended.len() * FIELD
         }
+        Command::Sweep(sweep) => publisher_weight(&sweep.publisher) + 3 * FIELD,
         Command::Answer(ancestry) => {
             let numbers = 4 + ancestry.keys.len() + ancestry.hashes.len();
             publisher_weight(&ancestry.publisher) + numbers * FIELD

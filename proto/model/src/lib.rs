@@ -32,6 +32,7 @@ pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys};
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
 pub use keys::text::TextSpace;
 pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};
+pub use state::cache_fill::{CacheFill, Excess, FillSample};
 pub use state::change::{
     Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
     StoredBlock,
@@ -40,7 +41,7 @@ pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
 pub use state::group_store::{GroupStore, Placement};
-pub use state::healing::{Ancestry, Learning, LearningPhase, Question};
+pub use state::healing::{Ancestry, Learning, LearningPhase, Question, Sweep};
 pub use state::lease::{
     Hearing, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
 };

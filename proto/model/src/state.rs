@@ -1,5 +1,6 @@
 //! The commands that go into the replicated state, and the deltas that come out of it.
 
+pub(crate) mod cache_fill;
 pub(crate) mod change;
 pub(crate) mod configuration;
 pub(crate) mod delta;

@@ -139,7 +139,7 @@ impl Committer {
             prompt_tokens: decode.prompt_tokens,
             work: request.work(decode.missing_tokens),
             mode: prompt.mode,
-            is_exact: prompt.is_exact(),
+            is_exact: prompt.is_exact() && !report::has_extra_key(&request),
             reason: decode.reason.as_str(),
             engine: Arc::clone(decode.engine()),
             names_rank: decode.rank.is_some(),

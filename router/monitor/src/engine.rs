@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
-    EngineClient, EngineDescription, EngineKind, EngineRevision, Identity, KvConnector, ModelList,
-    WeightsRevision,
+    CacheSize, EngineClient, EngineDescription, EngineKind, EngineRevision, Identity, KvConnector,
+    ModelList, WeightsRevision,
 };
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
@@ -104,6 +104,7 @@ pub(crate) struct ProcessInfo {
     nodes: Vec<IpAddr>,
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
+    cache_size: CacheSize,
     pub(crate) alternation: Alternation,
     /// Why this picker's last scrape has failed, where the reason is a special one.
     pub(crate) scrape_trouble: Option<ScrapeTrouble>,
@@ -324,6 +325,7 @@ impl Engine {
             revision,
             models,
             ranks,
+            cache_size: process.cache_size,
             nodes: process.nodes.clone(),
             event_sources: identity.event_sources,
             run: process.run,
@@ -357,10 +359,9 @@ impl Engine {
             && (was_refused || !self.is_several_engines());
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
         let has_same_ranks = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
-        let shows_hybrid_cache = sample.shows_hybrid_cache;
 
-        let sample = sample.after(before.filter(|_| !has_restarted));
-        self.load.store(Some(Arc::new(sample)));
+        let sample = Arc::new(sample.after(before.filter(|_| !has_restarted)));
+        self.load.store(Some(Arc::clone(&sample)));
         self.scrape_failures.store(0, Relaxed);
         self.shared.changes.notify_waiters();
         if has_worked {
@@ -375,13 +376,20 @@ impl Engine {
             self.shared.description_changed();
         }
 
-        if shows_hybrid_cache && !self.process.lock().has_hybrid_cache {
-            self.process.lock().has_hybrid_cache = true;
-            self.shared.description_changed();
-        }
-
+        self.note_cache(&sample);
         self.process.lock().was_refused = false;
         self.observe(|health, now| health.sampled(has_worked, is_own, now));
+    }
+
+    fn note_cache(&self, sample: &EngineLoad) {
+        let mut process = self.process.lock();
+        let before = (process.has_hybrid_cache, process.cache_size);
+        process.has_hybrid_cache |= sample.shows_hybrid_cache;
+        process.cache_size = sample.cache_size(process.cache_size);
+
+        if before != (process.has_hybrid_cache, process.cache_size) {
+            self.shared.description_changed();
+        }
     }
 
     /// The engine answers again after its port was closed, and no metrics tell whether it is another
@@ -397,6 +405,7 @@ impl Engine {
         self.has_known_weights.store(false, Relaxed);
         process.unloaded_adapters.clear();
         process.has_hybrid_cache = false;
+        process.cache_size = CacheSize::default();
         process.identified_at = None;
         drop(process);
         tracing::info!(endpoint = self.endpoint.name, "the engine has restarted");

@@ -11,7 +11,7 @@ mod text;
 use std::time::Duration;
 
 pub(crate) use common_engine::RANKS_MAX;
-use common_engine::{EngineKind, KvConnector};
+use common_engine::{CacheSize, EngineKind, KvConnector};
 use router_cost::{Adapters, CapacityLearner, Counters, Load, Policy};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -33,6 +33,9 @@ pub struct EngineLoad {
     pub load: Load,
     /// The data-parallel ranks behind the engine's address, in order, each with its own load.
     pub ranks: Vec<(u32, Load)>,
+    /// vLLM's blocks, of all ranks together. 0 also in a sample that another picker has read.
+    #[serde(skip)]
+    pub(crate) gpu_blocks: u32,
     pub adapters: Adapters,
     /// When the engine's process started, in Unix milliseconds, if reported.
     pub process_start_ms: Option<u64>,
@@ -69,6 +72,7 @@ impl EngineLoad {
         Self {
             load,
             ranks: Vec::new(),
+            gpu_blocks: 0,
             adapters: Adapters::default(),
             process_start_ms: None,
             sampled_at: Instant::now(),
@@ -129,6 +133,16 @@ impl EngineLoad {
     #[must_use]
     pub fn rank_count(&self) -> u32 {
         self.ranks.len().max(1) as u32
+    }
+
+    /// `known` is what an earlier sample of the same process has shown.
+    pub(crate) fn cache_size(&self, known: CacheSize) -> CacheSize {
+        let ranks = self.rank_count();
+        CacheSize {
+            gpu_tokens: self.load.kv_tokens / ranks,
+            gpu_blocks: known.gpu_blocks.max(self.gpu_blocks / ranks),
+            cpu_tokens: self.load.tier_tokens / ranks,
+        }
     }
 
     pub fn rank_numbers(&self) -> impl Iterator<Item = u32> {

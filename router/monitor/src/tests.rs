@@ -5,6 +5,7 @@ mod engine;
 mod findings;
 mod health;
 mod hostile;
+mod nodes;
 mod pace;
 mod paths;
 mod polls;

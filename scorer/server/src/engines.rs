@@ -4,6 +4,7 @@
 //! |---|---|
 //! | which engines serve a model, and which of them render alike | `follow`, `served`, `model_engine`, `adapters`, `renderings` |
 //! | which engine a caller's name stands for | `aliases` |
+//! | how large an engine's caches are | `cache_sizes` |
 //! | which template an engine has | `probing`, `probe_round`, `probes`, `template` |
 //! | the tokens of a prompt that the scorer cannot make | `asking`, `budget`, `selection`, `publishers`, `render`, `clients`, `call` |
 //! | whether the tokens are right | `agreement`, `answers`, `hits`, `comparisons` |
@@ -14,6 +15,7 @@ mod aliases;
 mod answers;
 mod asking;
 mod budget;
+mod cache_sizes;
 mod call;
 mod clients;
 mod comparisons;

@@ -36,6 +36,7 @@ mod runtime;
 mod scorer;
 mod scoring;
 mod settings;
+mod sweeping;
 mod tokenize;
 mod trust;
 
@@ -58,4 +59,5 @@ pub use scorer::Scorer;
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, ScoreError, Scoring, Weights};
 pub use scoring::{PeerSample, PeerSamples, SharedTierSettings};
 pub use settings::{EngineSettings, ScorerSettings};
+pub use sweeping::sweep_ghosts;
 pub use tokenize::{Prompts, PromptsError};

@@ -23,7 +23,8 @@ use proto_api::{
     limits,
 };
 use proto_model::{
-    Ancestry, Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Timestamp,
+    Ancestry, Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Sweep,
+    Timestamp,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,11 +44,21 @@ pub struct Routes {
     cluster: String,
     /// In the order of the replicas; empty if routes are refused.
     queues: Vec<Queue>,
+    /// Likewise.
+    writers: StoreWriters,
     deadline: Duration,
     /// How long an estimated route stays valid after its last use.
     estimated_lifetime: Duration,
     drains: Arc<Drains>,
     metrics: RouteMetrics,
+}
+
+struct StoreWriters(Vec<Arc<dyn IndexWriter>>);
+
+impl std::fmt::Debug for StoreWriters {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} writers", self.0.len())
+    }
 }
 
 /// The background work of [`Routes`]. Nothing is appended unless it runs.
@@ -87,6 +98,7 @@ impl Routes {
             replicas: replicas.clone(),
             cluster,
             queues,
+            writers: StoreWriters(writers.clone()),
             deadline: scorer.settings().deadline,
             estimated_lifetime: scorer.settings().estimated_lifetime,
             metrics: metrics.clone(),
@@ -154,6 +166,24 @@ impl Routes {
             RouteError::StoreFailed(reason) => reason,
             other => other.to_string(),
         })
+    }
+
+    /// Appends sweeps as a batch of their own, because a store of an older format refuses the whole
+    /// batch. The error is for a finding.
+    pub(crate) async fn sweep(&self, store: usize, sweeps: Vec<Sweep>) -> Result<(), String> {
+        let writer = self
+            .writers
+            .0
+            .get(store)
+            .ok_or("scorer.accept_routes is false")?;
+        let batch = Batch {
+            commands: sweeps.into_iter().map(Command::Sweep).collect(),
+        };
+
+        match tokio::time::timeout_at(self.deadline_for(None), writer.append(&batch)).await {
+            Ok(appended) => appended.map(drop).map_err(|error| error.to_string()),
+            Err(_) => Err(RouteError::Timeout.to_string()),
+        }
     }
 
     fn count_result(

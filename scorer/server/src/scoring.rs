@@ -119,6 +119,11 @@ impl Scoring {
     /// Registers the metrics of the caches and of requests to engines.
     pub fn register(&self, registry: &mut Registry) {
         self.engines.register(registry);
+        registry.register(
+            "kvatlas_scorer_linking_dropped_prompts",
+            "Prompts that made room for newer ones while blocks were waiting to be linked",
+            self.inbox.dropped_early.clone(),
+        );
         registry.register_collector(Box::new(CacheCollector(Arc::clone(&self.key_cache))));
         registry.register_collector(Box::new(TokenCacheCollector(Arc::clone(self.library()))));
     }

@@ -63,6 +63,9 @@ impl<'a> TrustBasis<'a> {
 
         let is_unheard = unheard_ms > 0;
         let is_partial = of_events == Trust::Partial;
+        let is_swept = known
+            .learning
+            .is_some_and(|learning| !learning.sweeping.is_empty());
         let is_upper_bound = self
             .upper_bounds
             .as_ref()
@@ -74,6 +77,7 @@ impl<'a> TrustBasis<'a> {
         let limits = [
             (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale(content)),
             (Trust::Suspect, TrustReason::Unheard,      is_unheard),
+            (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
             (Trust::Suspect, TrustReason::IndexFull,    content.has_overflowed()),
             (Trust::Suspect, TrustReason::OtherTokens,  self.has_other_tokens),

@@ -44,6 +44,7 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
         TrustReason::Stale => "the scorer is cut off from its store",
         TrustReason::Unheard => "no ingestor receives the engine's KV events",
         TrustReason::LostEvents => "KV events may be missing, so listed blocks may be gone",
+        TrustReason::TooManyBlocks => "more blocks are listed than fit into the engine's cache",
         TrustReason::IndexFull => "the scorer's index has reached its memory limit",
         TrustReason::OtherTokens => "the engine makes other tokens of some requests than KVAtlas",
         TrustReason::UnknownGroup => {

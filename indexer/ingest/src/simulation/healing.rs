@@ -7,8 +7,9 @@
 //!                                     ▲───────────── questions ──────────┘
 //! ```
 //!
-//! Real are the decoder, the translator, the sequencer, the state with its images, and the search for
-//! a question's parent in a prompt. `scenario` lists what goes wrong, and `checks` what must hold.
+//! Real are the decoder, the translator, the sequencer, the state with its images, the search for a
+//! question's parent in a prompt, and the rule for sweeps.
+//! `scenario` lists what goes wrong, and `checks` what must hold.
 
 mod cache;
 mod checks;
@@ -19,6 +20,7 @@ mod replica;
 mod scenario;
 mod scorer;
 mod store;
+mod sweeper;
 mod tests;
 mod wire;
 mod workload;
@@ -56,6 +58,16 @@ struct Member {
     checks: Checks,
     /// The latest message that no replay may return.
     lost: Option<usize>,
+    /// What becomes of its next message, unless it is lost by chance.
+    next_message: Fate,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Fate {
+    #[default]
+    Delivered,
+    Lost,
+    LostWithoutGap,
 }
 
 /// Returns what the checks have found for each engine.
@@ -99,6 +111,18 @@ impl<'a> Fleet<'a> {
         match incident {
             Incident::Calm { steps } => return self.run_for(steps, 0),
             Incident::MessagesLost { percent, steps } => return self.run_for(steps, percent),
+            Incident::SomeLost {
+                every,
+                steps,
+                is_hidden,
+            } => {
+                let fate = if is_hidden {
+                    Fate::LostWithoutGap
+                } else {
+                    Fate::Lost
+                };
+                return self.lose_regularly(fate, every, steps);
+            }
             Incident::Outage { steps } => {
                 for member in &mut self.members {
                     member.ingestor.feed.disconnect();
@@ -147,6 +171,24 @@ impl<'a> Fleet<'a> {
         self.note_loss();
     }
 
+    /// The tally of all predictions begins anew.
+    fn lose_regularly(&mut self, fate: Fate, every: usize, steps: usize) {
+        for member in &mut self.members {
+            member.checks = Checks::default();
+        }
+
+        for step in 0..steps {
+            for member in self
+                .members
+                .iter_mut()
+                .filter(|_| step.is_multiple_of(every))
+            {
+                member.next_message = fate;
+            }
+            self.step(0);
+        }
+    }
+
     fn note_loss(&mut self) {
         for member in &mut self.members {
             member.checks.note_loss(&member.engine);
@@ -184,6 +226,7 @@ impl<'a> Fleet<'a> {
         }
 
         self.exchange_answers();
+        self.begin_sweeps();
         if self.random.chance(3) {
             self.store.restart();
         }
@@ -196,6 +239,14 @@ impl<'a> Fleet<'a> {
         }
         if !self.random.chance(self.scenario.unseen_percent) {
             self.scorer.see_prompt(request, &self.store.replica);
+        }
+    }
+
+    fn begin_sweeps(&mut self) {
+        for member in &self.members {
+            for sweep in self.store.sweeper.due(&member.publisher, &member.engine) {
+                self.store.append(&Command::Sweep(sweep));
+            }
         }
     }
 
@@ -228,6 +279,7 @@ impl Member {
             ingestor: Ingestor::connected(&publisher, setup),
             checks: Checks::default(),
             lost: None,
+            next_message: Fate::Delivered,
             publisher,
         };
 
@@ -253,9 +305,17 @@ impl Member {
         if let Some(lost) = self.lost.take() {
             self.engine.wrap_replay(lost + 1);
         }
-        if is_message_lost {
-            self.lost = Some(sequence);
+
+        let fate = std::mem::take(&mut self.next_message);
+        if is_message_lost || fate != Fate::Delivered {
             self.checks.note_loss(&self.engine);
+        }
+        if fate == Fate::LostWithoutGap {
+            self.engine.drop_events(sequence);
+        }
+
+        if is_message_lost || fate == Fate::Lost {
+            self.lost = Some(sequence);
         } else if self.ingestor.feed.is_connected() {
             self.ingestor.receive(&self.engine, sequence);
         }

@@ -71,6 +71,79 @@ async fn expect_finding(rig: &Rig, kind: FindingKind) {
     eventually(is_found, || format!("{kind:?} in {:?}", findings())).await;
 }
 
+/// Opens the sockets of a process on this node, and returns them as those of a rank without a host.
+async fn listen_on(
+    node: &str,
+    port_number: &str,
+    peers: &mut Peers,
+    engine: &Engine,
+) -> RankSockets {
+    let open = json!({"op": "open", "name": engine.name, "topic": "", "bind": format!("tcp://{node}:{port_number}")});
+    RankSockets {
+        host: None,
+        rank: 0,
+        port: port(&peers.call(&open).await["address"]).expect("bound"),
+        replay_port: None,
+        topic: String::new(),
+    }
+}
+
+#[tokio::test]
+async fn a_rank_is_found_on_the_engines_other_nodes_also_after_it_has_moved() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let sockets = listen_on("127.0.0.3", "*", &mut peers, &engine).await;
+    let port = sockets.port.to_string();
+    let mut listed = described(&engine, vec![sockets]);
+    listed.nodes = vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()];
+    follow(&rig, &[&listed]);
+    subscribed(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+
+    // Without a replay, a new connection would cost the trust.
+    listed.nodes[0] = [127, 0, 0, 4].into();
+    follow(&rig, &[&listed]);
+    let is_followed = || async { rig.ingestor.monitor().pool().engines[0] == listed };
+    eventually(is_followed, || "the pool is followed".to_owned()).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+
+    peers.kill().await;
+    let mut peers = Peers::start().await;
+    let mut engine = Engine::new("127.0.0.1:8000", 200);
+    listen_on("127.0.0.4", &port, &mut peers, &engine).await;
+    subscribed(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
+async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
+    let (rig, mut peers) = (Rig::start(bound()).await, Peers::start().await);
+    let mut listed = listen(&mut peers, &Engine::new("127.0.0.1:8000", 100)).await;
+    let elsewhere = Engine::new("127.0.0.1:8001", 200);
+    let sockets = listen_on("127.0.0.2", "*", &mut peers, &elsewhere).await;
+    listed.sockets.push(RankSockets { rank: 1, ..sockets });
+    listed.ranks = vec![0, 1];
+
+    follow(&rig, &[&listed]);
+    expect_finding(&rig, FindingKind::RanksUnheard).await;
+    let findings = rig.ingestor.findings().list();
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(findings[0].seen.ends_with("rank 1"));
+    assert!(
+        findings[0]
+            .advice
+            .contains("--endpoint 127.0.0.1:8000+NODE")
+    );
+
+    listed.nodes.push([127, 0, 0, 2].into());
+    follow(&rig, &[&listed]);
+    let is_mended = || async { rig.ingestor.findings().list().is_empty() };
+    eventually(is_mended, || "no finding".to_owned()).await;
+}
+
 #[tokio::test]
 async fn engines_on_one_host_are_exact_without_a_live_message_and_across_a_restart() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);

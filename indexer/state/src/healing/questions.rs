@@ -3,9 +3,6 @@
 //! The newest block that was stored right below a parent is the question's *witness*. An engine
 //! evicts a chain from its end, so it holds the ancestors as long as it holds the witness. A question
 //! ends with the witness's eviction, whether or not the state had room for that block.
-//!
-//! A gap during a sweeping round leaves the questions open. Their answers may then add ghosts, but
-//! the publisher stays `suspect` until a further round has swept them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

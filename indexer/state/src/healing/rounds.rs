@@ -1,4 +1,4 @@
-//! When a round begins and ends, and the sweep at its end.
+//! When a round begins and ends.
 //!
 //! A round ends once a block that was stored in it has been evicted, and half as many blocks have
 //! been evicted as were listed at its start. The first condition alone would do for LRU, but other
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Healing;
 use super::questions::Subject;
+use crate::limits::StateLimits;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::Doubts;
 
@@ -25,9 +26,9 @@ pub(super) enum RoundKind {
     Mending,
     /// A block that was stored in the last round may have an older copy that was never announced.
     Recounting,
-    /// Stores have been missed.
+    /// Events have been missed.
     Linking,
-    /// Listed blocks may be gone, too.
+    /// Removes the listed blocks that are gone, too.
     Sweeping,
 }
 
@@ -51,16 +52,27 @@ pub(super) struct Round {
     pub(super) has_answers: bool,
 }
 
+impl RoundKind {
+    fn is_check(self, limits: &StateLimits) -> bool {
+        self == Self::Sweeping || (self == Self::Linking && limits.sweeps_on_command())
+    }
+}
+
 impl Round {
     pub(super) fn sweeps(&self) -> bool {
         self.kind == RoundKind::Sweeping
     }
 
-    /// It stays below 50 while a further sweep must follow.
-    pub(super) fn percent(&self, has_proven_hashes: bool) -> u8 {
+    /// Whether a `suspect` publisher waits for this round.
+    pub(super) fn is_check(&self, limits: &StateLimits) -> bool {
+        self.kind.is_check(limits)
+    }
+
+    /// It stays below 50 while a further check must follow.
+    pub(super) fn percent(&self, has_proven_hashes: bool, limits: &StateLimits) -> u8 {
         let needed = self.evictions_needed(has_proven_hashes).max(1);
         let percent = (self.evicted.saturating_mul(100) / needed).min(99) as u8;
-        if self.next == Some(RoundKind::Sweeping) {
+        if self.next.is_some_and(|next| next.is_check(limits)) {
             percent / 2
         } else {
             percent
@@ -148,24 +160,12 @@ impl PublisherState {
         match trust {
             Trust::Exact => {}
             Trust::Partial => self.require_round(Medium::Gpu, RoundKind::Linking, context),
-            Trust::Suspect | Trust::Estimated => {
-                // A tier with nothing but orphans may never evict, and its round would keep the trust low.
-                let is_unlisted =
-                    |medium| medium != Medium::Gpu && !self.table.has_copies_on(medium);
-                let unlisted = Medium::ALL
-                    .map(|medium| is_unlisted(medium) && self.parked.has_copies_on(medium));
-                if unlisted.contains(&true) {
-                    *context.parked_total -= self
-                        .parked
-                        .drop_where(|copy| unlisted[copy.medium as usize]);
-                }
-
-                for medium in Medium::ALL {
-                    if medium == Medium::Gpu || self.holds_any(medium) {
-                        self.require_round(medium, RoundKind::Sweeping, context);
-                    }
-                }
+            _ if context.limits.sweeps_on_command() => {
+                // The removal of a witness may have been missed.
+                self.close_all_questions(context);
+                self.require_round(Medium::Gpu, RoundKind::Linking, context);
             }
+            _ => self.sweep_all_media(context),
         }
     }
 
@@ -195,7 +195,12 @@ impl PublisherState {
         }
     }
 
-    fn begin_round(&mut self, medium: Medium, kind: RoundKind, context: &mut ApplyContext<'_>) {
+    pub(super) fn begin_round(
+        &mut self,
+        medium: Medium,
+        kind: RoundKind,
+        context: &mut ApplyContext<'_>,
+    ) {
         let (added, removed) = if kind == RoundKind::Sweeping {
             (Doubts::OLD | Doubts::UNCONFIRMED, Doubts::UNCOUNTED)
         } else {
@@ -277,7 +282,7 @@ impl PublisherState {
         oldest.is_some_and(|id| id >= round.first_parked)
     }
 
-    fn holds_any(&self, medium: Medium) -> bool {
+    pub(super) fn holds_any(&self, medium: Medium) -> bool {
         self.table.has_copies_on(medium) || self.parked.has_copies_on(medium)
     }
 
@@ -287,10 +292,11 @@ impl PublisherState {
             self.close_all_questions(context);
         }
 
-        let was_sweeping = self.healing.sweeps(medium);
+        let round = self.healing.round(medium);
+        let was_check = round.is_some_and(|round| round.is_check(context.limits));
         self.healing.rounds.retain(|round| round.medium != medium);
-        if was_sweeping {
-            self.raise_trust();
+        if was_check {
+            self.raise_trust(context.limits);
         }
     }
 
@@ -305,38 +311,19 @@ impl PublisherState {
         if let Some(kind) = round.successor() {
             self.begin_round(medium, kind, context);
         }
-        if round.sweeps() {
-            self.raise_trust();
+        if round.is_check(context.limits) {
+            self.raise_trust(context.limits);
         }
     }
 
-    fn sweep(&mut self, round: &Round, context: &mut ApplyContext<'_>) {
-        let medium = round.medium;
-        *context.parked_total -= self
-            .parked
-            .drop_before(round.first_parked, |copy| copy.medium == medium);
-
-        let old: Vec<_> = self.table.doubted(medium, Doubts::OLD).collect();
-        for id in old {
-            if self.table.doubts(id, medium).contains(Doubts::UNCONFIRMED) {
-                self.limit_copies(id, medium, 0);
-                context.counters.blocks_swept += 1;
-            } else if !self.table.doubts(id, medium).contains(Doubts::UNCOUNTED) {
-                // It was confirmed by its key alone. The engine has evicted any second copy by now.
-                self.limit_copies(id, medium, 1);
-            }
-        }
-        self.update_all_members(&mut context.deltas);
-    }
-
-    /// Raises the trust to `partial` unless a medium may still have ghosts.
-    fn raise_trust(&mut self) {
-        let may_have_ghosts = |round: &Round| round.sweeps() && self.holds_any(round.medium);
+    /// Raises the trust to `partial` unless another check is under way.
+    fn raise_trust(&mut self, limits: &StateLimits) {
+        let is_awaited = |round: &Round| round.is_check(limits) && self.holds_any(round.medium);
         let has_new_loss = self
             .healing
             .loss
             .is_some_and(|trust| trust < Trust::Partial);
-        if !has_new_loss && !self.healing.rounds.iter().any(may_have_ghosts) {
+        if !has_new_loss && !self.healing.rounds.iter().any(is_awaited) {
             self.trust = self.trust.max(Trust::Partial);
         }
     }

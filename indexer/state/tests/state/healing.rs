@@ -1,6 +1,9 @@
 //! Recovery from missed events, rule by rule. A block's hash and its local hash are one number here.
+//!
+//! These tests have the fourth rules, whose logs must replay as they did. `sweeps` has what the fifth change.
 
 mod layouts;
+mod sweeps;
 
 use indexer_state::{State, StateLimits};
 use proto_model::*;

@@ -351,9 +351,10 @@ proptest! {
     fn copies_of_a_state_heal_alike(
         steps in vec((step(), proptest::option::of((vec(hash(), 0..3), any::<bool>()))), 1..60),
         blocks in 4_usize..40,
+        rules in proptest::sample::select(vec![Rules::FOURTH, Rules::FIFTH]),
     ) {
         let limits = StateLimits {
-            rules: Rules::FOURTH,
+            rules,
             blocks,
             parked: 8,
             spaces_per_publisher: 3,
@@ -364,11 +365,17 @@ proptest! {
         let mut clock = 1_000_000;
         let mut replica = Replica::default();
 
-        for (step, answer) in &steps {
+        for (number, (step, answer)) in steps.iter().enumerate() {
+            let swept = state.publishers().next().filter(|_| number % 7 == 6);
+            let sweep = swept.map(|publisher| Command::Sweep(Sweep {
+                publisher: publisher.clone(),
+                medium: [Medium::Gpu, Medium::Cpu][number % 2],
+                above: 0,
+            }));
             let answer = answer.as_ref().and_then(|(ancestors, has_hashes)| {
                 some_answer(&replica, ancestors, *has_hashes)
             });
-            for command in answer.into_iter().chain(command(step, &model, &mut clock)) {
+            for command in answer.into_iter().chain(sweep).chain(command(step, &model, &mut clock)) {
                 model.apply(&command);
                 let mut copy = reload(&state, limits.clone());
                 let mut deltas = Vec::new();

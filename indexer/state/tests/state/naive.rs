@@ -93,6 +93,7 @@ impl Naive {
             Command::Configure { .. }
             | Command::ChangeDrains(_)
             | Command::RenewLease(_)
+            | Command::Sweep(_)
             | Command::Answer(_)
             | Command::Restart { .. } => Outcome::default(),
         }

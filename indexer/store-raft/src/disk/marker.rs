@@ -25,7 +25,8 @@ use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
 /// The newest format, which a directory gets when the newest rules come into force.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
+const FORMAT_WITHOUT_SWEEPS: u32 = 6;
 /// The first format with its snapshot in a file.
 const FORMAT_WITHOUT_HEALING: u32 = 5;
 const FORMAT_WITHOUT_DRAINS: u32 = 4;
@@ -247,6 +248,7 @@ fn format_of(rules: Rules) -> u32 {
         Rules::FIRST => FORMAT_WITHOUT_CONFIGURATION,
         Rules::SECOND => FORMAT_WITHOUT_DRAINS,
         Rules::THIRD => FORMAT_WITHOUT_HEALING,
+        Rules::FOURTH => FORMAT_WITHOUT_SWEEPS,
         _ => FORMAT,
     }
 }

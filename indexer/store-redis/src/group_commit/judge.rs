@@ -49,6 +49,7 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
         | Command::Configure { .. }
         | Command::ChangeDrains(_)
         | Command::RenewLease(_)
+        | Command::Sweep(_)
         | Command::Answer(_) => None,
     })
 }
@@ -136,6 +137,7 @@ impl<'a> Judge<'a> {
             | Command::Configure { .. }
             | Command::ChangeDrains(_)
             | Command::RenewLease(_)
+            | Command::Sweep(_)
             | Command::Answer(_) => Ok((Outcome::default(), None)),
         }
     }

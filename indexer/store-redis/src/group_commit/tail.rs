@@ -98,6 +98,7 @@ fn is_worth_repeating(command: &Command) -> bool {
         Command::RouteRecorded(_)
             | Command::Expire { .. }
             | Command::RenewLease(_)
+            | Command::Sweep(_)
             | Command::Answer(_)
     )
 }

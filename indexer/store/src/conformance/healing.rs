@@ -2,7 +2,7 @@
 
 use proto_model::{
     Ancestry, Batch, Command, EngineHash, EventsCommand, Incarnation, KeySpace, LearningPhase,
-    Medium, Publisher, Trust,
+    Medium, Publisher, Sweep, Trust,
 };
 
 use super::append;
@@ -16,7 +16,7 @@ use crate::seam::{IndexWatch, IndexWriter};
 #[derive(Debug)]
 pub struct Outage {
     pub publisher: Publisher,
-    /// Blocks 1, 2, 11 and 12, the gap, and then 4 and 23, which ask about their parents.
+    /// Blocks 1, 2, 11 and 12, the gap, a sweep, and then 4 and 23, which ask about their parents.
     pub gap: Batch,
     /// The first adds blocks 3 and 4, and the second 21 to 23.
     pub answers: [Batch; 2],
@@ -43,6 +43,11 @@ impl Default for Outage {
                     incarnation: Some(Incarnation(1)),
                     next: 5,
                 },
+                Command::Sweep(Sweep {
+                    publisher: publisher.clone(),
+                    medium: Medium::Gpu,
+                    above: 3,
+                }),
                 sent(5, vec![stored(Some(3), &[4]), stored(Some(22), &[23])]),
             ]),
             answers: [

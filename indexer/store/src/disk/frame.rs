@@ -16,9 +16,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{OpenError, files, io_error};
 
-/// The newest format. Format 4 lacks healing, format 3 also drains and images of runs, format 2 also a
-/// configuration, and format 1 also routes.
-pub const FORMAT: u32 = 5;
+/// The newest format. Format 5 lacks the command for a sweep, format 4 also healing, format 3 also drains
+/// and images of runs, format 2 also a configuration, and format 1 also routes.
+pub const FORMAT: u32 = 6;
 
 /// The format of a new file: the oldest that has the rules in force, so that older releases read it.
 pub(super) fn format_of(configuration: Option<Configuration>) -> u32 {
@@ -26,6 +26,7 @@ pub(super) fn format_of(configuration: Option<Configuration>) -> u32 {
         Rules::FIRST => 2,
         Rules::SECOND => 3,
         Rules::THIRD => 4,
+        Rules::FOURTH => 5,
         _ => FORMAT,
     }
 }

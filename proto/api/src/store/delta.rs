@@ -59,6 +59,7 @@ impl From<&Delta> for v1::Delta {
             } => Change::Learning(v1::LearningChanged {
                 publisher: Some(publisher.into()),
                 learning: learning.map(learning::to_wire),
+                sweeping: learning::sweeping_to_wire(*learning),
             }),
             Delta::SpaceEnded(ended) => Change::SpaceEnded(ended.into()),
         };
@@ -160,7 +161,10 @@ impl TryFrom<v1::Delta> for Delta {
             },
             Change::Learning(changed) => Self::Learning {
                 publisher: publisher(changed.publisher.as_ref())?,
-                learning: changed.learning.map(learning::from_wire).transpose()?,
+                learning: changed
+                    .learning
+                    .map(|wire| learning::from_wire(wire, &changed.sweeping))
+                    .transpose()?,
             },
             Change::SpaceEnded(wire) => Self::SpaceEnded(announced(wire)?),
         })

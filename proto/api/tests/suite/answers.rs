@@ -104,6 +104,7 @@ fn learning(phase: Option<LearningPhase>) -> Delta {
         learning: phase.map(|phase| Learning {
             phase,
             has_proven_hashes: true,
+            sweeping: proto_model::MediumSet::EMPTY.with(Medium::Cpu),
         }),
     }
 }

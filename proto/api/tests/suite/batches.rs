@@ -188,6 +188,11 @@ fn any_command() -> impl Strategy<Value = Command> {
             Command::EndpointRemoved { endpoint: publisher.endpoint, rank }
         }),
         1 => any_answer().prop_map(Command::Answer),
+        1 => (any_answer(), any::<u64>()).prop_map(|(answer, above)| Command::Sweep(Sweep {
+            publisher: answer.publisher,
+            medium: Medium::ALL[above as usize % Medium::ALL.len()],
+            above,
+        })),
         1 => any_route().prop_map(Command::RouteRecorded),
         1 => any::<u64>().prop_map(|until| Command::Expire { until: Timestamp(until) }),
     ]

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupStore, Incarnation, KeySpace,
-    LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Timestamp,
-    Trust,
+    LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Sweep,
+    Timestamp, Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.
@@ -92,6 +92,8 @@ pub enum Command {
     },
     /// A scorer's answer to open questions. The outcome is empty, because it moves no cursor.
     Answer(Ancestry),
+    /// Begins to remove a medium's ghosts. The outcome is empty.
+    Sweep(Sweep),
 }
 
 impl Command {
@@ -108,6 +110,7 @@ impl Command {
             Self::Configure { configuration, .. } => configuration.rules,
             Self::ChangeDrains(_) | Self::RenewLease(_) | Self::Restart { .. } => Rules::THIRD,
             Self::Answer(_) => Rules::FOURTH,
+            Self::Sweep(_) => Rules::FIFTH,
         }
     }
 }

@@ -39,8 +39,10 @@ impl Rules {
     pub const THIRD: Self = Self(3);
     /// Adds healing, inner markers, shares of the parked copies, and the end of unused key spaces.
     pub const FOURTH: Self = Self(4);
+    /// A gap begins no sweep, which a command does instead. Fewer engines are `done`.
+    pub const FIFTH: Self = Self(5);
     /// The highest version that this program can apply.
-    pub const NEWEST: Self = Self::FOURTH;
+    pub const NEWEST: Self = Self::FIFTH;
 
     /// The rules in force under `configuration`.
     #[must_use]

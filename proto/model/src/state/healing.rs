@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BlockKey, EngineHash, KeySpace, Publisher, Scope};
+use crate::{BlockKey, EngineHash, KeySpace, Medium, MediumSet, Publisher, Scope};
 
 /// An engine has stored blocks below `parent`, so it holds all of that block's ancestors on its GPU.
 /// The state asks which blocks those are.
@@ -48,12 +48,23 @@ impl Ancestry {
     pub const BLOCKS_MAX: usize = 1 << 17;
 }
 
+/// Asks for a check of all that a medium lists. It does no harm if it comes late or twice.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sweep {
+    pub publisher: Publisher,
+    pub medium: Medium,
+    /// The sweep begins only if the medium lists more blocks and markers than this.
+    pub above: u64,
+}
+
 /// How far the state has recovered from the events of a publisher that it has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Learning {
     pub phase: LearningPhase,
     /// Whether a scorer has reproduced one of the engine's hashes, and so can add missing blocks.
     pub has_proven_hashes: bool,
+    /// The media for which a [`Sweep`] is under way.
+    pub sweeping: MediumSet,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,8 +74,9 @@ pub enum LearningPhase {
         /// How many of the evictions that the check waits for have come: 0 to 99.
         percent: u8,
     },
-    /// Listed blocks exist, and others may be missing.
+    /// Nearly all listed blocks exist, and others may be missing.
     Linking,
-    /// The engine has replaced its cache, and every block that it has used meanwhile is listed.
+    /// The engine has replaced its cache, and every block that it has used meanwhile is listed. Only
+    /// an engine with one group of full attention and no offload tier gets here.
     Done,
 }

@@ -154,7 +154,7 @@ fn is_predicted_by_events(row: &v1::EndpointScore, choice: &Choice) -> bool {
 }
 
 /// SGLang's events omit this field, although it separates caches as a salt does.
-fn has_extra_key(request: &Admitted<'_>) -> bool {
+pub(super) fn has_extra_key(request: &Admitted<'_>) -> bool {
     request.parsed.member(Member::ExtraKey).is_some()
 }
 

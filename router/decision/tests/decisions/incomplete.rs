@@ -4,7 +4,7 @@ use proto_api::v1::{self, LearningPhase, Trust};
 use router_decision::{RequestEvent, TokenPrompt};
 
 use crate::eventually;
-use crate::pool::{chat, row, rows};
+use crate::pool::{chat, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise, seen_by_b};
 
@@ -81,6 +81,30 @@ async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
 
     assert_eq!(picker.first(chat()).await, B);
     assert_eq!(estimated_route(&scorer).await.address, B);
+}
+
+#[tokio::test]
+async fn a_request_that_sglang_may_cache_apart_tests_no_tokenizer() {
+    let picture = r#"[{"type":"image_url","image_url":{"url":"data:image/png;base64,AA"}}]"#;
+    for (content, more, is_compared) in [
+        (r#""hi""#, "", true),
+        (r#""hi""#, r#","extra_key":"step-7""#, false),
+        (picture, "", false),
+    ] {
+        let scorer = answering(rows(vec![exact(A, 30)])).await;
+        let picker = precise(&scorer, &[A]);
+        let body =
+            format!(r#"{{"model":"m","messages":[{{"role":"user","content":{content}}}]{more}}}"#);
+        let _routed = picker
+            .route(post("/v1/chat/completions", &body))
+            .await
+            .ok()
+            .unwrap();
+
+        eventually("a report", || scorer.last_decision().is_some()).await;
+        let decision = scorer.last_decision().unwrap();
+        assert_eq!(decision.prediction.is_some(), is_compared, "{body}");
+    }
 }
 
 #[tokio::test]

@@ -54,6 +54,40 @@ async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
 }
 
 #[tokio::test]
+async fn a_rank_without_metrics_or_events_gets_requests() {
+    let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 0)])).await;
+    let picker = picker(&scorer, &[]);
+    picker.engine(A).identified(Identity {
+        ranks: 0..4,
+        ..Identity::default()
+    });
+
+    let mut in_flight = Vec::new();
+    for number in 0..16 {
+        let body = format!(r#"{{"model":"m","prompt":"{number} is a new prompt"}}"#);
+        in_flight.push(
+            picker
+                .route(post("/v1/completions", &body))
+                .await
+                .ok()
+                .unwrap(),
+        );
+    }
+
+    // Without a name, the engine takes its ranks in turn.
+    let named = Vec::from_iter(
+        in_flight
+            .iter()
+            .filter_map(|routed| routed.set_headers.first()),
+    );
+    let on_first_node = named
+        .iter()
+        .filter(|(_, rank)| rank.parse::<u32>().unwrap() < 2);
+    assert!(on_first_node.count() <= 8, "{named:?}");
+    assert!(!named.is_empty());
+}
+
+#[tokio::test]
 async fn no_rank_is_named_on_a_route_on_which_the_version_ignores_it() {
     let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 40)])).await;
     let responses = || post("/v1/responses", r#"{"model":"m","input":"hi"}"#);

@@ -29,8 +29,11 @@ pub(crate) fn selector_of_sets(endpoints: &Endpoints) -> Option<String> {
     let labels = endpoints.values().map(|resolved| &resolved.endpoint.labels);
     let sets: BTreeSet<_> = labels.filter_map(group_of).map(|(set, _)| set).collect();
 
-    let sets = Vec::from_iter(sets).join(",");
-    (!sets.is_empty()).then(|| format!("{SET} in ({sets})"))
+    match Vec::from_iter(sets)[..] {
+        [] => None,
+        [set] => Some(format!("{SET}={set}")),
+        ref sets => Some(format!("{SET} in ({})", sets.join(","))),
+    }
 }
 
 /// Gives each leader its workers among `pods` as nodes. A worker need not be ready, since it may have

@@ -12,8 +12,9 @@ use super::series::{labels, number};
 pub(crate) struct Capacity {
     /// `kv_cache_size_tokens`, which is of one rank, and right for hybrid models too.
     rank_tokens: Option<f64>,
-    /// From `num_gpu_blocks`, which is the sum of all ranks.
-    block_tokens: f64,
+    /// `num_gpu_blocks`, which is the sum of all ranks.
+    pub(crate) blocks: f64,
+    block_size: f64,
     /// The tokens of each rank's CPU tier.
     tiers: BTreeMap<u32, u32>,
     pub(crate) adapters: Adapters,
@@ -34,7 +35,7 @@ impl Capacity {
     /// The KV cache of all `ranks` together; 0 if it is unknown.
     pub(crate) fn kv_tokens(&self, ranks: f64) -> f64 {
         let all = self.rank_tokens.map(|tokens| tokens * ranks);
-        all.unwrap_or(self.block_tokens)
+        all.unwrap_or(self.blocks * self.block_size)
     }
 
     /// The CPU tiers of all ranks together; 0 if they are unknown.
@@ -64,15 +65,12 @@ impl Capacity {
     }
 
     fn add_cache(&mut self, rest: &[u8]) {
-        let mut blocks = 0.0;
-        let mut block_size = 0.0;
         labels(rest, |name, value| match name {
             b"kv_cache_size_tokens" => self.rank_tokens = number(value),
-            b"num_gpu_blocks" => blocks = number(value).unwrap_or(0.0),
-            b"block_size" => block_size = number(value).unwrap_or(0.0),
+            b"num_gpu_blocks" => self.blocks = number(value).unwrap_or(0.0),
+            b"block_size" => self.block_size = number(value).unwrap_or(0.0),
             _ => {}
         });
-        self.block_tokens = blocks * block_size;
     }
 
     /// Every set of adapters that ever ran stays a series, and its value is the time when it last did.

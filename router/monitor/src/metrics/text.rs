@@ -276,6 +276,7 @@ impl KindMetrics {
         let external_hits = &self.external_hits;
         Ok(EngineLoad {
             ranks,
+            gpu_blocks: self.capacity.blocks as u32,
             adapters: self.capacity.adapters.clone(),
             served: self.served.served(self.names),
             kind: Some(self.kind),

@@ -33,7 +33,7 @@ impl Pool {
         }
     }
 
-    fn engine(&self, address: &SocketAddr) -> Option<Arc<crate::Engine>> {
+    pub(super) fn engine(&self, address: &SocketAddr) -> Option<Arc<crate::Engine>> {
         let roster = self.engines.current();
         roster.all().find(|it| it.id.address == *address).cloned()
     }

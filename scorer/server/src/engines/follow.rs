@@ -28,13 +28,14 @@ pub(super) struct DescribedEngines {
 }
 
 impl DescribedEngines {
+    /// An engine comes once for each process that describes it.
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &Arc<EngineDescription>> {
+        self.own.iter().chain(&self.trusted)
+    }
+
     /// Each engine once, and whether its description is trusted. The first description counts.
     pub(super) fn all(&self) -> impl Iterator<Item = (&Arc<EngineDescription>, bool)> {
-        let trusted = self
-            .own
-            .iter()
-            .chain(&self.trusted)
-            .map(|engine| (engine, true));
+        let trusted = self.trusted().map(|engine| (engine, true));
         let untrusted = self.untrusted.iter().map(|engine| (engine, false));
 
         let mut seen = HashSet::new();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use common_engine::{EngineDescription, ModelList, ServedModel};
 
 use super::aliases::EngineAliases;
+use super::cache_sizes::CacheSizes;
 use super::follow::DescribedEngines;
 use super::model_engine::{ModelEngine, differences_of, renderings_of};
 use super::renderings::Renderings;
@@ -20,6 +21,7 @@ pub(crate) struct ServedModels {
     /// `None` for a name that engines use for different models.
     names: HashMap<String, Option<Meaning>>,
     pub(super) aliases: EngineAliases,
+    pub(crate) cache_sizes: CacheSizes,
     /// Whether any model has several renderings.
     pub(super) is_mixed: bool,
     /// Whether a probe of any model differs.
@@ -84,6 +86,7 @@ impl ServedModels {
     pub(super) fn new(engines: &DescribedEngines, scoring: &Scoring) -> Self {
         let mut served = Self {
             aliases: EngineAliases::new(engines),
+            cache_sizes: CacheSizes::new(engines.trusted()),
             ..Self::default()
         };
         for (engine, is_trusted) in engines.all() {

@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+use axum::body::Bytes;
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Lora, MediaItem, PromptExtras};
 use tokio::sync::Notify;
@@ -49,6 +51,16 @@ pub(crate) struct UnreadPrompt {
 
 impl SeenPrompt {
     pub(crate) fn unread(query: &ScoreQuery, rendering: Option<&Rendering>, input: Input) -> Self {
+        // A body is a slice of its call's whole message, which it would keep in memory.
+        let copied = |body: Bytes| Bytes::copy_from_slice(&body);
+        let input = match input {
+            Input::Chat(body) => Input::Chat(copied(body)),
+            Input::Completion(body) => Input::Completion(copied(body)),
+            Input::Responses(body) => Input::Responses(copied(body)),
+            Input::Messages(body) => Input::Messages(copied(body)),
+            owned @ (Input::Text(_) | Input::Tokens(_) | Input::Keys(_)) => owned,
+        };
+
         let query = ScoreQuery {
             extras: query.extras.clone(),
             held_prefix_only: true,
@@ -119,6 +131,8 @@ pub(super) enum Demand {
 pub(crate) struct Inbox {
     queue: Mutex<PromptQueue>,
     filled: Notify,
+    /// Prompts that made room for others before their time, while a question was open.
+    pub(crate) dropped_early: Counter,
 }
 
 #[derive(Default)]
@@ -141,7 +155,9 @@ impl Inbox {
             Demand::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
             Demand::Expected | Demand::Open => (PROMPTS_MAX, BYTES_MAX),
         };
+        let count_dropped = || self.dropped_early.inc_by((demand == Demand::Open).into());
         if bytes > bytes_max {
+            count_dropped();
             return;
         }
 
@@ -149,6 +165,7 @@ impl Inbox {
         let mut evicted = None;
         while queue.prompts.len() >= prompts_max || queue.bytes + bytes > bytes_max {
             evicted = queue.pop_oldest();
+            count_dropped();
         }
         queue.bytes += bytes;
         queue.prompts.push_back((now, prompt));
@@ -217,6 +234,16 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_kept_body_does_not_hold_its_message() {
+        let message = Bytes::from(vec![b' '; 1 << 20]);
+        let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
+
+        let kept = SeenPrompt::unread(&query, None, Input::Chat(message.slice(..10)));
+        assert_eq!(kept.bytes(), 10);
+        assert!(message.is_unique());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn prompts_are_limited_in_number_size_and_age() {
         let inbox = Inbox::default();
@@ -232,7 +259,11 @@ mod tests {
             assert_eq!(inbox.take().len(), kept, "{demand:?}, {bytes} bytes");
         }
 
-        fill(&inbox, 3, 4);
+        assert_eq!(inbox.dropped_early.get(), 0);
+        inbox.set_demand(Demand::Open);
+        fill(&inbox, PROMPTS_MAX + 7, 4);
+        assert_eq!(inbox.dropped_early.get(), 7);
+
         tokio::time::advance(PROMPT_TTL).await;
         inbox.drop_old();
         assert!(inbox.take().is_empty());

@@ -83,7 +83,7 @@ impl RecentPrompts {
         while self.unread.len() > UNREAD_MAX || self.unread_bytes() > UNREAD_BYTES_MAX {
             self.unread.pop_front();
         }
-        self.keep_limits();
+        scoring.inbox().dropped_early.inc_by(self.keep_limits());
     }
 
     /// Reads the prompts whose model or tokenizer may have become known.
@@ -139,22 +139,32 @@ impl RecentPrompts {
     }
 
     /// Drops the oldest prompts of the largest groups, so that a busy model leaves a quiet one its own.
-    fn keep_limits(&mut self) {
-        let prompts = self.groups.iter().flat_map(|group| &group.prompts);
-        let mut count = self.count();
-        let mut bytes = self.unread_bytes() + prompts.map(RecentPrompt::bytes).sum::<usize>();
+    /// Returns how many it has dropped.
+    fn keep_limits(&mut self) -> u64 {
+        let bytes_of = |group: &PromptGroup| group.prompts.iter().map(RecentPrompt::bytes).sum();
+        let mut bytes: Vec<usize> = self.groups.iter().map(bytes_of).collect();
+        let bytes_max = BYTES_MAX.saturating_sub(self.unread_bytes());
 
-        while count > PROMPTS_MAX || bytes > BYTES_MAX {
+        let mut dropped = 0;
+        loop {
             // Among equal groups, the oldest loses.
-            let groups = self.groups.iter_mut().rev();
-            let largest = groups.max_by_key(|group| group.prompts.len());
-            let Some(oldest) = largest.and_then(|group| group.prompts.pop_front()) else {
-                break;
+            let groups = (0..self.groups.len()).rev();
+            let largest = if bytes.iter().sum::<usize>() > bytes_max {
+                groups.max_by_key(|group| bytes[*group])
+            } else if self.count() > PROMPTS_MAX {
+                groups.max_by_key(|group| self.groups[*group].prompts.len())
+            } else {
+                None
             };
-            count -= 1;
-            bytes -= oldest.bytes();
+            let Some(group) = largest else { break };
+
+            let oldest = self.groups[group].prompts.pop_front();
+            bytes[group] -= oldest.map_or(0, |oldest| oldest.bytes());
+            dropped += 1;
         }
+
         self.groups.retain(|group| !group.prompts.is_empty());
+        dropped
     }
 
     pub(super) fn drop_old(&mut self) {
@@ -212,5 +222,49 @@ impl RecentPrompt {
             }
         }
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::{KeyForm, KeyList};
+
+    use super::*;
+
+    fn group(model: &str, prompts: usize, bytes_each: usize) -> PromptGroup {
+        let prompt = |_| RecentPrompt {
+            seen_at: Instant::now(),
+            prepared: Prepared::Keys(KeyList {
+                values: vec![0; bytes_each / size_of::<u64>()],
+                block_size: None,
+                prompt_tokens: None,
+                form: KeyForm::Key,
+            }),
+            spaces: Vec::new(),
+        };
+        PromptGroup {
+            model: model.to_owned(),
+            lora: None,
+            prompts: (0..prompts).map(prompt).collect(),
+            next_scheme: 0,
+        }
+    }
+
+    #[test]
+    fn the_model_that_takes_most_of_what_is_short_gives_way() {
+        for (short_prompts, expected) in [(100, [100, 3]), (600, [PROMPTS_MAX - 3, 3])] {
+            let mut recent = RecentPrompts {
+                groups: vec![
+                    group("short", short_prompts, 80),
+                    group("long", 5, BYTES_MAX / 4),
+                ],
+                unread: VecDeque::new(),
+            };
+
+            let dropped = recent.keep_limits() as usize;
+            let kept = Vec::from_iter(recent.groups.iter().map(|group| group.prompts.len()));
+            assert_eq!(kept, expected);
+            assert_eq!(dropped + recent.count(), short_prompts + 5);
+        }
     }
 }

@@ -460,9 +460,11 @@ impl<'a> SpaceSearch<'a> {
         let space = &self.asked.space;
         match prepared {
             Prepared::Tokens(prompt) => self.link_prompt(prompt).keys_only(),
+            // An answer by keys confirms all of them. A caller's keys need not be one prompt's, unless
+            // this scorer chains them itself.
             Prepared::Keys(list) => {
                 let mut keys = Vec::new();
-                if space.profile == Profile::Content || list.form == KeyForm::Key {
+                if space.profile == Profile::Content && list.form == KeyForm::Local {
                     fill_from_keys(space, list, &mut keys);
                 }
                 PromptChain::new(keys, Vec::new())

@@ -2,14 +2,15 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use proto_model::{
-    BlockKey, Delta, DrainRecord, Fingerprint, HistoryId, Publisher, Revision, Source,
+    BlockKey, Delta, DrainRecord, Fingerprint, HistoryId, MediumSet, Publisher, Revision, Source,
 };
 use scorer_index::{IndexLimits, PrefixIndex};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -54,6 +55,10 @@ pub struct Content {
     revision: AtomicU64,
     observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
+    /// The media that have lost a block since the last status, with which a command's deltas end.
+    evicted: AtomicU8,
+    /// Notified when a publisher may list more than fits.
+    pub(crate) outgrown: Notify,
 }
 
 impl Content {
@@ -67,6 +72,8 @@ impl Content {
             revision: AtomicU64::new(0),
             observer: Mutex::default(),
             replaced: CancellationToken::new(),
+            evicted: AtomicU8::new(0),
+            outgrown: Notify::new(),
         }
     }
 
@@ -161,7 +168,12 @@ impl Content {
         for delta in deltas {
             match delta {
                 // Block deltas are frequent, and do not need the directory's lock.
-                Delta::Stored { .. } | Delta::Removed { .. } => self.index.apply(delta),
+                Delta::Stored { .. } => self.index.apply(delta),
+                Delta::Removed { medium, .. } => {
+                    self.evicted
+                        .fetch_or(MediumSet::EMPTY.with(*medium).bits(), Ordering::Relaxed);
+                    self.index.apply(delta);
+                }
                 // The directory gains a holder before the index does, and loses it after. So a
                 // holder from a lookup that the directory lacks has ended since.
                 Delta::HolderBegan {
@@ -177,12 +189,9 @@ impl Content {
                     self.index.apply(delta);
                     self.directory.write().apply(delta);
                 }
-                Delta::Status(_)
-                | Delta::Space(_)
-                | Delta::SpaceEnded(_)
-                | Delta::Learning { .. } => {
-                    self.directory.write().apply(delta);
-                }
+                Delta::Status(status) => self.apply_progress(delta, &status.publisher),
+                Delta::Learning { publisher, .. } => self.apply_progress(delta, publisher),
+                Delta::Space(_) | Delta::SpaceEnded(_) => self.directory.write().apply(delta),
                 Delta::PublisherRemoved { publisher } => {
                     self.change_questions(publisher, Questions::remove_publisher);
                     self.directory.write().apply(delta);
@@ -203,6 +212,26 @@ impl Content {
                     directory.renew_lease(*term, publishers.as_ref(), time);
                 }
                 Delta::LeaseEnded { ingestor } => self.directory.write().end_lease(*ingestor),
+            }
+        }
+    }
+
+    /// Applies a publisher's status or phase, and notes how full its caches are.
+    fn apply_progress(&self, delta: &Delta, publisher: &Publisher) {
+        let evicted = MediumSet::from_bits(self.evicted.swap(0, Ordering::Relaxed));
+        let mut directory = self.directory.write();
+        directory.apply(delta);
+        let slot = directory.slot_of(publisher);
+        let holder = slot.and_then(|slot| directory.in_slot(slot)?.holder);
+        drop(directory);
+
+        // A snapshot has a publisher's blocks after its status.
+        let is_live = matches!(*self.delta_time.lock(), DeltaTime::Live { .. });
+        if is_live && let Some((slot, holder)) = slot.zip(holder) {
+            // Queries must not wait for the directory while this waits for the index.
+            let listed = self.index.held_by(holder);
+            if self.directory.write().note_fill(slot, listed, evicted) {
+                self.outgrown.notify_one();
             }
         }
     }

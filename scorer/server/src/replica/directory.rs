@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    CacheLayout, Delta, Endpoint, Holder, IngestorId, KeySpace, Learning, LeaseTerm,
-    LeasedPublisher, Publisher, PublisherStatus, Source, SpaceAnnounced,
+    CacheFill, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace, Learning,
+    LeaseTerm, LeasedPublisher, Medium, MediumSet, Publisher, PublisherStatus, Source,
+    SpaceAnnounced,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -35,6 +36,8 @@ pub struct KnownPublisher {
     pub(super) groups: AnnouncedGroups,
     /// `None` if the index has missed none of its events, or cannot recover from that.
     pub learning: Option<Learning>,
+    /// Of `holder`.
+    pub(crate) fill: CacheFill,
     /// How many statuses in a row have had parked blocks.
     pub(crate) statuses_while_parked: u32,
     /// Its place in the directory.
@@ -46,6 +49,17 @@ impl KnownPublisher {
     /// The base model that it serves; empty until the store has reported it.
     pub fn model(&self) -> &str {
         self.status.as_ref().map_or("", |status| &status.model)
+    }
+
+    /// Without the store's label.
+    pub(crate) fn name_in_store(&self) -> Publisher {
+        let mut name = Publisher::clone(&self.name);
+        if let Some(cluster) = &self.own_cluster
+            && let Ok(endpoint) = Endpoint::new(cluster, name.endpoint.address())
+        {
+            name.endpoint = endpoint;
+        }
+        name
     }
 
     pub fn is_routed_only(&self) -> bool {
@@ -264,6 +278,24 @@ impl Directory {
         }
     }
 
+    /// See [`CacheFill::note`].
+    pub(super) fn note_fill(
+        &mut self,
+        slot: usize,
+        listed: [u64; Medium::ALL.len()],
+        evicted: MediumSet,
+    ) -> bool {
+        let known = &mut self.publishers[slot];
+        known.status.as_ref().is_some_and(|status| {
+            known.fill.note(FillSample {
+                status,
+                learning: known.learning,
+                listed,
+                evicted,
+            })
+        })
+    }
+
     pub(super) fn renew_lease(
         &mut self,
         term: LeaseTerm,
@@ -297,7 +329,8 @@ impl Directory {
         let replaced = known.holder_of(source).replace(holder);
 
         if source == Source::Confirmed {
-            // The engine may have restarted with other groups.
+            // The engine may have restarted with other groups and another size.
+            known.fill = CacheFill::default();
             self.change_groups(slot, Vec::clear);
         }
 
@@ -374,6 +407,7 @@ impl Directory {
             spaces: BTreeSet::new(),
             groups: AnnouncedGroups::default(),
             learning: None,
+            fill: CacheFill::default(),
             statuses_while_parked: 0,
             slot,
             leases: NamingLeases::default(),

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, Holder, KeySpace, Medium};
 use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
+use scorer_prompt::Engine;
 
 use super::keys::{KeyPlan, KeySource, RouteKeyLists};
 use super::{CandidateSet, View, Warnings};
@@ -241,20 +242,40 @@ pub(super) struct ReuseLimits {
     /// Whether the engine recomputes the last matched block. vLLM does that for its draft model,
     /// unless the block's hash says that the next token is the same.
     drops_last: bool,
+    /// vLLM loads the prompt's last block from an offload tier, although it still computes the last
+    /// token.
+    loads_last: bool,
     bypasses_cache: bool,
 }
 
 impl ReuseLimits {
     pub(super) fn of(source: &KeySource<'_>, plan: &KeyPlan, keys: &[BlockKey]) -> Self {
-        let max_blocks = match source.prepared.reusable_tokens() {
-            Some(tokens) => (tokens / plan.space.block_size.max(1)) as usize,
+        let blocks_before = |left_out: u32| match source.prepared.reusable_tokens() {
+            Some(tokens) => {
+                (tokens.saturating_sub(left_out) / plan.space.block_size.max(1)) as usize
+            }
             None => keys.len(),
         };
+
+        // SGLang leaves out the last token first, and then pairs each token with the next one for its
+        // draft model. The engines differ only for a prompt that ends with a block.
+        let at_sglang = blocks_before(plan.space.lookahead().into());
+        let is_sglang = keys.len() > at_sglang
+            && matches!(
+                source.library.engine(&source.target.model),
+                Engine::Sglang(_)
+            );
+
         let configured = source.target.configured.as_ref();
         let eagle = configured.is_some_and(|model| model.eagle);
         Self {
-            max_blocks,
+            max_blocks: if is_sglang {
+                at_sglang
+            } else {
+                blocks_before(0)
+            },
             drops_last: eagle && plan.space.lookahead() == 0,
+            loads_last: !is_sglang,
             bypasses_cache: source.prepared.bypasses_cache(),
         }
     }
@@ -264,7 +285,14 @@ impl ReuseLimits {
         if self.bypasses_cache {
             return 0;
         }
-        blocks.saturating_sub(self.drops_last.into())
+
+        let limit = u32::try_from(self.max_blocks).unwrap_or(u32::MAX);
+        let loaded = if self.loads_last {
+            blocks
+        } else {
+            blocks.min(limit)
+        };
+        loaded.saturating_sub(self.drops_last.into())
     }
 
     /// The number of reusable blocks of each holder that reuses fewer than it matches.
@@ -280,10 +308,11 @@ impl ReuseLimits {
             return ends;
         }
 
-        // Rarely, the blocks cover the whole prompt. The engine then loads the last block if an
-        // offload tier has it, although it still computes the last token.
         let mut offloaded = HashSet::new();
-        if covers_prompt && let Some(last) = keys.last() {
+        if covers_prompt
+            && self.loads_last
+            && let Some(last) = keys.last()
+        {
             for (holder, media) in index.holders(*last) {
                 if !media.without(Medium::Gpu).is_empty() {
                     offloaded.insert(holder);

@@ -1,7 +1,7 @@
 //! Engines asked for the token ids of what cannot be computed here.
 
 mod aliases;
-mod described;
+pub(crate) mod described;
 mod findings;
 mod hits;
 mod pools;

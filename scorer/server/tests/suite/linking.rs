@@ -283,6 +283,40 @@ async fn hashes_are_tried_before_a_listed_parent_is_confirmed_by_its_key() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn keys_that_a_caller_has_chained_confirm_nothing() {
+    let world = linking(World::new().await);
+    let mut engine = WarmEngine::join(&world, "10.0.0.1", seeded("random")).await;
+    engine.compute(&chat(1), 0).await;
+    engine.lose_a_message().await;
+    engine.compute(&chat(2), 5).await;
+
+    let mut chain = proto_model::ContentChain::root();
+    let prompt = chat(3);
+    let values = Vec::from_iter(
+        prompt
+            .chunks_exact(4)
+            .map(|block| chain.push(LocalHash::of(block, &[]))),
+    );
+    let keys = values
+        .iter()
+        .map(|value| engine.space.scope().key(*value).0)
+        .collect();
+    for (form, values) in [(KeyForm::Key, keys), (KeyForm::Rolling, values)] {
+        let list = KeyList {
+            values,
+            form,
+            block_size: None,
+            prompt_tokens: None,
+        };
+        let answer = world.score(ScoreQuery::new("m", Input::Keys(list))).await;
+        assert_eq!(answer.unwrap().endpoints[0].matched_blocks, 5);
+
+        sleep(SOON).await;
+        assert_eq!(learning(&world).open_questions, 1, "{form:?}");
+    }
+}
+
 fn as_keys(tokens: &[u32]) -> Input {
     Input::Keys(KeyList {
         values: tokens

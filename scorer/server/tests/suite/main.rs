@@ -26,5 +26,6 @@ mod routes_scored;
 mod scoring;
 mod stores;
 mod stores_listed;
+mod sweeping;
 mod tiers;
 mod trace;

@@ -28,9 +28,13 @@ fn query(prompt_tokens: u32, candidates: &[&str]) -> ScoreQuery {
 }
 
 async fn sharing(endpoints: &[&str]) -> World {
+    sharing_on("disk", endpoints).await
+}
+
+async fn sharing_on(medium: &str, endpoints: &[&str]) -> World {
     let settings = ScorerSettings {
         shared_tiers: vec![SharedTierSettings {
-            medium: "disk".to_owned(),
+            medium: medium.to_owned(),
             endpoints: endpoints.iter().map(|it| (*it).to_owned()).collect(),
         }],
         ..ScorerSettings::default()
@@ -65,6 +69,32 @@ async fn only_an_unbroken_prefix_in_host_memory_can_be_served() {
         let servable = rows.iter().map(|row| row.servable_tokens);
         assert_eq!(Vec::from_iter(servable), expected);
     }
+}
+
+/// vLLM announces a Mooncake store as the medium `cpu`.
+#[tokio::test]
+async fn a_store_in_host_memory_can_be_shared() {
+    let world = sharing_on("cpu", &[]).await;
+    holds(&world, "writer", 0..4, Medium::Cpu).await;
+    holds(&world, "reader", 0..1, Medium::Gpu).await;
+    assert_eq!(
+        predicted(&world, query(41, &[])).await,
+        "reader=16 writer=16"
+    );
+
+    let settings = |medium: &str| ScorerSettings {
+        shared_tiers: vec![SharedTierSettings {
+            medium: medium.to_owned(),
+            endpoints: Vec::new(),
+        }],
+        ..ScorerSettings::default()
+    };
+    let is_valid = |medium| {
+        let mut mistakes = common_server::config::Mistakes::default();
+        settings(medium).validate(&mut mistakes);
+        mistakes.is_empty()
+    };
+    assert!(is_valid("cpu") && !is_valid("gpu"));
 }
 
 #[tokio::test]

@@ -257,6 +257,9 @@ impl ScorerRole {
         let linking =
             scorer_server::link_blocks(Arc::clone(&self.scorer), Arc::clone(&self.routes));
         process.spawn_until_stop("linking", linking);
+        let sweeping =
+            scorer_server::sweep_ghosts(Arc::clone(&self.scorer), Arc::clone(&self.routes));
+        process.spawn_until_stop("sweeping", sweeping);
 
         // Commands ask this route for the gRPC port, so that they need only the HTTP address.
         let grpc_port = self.grpc.address().ok().map(|address| address.port());

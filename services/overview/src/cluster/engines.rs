@@ -9,8 +9,8 @@ use std::time::Duration;
 use axum::http::Uri;
 use bytes::Bytes;
 use common_engine::{
-    BaseUrl, Descriptions, EngineDescription, EngineKind, EngineLocation, EngineRevision,
-    ModelList, WeightsRevision,
+    BaseUrl, CacheSize, Descriptions, EngineDescription, EngineKind, EngineLocation,
+    EngineRevision, ModelList, WeightsRevision,
 };
 use common_live::{Hub, KnownProcess, Member, StatusSections};
 use common_server::access::check_operator;
@@ -62,6 +62,8 @@ struct EngineTraits {
     weights_label: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     has_hybrid_cache: Option<bool>,
+    #[serde(default, skip_serializing_if = "CacheSize::is_unknown")]
+    cache_size: CacheSize,
 }
 
 /// As in an engine's own list.
@@ -198,6 +200,7 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
             only_decodes: engine.only_decodes,
             weights_label: engine.revision.weights.label.clone(),
             has_hybrid_cache: engine.revision.has_hybrid_cache,
+            cache_size: engine.cache_size,
         };
         groups
             .entry(traits)
@@ -246,6 +249,7 @@ impl EngineGroup {
                 models: models.clone(),
                 ranks: Vec::new(),
                 nodes: Vec::new(),
+                cache_size: traits.cache_size,
                 event_sources: None,
                 only_decodes: traits.only_decodes,
             }))
@@ -294,6 +298,7 @@ mod tests {
         let list = json!([
             {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "only_decodes": true,
                 "weights_label": "b", "has_hybrid_cache": true,
+                "cache_size": {"gpu_tokens": 64, "gpu_blocks": 4, "cpu_tokens": 0},
                 "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one", "run": 2}]},
             {"kind": "vllm", "version": null, "models": [{"id": "q", "root": null}], "only_decodes": false,
                 "engines": [{"address": "10.0.0.2:80", "name": "ns/pod"}, {"address": "[fd00::3]:80"}]},

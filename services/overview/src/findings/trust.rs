@@ -15,8 +15,7 @@ use crate::trust::meaning_of;
 
 const NO_GAP: &str = "no gap that the replay socket cannot fill";
 
-const TRUST_RETURNS: &str =
-    "trust returns by itself when the engine has replaced its cache in every tier";
+const TRUST_RETURNS: &str = "trust returns by itself when the engine has replaced its cache";
 
 const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, such as tcp://*:5558. If \
     the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \
@@ -70,9 +69,10 @@ fn lack_of_trust(
              same version and flags",
         ),
 
-        // The first four have findings of their own, and the others need no operator.
+        // The first five have findings of their own, and the others need no operator.
         TrustReason::Stale
         | TrustReason::Unheard
+        | TrustReason::TooManyBlocks
         | TrustReason::IndexFull
         | TrustReason::OtherTokens
         | TrustReason::UpperBound

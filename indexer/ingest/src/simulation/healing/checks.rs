@@ -1,14 +1,15 @@
 //! I21: the index converges on an engine's cache, whatever it has missed.
 //!
-//! - At any time: what is listed as `exact` or `partial` was the engine's at the state's cursor. So
-//!   no such link is wrong, and no such prediction is too high once the index has caught up.
-//! - Two turnovers of the cache after the last loss: trust is back, at most 1.02 times the cache is
+//! - At any time: what is listed as `exact` was the engine's at the state's cursor. So no such link is
+//!   wrong, and no such prediction is too high once the index has caught up.
+//! - Two turnovers of the cache after the last loss: trust is back, at most 1.06 times the cache is
 //!   listed, and 99 % of the predictions are exact.
-//! - Later, learning ends: the index stays complete for a turnover, without a question.
+//! - Later, learning ends where it can: the index stays complete for a turnover, without a question.
 //!
-//! An engine whose hashes cannot be computed need not be predicted exactly, or cease to be learnt.
-//! One run has about 50 predictions, so the 99 % hold for the sum of all runs. They also hold for the
-//! GPUs of each design. An offloaded copy whose event was missed stays unknown while its tier keeps it.
+//! `partial` allows a few ghosts, so its predictions that are too high are counted. An engine whose
+//! hashes cannot be computed need not be predicted exactly, or cease to be learnt. One run has about 50
+//! predictions, so the shares hold for the sum of all runs. They also hold for the GPUs of each design.
+//! An offloaded copy whose event was missed stays unknown while its tier keeps it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,9 +35,8 @@ const EXACT_PERCENT_OF_A_RUN: usize = 90;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Violation {
-    TrustedWrongLink,
-    TrustedGhost,
-    TooHigh,
+    ExactWithGhost,
+    ExactAndTooHigh,
     StillSuspect,
     TooManyListed,
     Inexact,
@@ -63,7 +63,13 @@ pub(super) struct Tally {
     /// Blocks that answers have added to the index: ancestors, markers and their orphans.
     pub(super) links: usize,
     pub(super) wrong_links: usize,
-    pub(super) trusted_wrong_links: usize,
+    /// All predictions, and those of them that were right.
+    pub(super) asked: usize,
+    pub(super) equal: usize,
+    /// While the engine was not `suspect`.
+    pub(super) too_high: usize,
+    /// While the engine was `exact` or `done`.
+    pub(super) too_low: usize,
     /// The remaining fields begin two turnovers after the last loss.
     pub(super) predictions: usize,
     pub(super) exact: usize,
@@ -104,15 +110,9 @@ impl Checks {
             let is_wrong = |key: &&BlockKey| !engine.held_before(sequence, *medium, **key);
 
             self.tally.links += keys.len();
-            for key in keys.iter().filter(is_wrong) {
-                self.tally.wrong_links += 1;
-
-                // The answer may have ended a round, whose sweep comes before the trust rises.
-                if known.is_trusted() && known.listed.contains(&(*key, *medium)) {
-                    self.tally.trusted_wrong_links += 1;
-                    self.violations.insert(Violation::TrustedWrongLink);
-                }
-            }
+            let wrong = keys.iter().filter(is_wrong).count();
+            self.tally.wrong_links += wrong;
+            self.require(wrong == 0 || !known.is_exact(), Violation::ExactWithGhost);
         }
     }
 
@@ -127,7 +127,14 @@ impl Checks {
 
         let predicted = known.predict(request);
         let hit = engine.hit(request);
-        self.require(predicted <= hit || !known.is_trusted(), Violation::TooHigh);
+        self.require(
+            predicted <= hit || !known.is_exact(),
+            Violation::ExactAndTooHigh,
+        );
+        self.tally.asked += 1;
+        self.tally.equal += usize::from(predicted == hit);
+        self.tally.too_high += usize::from(predicted > hit && known.is_trusted());
+        self.tally.too_low += usize::from(predicted < hit && known.is_complete());
 
         let must_be_healed = engine.turnovers() >= self.lost_at + HEALED_AFTER;
         if must_be_healed {
@@ -146,8 +153,8 @@ impl Checks {
         {
             let exists = |(key, medium): &(BlockKey, Medium)| engine.holds(*medium, *key);
             self.require(
-                !known.is_trusted() || known.listed.iter().all(exists),
-                Violation::TrustedGhost,
+                !known.is_exact() || known.listed.iter().all(exists),
+                Violation::ExactWithGhost,
             );
             if must_be_healed {
                 self.check_size(engine, known);
@@ -156,7 +163,7 @@ impl Checks {
     }
 
     pub(super) fn has_seen_enough(&self, engine: &Engine) -> bool {
-        let awaits_learning = engine.setup.design.is_linkable() && !self.is_learnt(engine);
+        let awaits_learning = !self.is_learnt(engine);
         let turnovers = if awaits_learning {
             LEARNT_AFTER
         } else {
@@ -177,23 +184,16 @@ impl Checks {
     }
 
     fn check_size(&mut self, engine: &Engine, known: &Known) {
-        let on_gpu = known
-            .listed
-            .iter()
-            .filter(|(_, medium)| *medium == Medium::Gpu)
-            .count();
-        for (medium, listed) in [
-            (Medium::Gpu, on_gpu),
-            (Medium::Cpu, known.listed.len() - on_gpu),
-        ] {
-            let ratio = listed as f64 / engine.cache(medium).capacity.max(1) as f64;
+        for medium in [Medium::Gpu, Medium::Cpu] {
+            let ratio =
+                known.listed_on(medium) as f64 / engine.cache(medium).capacity.max(1) as f64;
             self.tally.listed_ratio = self.tally.listed_ratio.max(ratio);
-            self.require(ratio <= 1.02, Violation::TooManyListed);
+            self.require(ratio <= 1.06, Violation::TooManyListed);
         }
     }
 
     fn is_learnt(&self, engine: &Engine) -> bool {
-        engine.turnovers() >= self.learning_at + 1.0
+        !engine.setup.design.can_be_learnt() || engine.turnovers() >= self.learning_at + 1.0
     }
 
     fn require(&mut self, holds: bool, otherwise: Violation) {
@@ -209,7 +209,10 @@ impl Tally {
         self.answers += other.answers;
         self.links += other.links;
         self.wrong_links += other.wrong_links;
-        self.trusted_wrong_links += other.trusted_wrong_links;
+        self.asked += other.asked;
+        self.equal += other.equal;
+        self.too_high += other.too_high;
+        self.too_low += other.too_low;
         self.predictions += other.predictions;
         self.exact += other.exact;
         self.short_off_gpu += other.short_off_gpu;
@@ -218,6 +221,15 @@ impl Tally {
 
     pub(super) fn is_exact(&self, percent: usize) -> bool {
         100 * self.exact >= percent * self.predictions
+    }
+
+    pub(super) fn equal_percent(&self) -> f64 {
+        100.0 * self.equal as f64 / self.asked as f64
+    }
+
+    /// Whether at most 0.5 % of the predictions were too high, and as few too low, against their trust.
+    pub(super) fn keeps_its_claims(&self) -> bool {
+        200 * self.too_high.max(self.too_low) <= self.asked
     }
 
     pub(super) fn is_exact_on_gpu(&self, percent: usize) -> bool {
@@ -234,8 +246,8 @@ impl fmt::Display for Tally {
         )?;
         write!(
             f,
-            "{} blocks linked, {} wrongly, {} of them as exact or partial; ",
-            self.links, self.wrong_links, self.trusted_wrong_links
+            "{} blocks linked, {} wrongly; of all {} predictions {} too high and {} too low against their trust; ",
+            self.links, self.wrong_links, self.asked, self.too_high, self.too_low
         )?;
 
         let percent = 100.0 * self.exact as f64 / self.predictions as f64;

@@ -49,7 +49,7 @@ struct Running {
 impl Engine {
     pub(super) fn new(setup: EngineSetup) -> Self {
         let (gpu_blocks, cpu_blocks) = match setup.design {
-            Design::CpuTier => (80, 120),
+            Design::CpuTier => (80, 240),
             Design::SparseWindow | Design::DenseWindow => (160, 0),
             Design::Mamba => (128, 0),
             _ => (100, 0),
@@ -89,6 +89,11 @@ impl Engine {
 
     pub(super) fn payload(&self, sequence: usize) -> Vec<u8> {
         payload(self.setup, sequence, &self.published[sequence].events)
+    }
+
+    /// Makes a message one without events.
+    pub(super) fn drop_events(&mut self, sequence: usize) {
+        self.published[sequence].events.clear();
     }
 
     pub(super) fn next_sequence(&self) -> usize {
@@ -188,7 +193,7 @@ impl Engine {
                 .release(running.markers.drain(..passed).map(|(_, copy)| copy));
         }
 
-        running.computed_blocks += 1;
+        running.computed_blocks = running.hashes.len().min(running.computed_blocks + 1);
         let is_finished = running.computed_blocks == running.hashes.len();
         // SGLang stores a reply when it is complete.
         if is_finished || self.setup.design != Design::Sglang {

@@ -110,11 +110,20 @@ impl Known {
         })
     }
 
+    pub(super) fn listed_on(&self, medium: Medium) -> usize {
+        self.listed.iter().filter(|(_, on)| *on == medium).count()
+    }
+
+    pub(super) fn is_exact(&self) -> bool {
+        self.cursor
+            .is_some_and(|cursor| cursor.trust == Trust::Exact)
+    }
+
     pub(super) fn next_sequence(&self) -> usize {
         self.cursor.map_or(0, |cursor| cursor.next as usize)
     }
 
-    /// Whether the index claims that all listed blocks exist.
+    /// Whether the index claims that nearly all listed blocks exist.
     pub(super) fn is_trusted(&self) -> bool {
         self.cursor
             .is_some_and(|cursor| cursor.trust >= Trust::Partial)

@@ -28,6 +28,8 @@ pub(super) struct EngineSetup {
     pub(super) is_warm: bool,
     /// Messages kept for replays; 0 without a replay socket.
     pub(super) kept: usize,
+    /// Whether scorers know the sizes of its caches.
+    pub(super) reports_size: bool,
 }
 
 /// All but `Sglang` are vLLM.
@@ -44,6 +46,7 @@ pub(super) enum Design {
     DenseWindow,
     /// Keeps states where `SparseWindow` keeps windows.
     Mamba,
+    /// Offloads what it computes, and loads what the tier has.
     CpuTier,
     /// Some requests announce their hits again.
     ReportsReuse,
@@ -59,6 +62,13 @@ pub(super) enum Incident {
     MessagesLost {
         percent: usize,
         steps: usize,
+    },
+    /// Every so many messages one is lost, the first at once. A hidden loss leaves no gap, so the index
+    /// does not react.
+    SomeLost {
+        every: usize,
+        steps: usize,
+        is_hidden: bool,
     },
     Outage {
         steps: usize,
@@ -111,7 +121,7 @@ impl Scenario {
 
         let mut rules = Rules::NEWEST;
         if random.chance(10) {
-            rules = Rules::THIRD;
+            rules = random.pick(&[Rules::THIRD, Rules::FOURTH]);
             incidents.push(Incident::FormatSwitches);
         }
 
@@ -139,6 +149,7 @@ impl EngineSetup {
             ]),
             is_warm: random.chance(70),
             kept: random.pick(&[0, 8]),
+            reports_size: random.chance(50),
         }
     }
 }
@@ -157,6 +168,11 @@ impl Design {
 
     pub(super) fn is_linkable(self) -> bool {
         self != Self::RandomSeed
+    }
+
+    /// Whether its phase can become `done`.
+    pub(super) fn can_be_learnt(self) -> bool {
+        self.is_linkable() && self.group().is_none() && self != Self::CpuTier
     }
 
     /// The KV-cache group beside that of full attention.

@@ -5,6 +5,7 @@ use proto_model::{Command, Configuration, Delta, HistoryId, Outcome, Question, R
 
 use super::replica::Replica;
 use super::scenario::Scenario;
+use super::sweeper::Sweeper;
 use crate::simulation::store::from_image;
 
 /// A limit on blocks that no run reaches.
@@ -17,6 +18,7 @@ pub(super) struct Store {
     /// A copy that was never read from an image. It must give the same deltas (I13).
     twin: State,
     pub(super) replica: Replica,
+    pub(super) sweeper: Sweeper,
     /// Those of the latest command.
     pub(super) deltas: Vec<Delta>,
     /// The questions that the scorer has yet to see.
@@ -41,6 +43,7 @@ impl Store {
             twin: State::new(limits.clone()),
             limits,
             replica: Replica::default(),
+            sweeper: Sweeper::default(),
             deltas: Vec::new(),
             new_questions: Vec::new(),
         };
@@ -62,6 +65,7 @@ impl Store {
                 self.new_questions.push(Question::clone(question));
             }
         }
+        self.sweeper.follow(&self.deltas, &self.replica);
         outcome
     }
 
@@ -81,6 +85,7 @@ impl Store {
 
     pub(super) fn go_back_to(&mut self, state: State) {
         self.replica = Replica::from_snapshot(&state);
+        self.sweeper = Sweeper::default();
         self.twin = state.clone();
         self.state = state;
     }

@@ -58,6 +58,7 @@ fn a_few_seeds_of_each_design_heal() {
 
     assert!(totals.failures.is_empty(), "{}", totals.failures.join("\n"));
     assert!(totals.linkable.is_exact(99), "{}", totals.linkable);
+    assert!(totals.linkable.keeps_its_claims(), "{}", totals.linkable);
     assert!(totals.linkable.links > 300, "too little is checked");
 }
 
@@ -93,7 +94,7 @@ fn many_fleets_heal() {
         "a run above has a violation that is no shortfall"
     );
     assert!(totals.shortfalls <= seeds.count() / SEEDS_PER_SHORTFALL);
-    assert!(totals.linkable.is_exact(99));
+    assert!(totals.linkable.is_exact(99) && totals.linkable.keeps_its_claims());
     for (design, tally) in &totals.by_design {
         assert!(
             !design.is_linkable() || tally.is_exact_on_gpu(99),
@@ -108,6 +109,7 @@ fn cold_engine(design: Design) -> EngineSetup {
         traffic: Traffic::Chats,
         is_warm: false,
         kept: 8,
+        reports_size: false,
     }
 }
 
@@ -130,13 +132,14 @@ fn only_healing_learns_a_system_prompt_that_is_older_than_the_replay() {
             traffic: Traffic::Documents,
             is_warm: true,
             kept,
+            reports_size: false,
         };
 
         let blind = run(&Scenario::calm(Rules::THIRD, engine)).remove(0);
         assert!(blind.violations.contains(&Violation::Inexact));
         assert_eq!(blind.tally.exact, 0);
 
-        let healed = run(&Scenario::calm(Rules::FOURTH, engine)).remove(0);
+        let healed = run(&Scenario::calm(Rules::NEWEST, engine)).remove(0);
         assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
         assert!(healed.tally.is_exact(100), "{}", healed.tally);
     }
@@ -158,8 +161,65 @@ fn only_healing_drops_the_blocks_whose_removal_was_missed() {
     assert!(stale.tally.listed_ratio > 3.0, "{}", stale.tally);
 
     for design in [Design::Vllm, Design::RandomSeed] {
-        let healed = three_outages(Rules::FOURTH, design);
+        let healed = three_outages(Rules::NEWEST, design);
         assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
         assert!(healed.tally.is_exact(100), "{}", healed.tally);
+    }
+}
+
+/// By how many points fewer predictions are right if the index notices its losses than if it does not.
+fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize) -> f64 {
+    let [noticed, hidden] = [false, true].map(|is_hidden| {
+        let mut tally = Tally::default();
+        for seed in 0..2 {
+            let mut scenario = Scenario::calm(rules, cold_engine(design));
+            scenario.seed = seed;
+            scenario.engines[0].traffic = traffic;
+            scenario.engines[0].reports_size = seed == 0;
+            scenario.incidents = vec![
+                Incident::Calm {
+                    steps: if traffic == Traffic::LargeBlocks {
+                        900
+                    } else {
+                        200
+                    },
+                },
+                Incident::SomeLost {
+                    every,
+                    steps: 200,
+                    is_hidden,
+                },
+            ];
+            tally.add(&run(&scenario).remove(0).tally);
+        }
+        tally.equal_percent()
+    });
+    hidden - noticed
+}
+
+/// I24.
+#[test]
+fn a_loss_costs_little_more_than_its_events() {
+    for (design, traffic) in [
+        (Design::Vllm, Traffic::Chats),
+        (Design::SparseWindow, Traffic::Agents),
+        (Design::CpuTier, Traffic::ManyCustomers),
+        (Design::Mamba, Traffic::LargeBlocks),
+    ] {
+        for every in [usize::MAX, 100] {
+            let cost = cost_of_reacting(Rules::NEWEST, design, traffic, every);
+            assert!(cost <= 2.0, "{design:?}, one in {every}: {cost:.1} points");
+        }
+    }
+}
+
+#[test]
+fn a_sweep_at_every_gap_drops_what_is_used_most() {
+    for (design, traffic) in [
+        (Design::CpuTier, Traffic::ManyCustomers),
+        (Design::Mamba, Traffic::LargeBlocks),
+    ] {
+        let cost = cost_of_reacting(Rules::FOURTH, design, traffic, usize::MAX);
+        assert!(cost > 2.0, "{design:?}: {cost:.1} points");
     }
 }

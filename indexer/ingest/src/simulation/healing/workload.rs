@@ -26,6 +26,10 @@ pub(super) enum Traffic {
     /// Questions that rarely fill a block. Some prompts end inside the system prompt at a block's
     /// end, and vLLM then stores that block a second time.
     ShortQuestions,
+    /// Questions behind more system prompts than fit into the GPU's cache. They all fit into the tier.
+    ManyCustomers,
+    /// Only one request in ten fills a block, as with a hybrid model's large blocks.
+    LargeBlocks,
 }
 
 pub(super) struct Request {
@@ -80,6 +84,18 @@ impl Workload {
             Traffic::Agents => self.next_turn(4, 100),
             Traffic::Documents => self.next_document(),
             Traffic::ShortQuestions => self.next_question(),
+            Traffic::ManyCustomers => {
+                let prompt = self.customer_prompt(24, 5);
+                self.with_reply(prompt)
+            }
+            Traffic::LargeBlocks => {
+                let prompt = self.customer_prompt(8, 4);
+                if self.random.chance(10) {
+                    self.with_reply(prompt)
+                } else {
+                    Request::new(prompt, Vec::new())
+                }
+            }
         }
     }
 
@@ -130,14 +146,38 @@ impl Workload {
         self.with_reply(prompt)
     }
 
+    /// One of so many system prompts with so many blocks, and a question of one token.
+    fn customer_prompt(&mut self, customers: usize, blocks: usize) -> Prompt {
+        let first = 1000 * self.random.below(customers) as TokenId;
+        let mut tokens: Vec<_> = (first..).take(blocks * BLOCK_TOKENS).collect();
+        tokens.extend(self.text(1, 1));
+        Prompt {
+            tokens,
+            extras: PromptExtras::default(),
+        }
+    }
+
     fn system_prompt(&mut self) -> Prompt {
         self.random.pick(&self.system_prompts)
     }
 
     fn with_reply(&mut self, prompt: Prompt) -> Request {
+        Request::new(prompt, self.text(4, 14))
+    }
+
+    fn text(&mut self, shortest: usize, longest: usize) -> Vec<TokenId> {
+        let length = shortest + self.random.below(longest - shortest + 1);
+        (0..length)
+            .map(|_| self.random.below(50_000) as TokenId)
+            .collect()
+    }
+}
+
+impl Request {
+    fn new(prompt: Prompt, reply: Vec<TokenId>) -> Self {
         let Prompt { mut tokens, extras } = prompt;
         let prompt_tokens = tokens.len();
-        tokens.extend(self.text(4, 14));
+        tokens.extend(reply);
 
         let space = KeySpace {
             profile: Profile::Content,
@@ -151,7 +191,7 @@ impl Workload {
         let coverage = content_keys(&space, form, None, &tokens, &extras.context(), &mut keys);
         assert_eq!(coverage, Coverage::Complete);
 
-        Request {
+        Self {
             tokens,
             prompt_tokens,
             extras,
@@ -160,15 +200,6 @@ impl Workload {
         }
     }
 
-    fn text(&mut self, shortest: usize, longest: usize) -> Vec<TokenId> {
-        let length = shortest + self.random.below(longest - shortest + 1);
-        (0..length)
-            .map(|_| self.random.below(50_000) as TokenId)
-            .collect()
-    }
-}
-
-impl Request {
     /// The most blocks that can hit, because the prompt's last token is always computed.
     pub(super) fn reusable_blocks(&self) -> usize {
         (self.prompt_tokens - 1) / BLOCK_TOKENS

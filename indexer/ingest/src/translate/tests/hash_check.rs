@@ -61,6 +61,16 @@ fn event(
 }
 
 #[test]
+fn a_block_with_media_is_no_mismatch() {
+    let hasher = hasher(HashAlgorithm::Sha256Cbor, "42");
+    let mut stored = event(&mut hasher.root(), None, (0..8).collect(), None);
+    stored.token_ids[6] = proto_model::FIRST_MEDIA_TOKEN;
+
+    let verdicts = HashCheck::new(Arc::clone(&hasher), 100).check(&stored, None);
+    assert_eq!(verdicts, [HashVerdict::Match, HashVerdict::Unknown]);
+}
+
+#[test]
 fn chains_go_on_across_events_for_every_algorithm() {
     for algorithm in [
         HashAlgorithm::Sha256Cbor,

@@ -41,6 +41,11 @@ async fn format_5_with_a_round_is_read() {
     is_read(5).await;
 }
 
+#[tokio::test]
+async fn format_6_with_a_sweep_is_read() {
+    is_read(6).await;
+}
+
 /// The hash is stored and compared between releases, so the same log must always give the same one.
 #[test]
 fn a_journal_gives_the_hash_that_it_gave() {

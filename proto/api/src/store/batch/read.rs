@@ -5,7 +5,7 @@ use std::fmt::Display;
 use proto_model::{
     Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, GroupStore,
     Incarnation, KeySpace, LeaseRenewal, LeasedPublisher, LocalHash, Message, Placement, Publisher,
-    Rank, RouteRecorded, Scope, StoredBlock, StreamId, Timestamp,
+    Rank, RouteRecorded, Scope, StoredBlock, StreamId, Sweep, Timestamp,
 };
 
 use super::InvalidBatch;
@@ -73,7 +73,16 @@ pub(super) fn command(wire: v1::Command) -> Result<Command, InvalidBatch> {
         }),
         WireCommand::RenewLease(wire) => within("renew_lease", renew_lease(&wire)),
         WireCommand::Answer(wire) => within("answer", answer(wire)),
+        WireCommand::Sweep(wire) => within("sweep", sweep(wire)),
     }
+}
+
+fn sweep(wire: v1::Sweep) -> Result<Command, InvalidBatch> {
+    Ok(Command::Sweep(Sweep {
+        publisher: publisher(wire.publisher)?,
+        medium: names::medium(wire.medium)?,
+        above: wire.above,
+    }))
 }
 
 fn answer(wire: v1::Ancestry) -> Result<Command, InvalidBatch> {

@@ -51,6 +51,11 @@ impl From<&Command> for v1::Command {
                 keys: ancestry.keys.iter().map(|key| key.0).collect(),
                 hashes: numbers(&ancestry.hashes),
             }),
+            Command::Sweep(sweep) => WireCommand::Sweep(v1::Sweep {
+                publisher: Some((&sweep.publisher).into()),
+                medium: medium_number(sweep.medium),
+                above: sweep.above,
+            }),
             // The right to write must not suffice for these. A node refuses the empty command.
             Command::Configure { .. } | Command::ChangeDrains(_) => return Self::default(),
         };

@@ -129,3 +129,46 @@ async fn pods_are_followed_by_their_labels_without_any_pool() {
     assert_eq!(world.departure().await.name, "llm/a");
     assert_eq!(world.server.lists_of(STABLE_POOLS), 0);
 }
+
+#[tokio::test]
+async fn a_leader_has_the_workers_of_its_group_wherever_they_move() {
+    let member = |group: u32, index: u32, ip: &str| {
+        let app = if index == 0 { "qwen" } else { "worker" };
+        let mut pod = pod(&format!("set-{group}-{index}"), ip, index == 0, app);
+        for (label, value) in [
+            ("name", "set".to_owned()),
+            ("group-index", group.to_string()),
+            ("worker-index", index.to_string()),
+        ] {
+            pod["metadata"]["labels"][format!("leaderworkerset.sigs.k8s.io/{label}")] =
+                json!(value);
+        }
+        pod
+    };
+    let has_nodes = |expected: [&'static str; 2]| {
+        move |view: &router_discovery::PoolView| {
+            let nodes = view
+                .endpoints
+                .iter()
+                .map(|leader| format!("{:?}", leader.nodes));
+            nodes.eq(expected)
+        }
+    };
+
+    let mut world = World::with_pods(&[]).await;
+    for (group, index) in [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1)] {
+        world
+            .server
+            .apply(member(group, index, &format!("10.0.{group}.{index}")));
+    }
+    world
+        .view(has_nodes(["[10.0.0.1, 10.0.0.2]", "[10.0.1.1]"]))
+        .await;
+
+    world.server.delete("pods", NAMESPACE, "set-1-1");
+    world.view(has_nodes(["[10.0.0.1, 10.0.0.2]", "[]"])).await;
+    world.server.apply(member(1, 1, "10.0.9.9"));
+    world
+        .view(has_nodes(["[10.0.0.1, 10.0.0.2]", "[10.0.9.9]"]))
+        .await;
+}

@@ -89,6 +89,7 @@ pub(crate) fn descriptions(engines: &[Arc<RenderingEngine>]) -> Vec<Arc<EngineDe
         models: ModelList::read(br#"{"data": [{"id": "m"}]}"#).map(Arc::new),
         ranks: Vec::new(),
         nodes: Vec::new(),
+        cache_size: Default::default(),
         event_sources: None,
         run: engine.state().run,
         only_decodes: false,

@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use super::{Engine, model};
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 
-pub(super) type Described = Arc<[Arc<EngineDescription>]>;
+pub(crate) type Described = Arc<[Arc<EngineDescription>]>;
 
-pub(super) fn described(
+pub(crate) fn described(
     address: SocketAddr,
     kind: EngineKind,
     version: Option<&str>,
@@ -36,6 +36,7 @@ pub(super) fn described(
         models: ModelList::read(list.as_bytes()).map(Arc::new),
         ranks: Vec::new(),
         nodes: Vec::new(),
+        cache_size: Default::default(),
         event_sources: None,
         run: 0,
         only_decodes: false,

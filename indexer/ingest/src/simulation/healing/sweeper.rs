@@ -1,0 +1,64 @@
+//! The part of a scorer that asks for sweeps, by the real rule.
+
+use std::collections::BTreeMap;
+
+use proto_model::{
+    CacheFill, Delta, FillSample, Medium, MediumSet, Publisher, PublisherStatus, Sweep,
+};
+
+use super::engine::Engine;
+use super::replica::Replica;
+
+#[derive(Default)]
+pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFill, PublisherStatus)>);
+
+impl Sweeper {
+    /// `replica` has the deltas, which are those of one command.
+    pub(super) fn follow(&mut self, deltas: &[Delta], replica: &Replica) {
+        let mut evicted = MediumSet::EMPTY;
+        let mut changed = None;
+        for delta in deltas {
+            match delta {
+                Delta::HolderBegan { publisher, .. } => drop(self.0.remove(publisher)),
+                Delta::Removed { medium, .. } => evicted = evicted.with(*medium),
+                Delta::Learning { publisher, .. } => changed = Some(publisher),
+                Delta::Status(status) => {
+                    let fill = self.0.remove(&status.publisher).map(|(fill, _)| fill);
+                    let entry = (fill.unwrap_or_default(), status.clone());
+                    self.0.insert(status.publisher.clone(), entry);
+                    changed = Some(&status.publisher);
+                }
+                _ => {}
+            }
+        }
+
+        if let Some(publisher) = changed
+            && let Some((fill, status)) = self.0.get_mut(publisher)
+        {
+            let known = &replica.publishers[publisher];
+            fill.note(FillSample {
+                status,
+                learning: known.learning,
+                listed: Medium::ALL.map(|medium| known.listed_on(medium) as u64),
+                evicted,
+            });
+        }
+    }
+
+    pub(super) fn due(&self, publisher: &Publisher, engine: &Engine) -> Vec<Sweep> {
+        let sweep = |medium| {
+            let size = engine.cache(medium).capacity as u64;
+            let (fill, _) = self.0.get(publisher)?;
+            let excess = fill.excess(medium, engine.setup.reports_size.then_some(size))?;
+            Some(Sweep {
+                publisher: publisher.clone(),
+                medium,
+                above: excess.limit(),
+            })
+        };
+        [Medium::Gpu, Medium::Cpu]
+            .into_iter()
+            .filter_map(sweep)
+            .collect()
+    }
+}

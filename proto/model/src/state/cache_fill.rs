@@ -1,0 +1,278 @@
+//! When a medium is to be swept: once it lists a twentieth more than fits.
+//!
+//! A sweep cannot see hits, so it also drops blocks that are in use. That costs more than a few ghosts
+//! do. Readers of the state decide this and append a [`Sweep`](crate::Sweep), so another threshold
+//! needs no other stored format.
+//!
+//! What fits is the size that the engine reports. Without one, it is the most that was listed before
+//! the first loss since the last sweep.
+
+use crate::{Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
+
+/// How much more than fits may be listed.
+const SLACK_PERCENT: u64 = 5;
+
+/// What a reader has seen of one holder's media.
+#[derive(Debug, Clone, Default)]
+pub struct CacheFill {
+    media: [MediumFill; Medium::ALL.len()],
+    /// `None` before the first sample.
+    messages: Option<MessageCounts>,
+}
+
+/// A publisher after one command.
+#[derive(Debug, Clone, Copy)]
+pub struct FillSample<'a> {
+    pub status: &'a PublisherStatus,
+    pub learning: Option<Learning>,
+    /// Blocks and markers, by medium.
+    pub listed: [u64; Medium::ALL.len()],
+    /// The media from which the command has removed something.
+    pub evicted: MediumSet,
+}
+
+/// A medium that lists too much, and is not being swept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Excess {
+    pub listed: u64,
+    pub fits: u64,
+    /// The reader has seen it grow beyond its size, and no event was lost meanwhile.
+    pub is_without_loss: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct MediumFill {
+    listed: u64,
+    first_listed: u64,
+    /// Without what was listed after a loss.
+    most_listed: u64,
+    has_markers: bool,
+    has_evicted: bool,
+    /// Since the last sweep began.
+    has_loss: bool,
+    sweep_began: Option<MessageCounts>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct MessageCounts {
+    all: u64,
+    lost: u64,
+}
+
+impl CacheFill {
+    /// Returns whether a medium has just outgrown all that it listed before a loss.
+    pub fn note(&mut self, sample: FillSample<'_>) -> bool {
+        let messages = MessageCounts {
+            all: sample.status.cursor.next,
+            lost: sample.status.lost,
+        };
+        let before = self.messages.replace(messages);
+        let sweeping = sample
+            .learning
+            .map_or(MediumSet::EMPTY, |learning| learning.sweeping);
+
+        // An unreadable message or a restored store loses no message, but begins a check.
+        let phase = sample.learning.map(|learning| learning.phase);
+        let is_checking = matches!(phase, Some(LearningPhase::Checking { .. }));
+        let has_loss = (is_checking && sweeping.is_empty())
+            || before.is_some_and(|before| before.lost < messages.lost);
+
+        let mut has_outgrown = false;
+        for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
+            let had_excess = fill.excess(None).is_some();
+            fill.listed = sample.listed[medium as usize];
+            fill.has_markers = sample.status.markers[medium as usize] > 0;
+            fill.has_evicted |= sample.evicted.contains(medium);
+            if before.is_none() {
+                fill.first_listed = fill.listed;
+            }
+
+            // A tier can take days to fill, and has no ghosts until then.
+            let is_filling = medium != Medium::Gpu && !fill.has_evicted;
+            if is_filling || (!fill.has_loss && fill.sweep_began.is_none()) {
+                fill.most_listed = fill.most_listed.max(fill.listed);
+            }
+
+            fill.follow_sweep(sweeping.contains(medium), messages);
+            fill.has_loss |= has_loss;
+            has_outgrown |= !had_excess && fill.excess(None).is_some();
+        }
+        has_outgrown
+    }
+
+    /// `reported` is the medium's size in blocks, if the engine tells it.
+    #[must_use]
+    pub fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
+        self.media[medium as usize].excess(reported)
+    }
+}
+
+impl Excess {
+    /// The most that may be listed.
+    #[must_use]
+    pub fn limit(&self) -> u64 {
+        with_slack(self.fits)
+    }
+}
+
+impl MediumFill {
+    fn excess(&self, reported: Option<u64>) -> Option<Excess> {
+        let fits = match reported {
+            // One of a hybrid model's blocks can have several keys.
+            Some(size) if self.has_markers => size.max(self.most_listed),
+            Some(size) => size,
+            None => self.most_listed,
+        };
+
+        let limit = with_slack(fits);
+        (self.listed > limit && self.sweep_began.is_none()).then_some(Excess {
+            listed: self.listed,
+            fits,
+            is_without_loss: !self.has_loss && self.first_listed <= limit,
+        })
+    }
+
+    fn follow_sweep(&mut self, is_sweeping: bool, now: MessageCounts) {
+        match self.sweep_began {
+            None if is_sweeping => {
+                self.sweep_began = Some(now);
+                self.has_loss = false;
+            }
+            Some(began) if !is_sweeping => {
+                self.sweep_began = None;
+
+                // Otherwise a steady trickle of losses would keep a size that is too small for ever.
+                let lost = now.lost.saturating_sub(began.lost);
+                let all = now.all.saturating_sub(began.all);
+                if lost.saturating_mul(100) <= all.saturating_mul(SLACK_PERCENT) {
+                    self.most_listed = self.most_listed.max(self.listed);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn with_slack(blocks: u64) -> u64 {
+    blocks.saturating_add(blocks.saturating_mul(SLACK_PERCENT) / 100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Cursor, Endpoint, Incarnation, Publisher, Rank, Timestamp, Trust};
+
+    /// One medium of an engine that publishes ten messages between two samples.
+    struct Watched {
+        medium: Medium,
+        fill: CacheFill,
+        status: PublisherStatus,
+        sweeping: MediumSet,
+        listed: u64,
+    }
+
+    impl Watched {
+        fn new(medium: Medium) -> Self {
+            let status = PublisherStatus {
+                publisher: Publisher {
+                    endpoint: Endpoint::new("c", "a").unwrap(),
+                    rank: Rank(0),
+                },
+                model: String::new(),
+                cursor: Cursor {
+                    incarnation: Incarnation(1),
+                    next: 0,
+                    timestamp: Timestamp(0),
+                    trust: Trust::Partial,
+                },
+                parked: 0,
+                lost: 0,
+                markers: [0; 4],
+            };
+            Self {
+                medium,
+                fill: CacheFill::default(),
+                status,
+                sweeping: MediumSet::EMPTY,
+                listed: 0,
+            }
+        }
+
+        fn lists(&mut self, blocks: u64) -> &mut Self {
+            let mut listed = [0; 4];
+            listed[self.medium as usize] = blocks;
+            let has_shrunk = blocks < std::mem::replace(&mut self.listed, blocks);
+            self.status.cursor.next += 10;
+
+            self.fill.note(FillSample {
+                status: &self.status,
+                learning: Some(Learning {
+                    phase: LearningPhase::Linking,
+                    has_proven_hashes: true,
+                    sweeping: self.sweeping,
+                }),
+                listed,
+                evicted: MediumSet::from_bits(if has_shrunk { 0b1111 } else { 0 }),
+            });
+            self
+        }
+
+        fn loses(&mut self, messages: u64) -> &mut Self {
+            self.status.lost += messages;
+            self.status.cursor.next += messages;
+            self.lists(self.listed)
+        }
+
+        fn is_swept_to(&mut self, blocks: u64, lost_meanwhile: u64) -> &mut Self {
+            self.sweeping = MediumSet::EMPTY.with(self.medium);
+            self.lists(self.listed).loses(lost_meanwhile);
+            assert_eq!(self.fits(None), None, "one sweep is enough");
+
+            self.sweeping = MediumSet::EMPTY;
+            self.lists(blocks)
+        }
+
+        fn fits(&self, reported: Option<u64>) -> Option<u64> {
+            Some(self.fill.excess(self.medium, reported)?.fits)
+        }
+    }
+
+    #[test]
+    fn without_a_reported_size_what_was_listed_before_the_loss_fits() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        assert_eq!(gpu.lists(500).lists(1000).lists(990).fits(None), None);
+        assert_eq!(gpu.loses(1).lists(1050).fits(None), None);
+        assert_eq!(gpu.lists(1051).fits(None), Some(1000));
+        assert_eq!(gpu.fits(Some(2000)), None);
+    }
+
+    #[test]
+    fn a_reported_size_shows_ghosts_without_a_loss() {
+        let is_without_loss = |gpu: &mut Watched| {
+            let excess = gpu.lists(1051).fill.excess(Medium::Gpu, Some(1000));
+            excess.unwrap().is_without_loss
+        };
+
+        assert!(is_without_loss(Watched::new(Medium::Gpu).lists(10)));
+        assert!(!is_without_loss(
+            Watched::new(Medium::Gpu).lists(10).loses(1)
+        ));
+        assert!(!is_without_loss(&mut Watched::new(Medium::Gpu)));
+    }
+
+    #[test]
+    fn a_sweep_corrects_the_size_unless_much_was_lost_meanwhile() {
+        for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
+            let mut gpu = Watched::new(Medium::Gpu);
+            assert_eq!(gpu.lists(100).loses(1).lists(900).fits(None), Some(100));
+            assert_eq!(gpu.is_swept_to(1000, lost_meanwhile).fits(None), expected);
+        }
+    }
+
+    #[test]
+    fn a_tier_that_still_fills_is_not_swept() {
+        let mut cpu = Watched::new(Medium::Cpu);
+        assert_eq!(cpu.lists(100).loses(1).lists(1000).fits(None), None);
+        assert_eq!(cpu.lists(999).lists(1100).fits(None), Some(1000));
+    }
+}

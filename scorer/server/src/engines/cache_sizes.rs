@@ -1,0 +1,42 @@
+//! The sizes that engines report for their caches, under the names that their events have.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use common_engine::{CacheSize, EngineDescription};
+
+/// By `ip:port` and by `ip`, because events may have either form.
+#[derive(Debug, Default)]
+pub(crate) struct CacheSizes(HashMap<String, Vec<Arc<EngineDescription>>>);
+
+impl CacheSizes {
+    pub(super) fn new<'a>(engines: impl Iterator<Item = &'a Arc<EngineDescription>>) -> Self {
+        let mut by_name = HashMap::<_, Vec<_>>::new();
+        for engine in engines {
+            let address = engine.location.address;
+            for name in [address.to_string(), address.ip().to_string()] {
+                by_name.entry(name).or_default().push(Arc::clone(engine));
+            }
+        }
+        Self(by_name)
+    }
+
+    /// A name may stand for engines of several clusters or ports. The largest counts, because a size
+    /// that is too small would have the engine swept again and again.
+    pub(crate) fn of(&self, address: &str, model: &str) -> CacheSize {
+        let has_size = |engine: &&Arc<EngineDescription>| {
+            let lists_model = engine
+                .models
+                .as_ref()
+                .is_some_and(|list| list.find(model).is_some());
+            // SGLang divides a hybrid cache among its kinds of layers as it needs.
+            lists_model && engine.revision.has_hybrid_cache != Some(true)
+        };
+
+        let engines = self.0.get(address).into_iter().flatten().filter(has_size);
+        engines
+            .map(|engine| engine.cache_size)
+            .max()
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,213 @@
+//! Has the stores sweep the caches that list more than fits. [`CacheFill`](proto_model::CacheFill) has the
+//! rule. Every scorer does this, and a store begins each sweep once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_engine::CacheSize;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use futures::future::{BoxFuture, select_all};
+use proto_model::{Excess, LearningPhase, Medium, Sweep};
+use tokio::time::{Instant, sleep};
+
+use crate::replica::{Content, KnownPublisher};
+use crate::routes::Routes;
+use crate::scorer::Scorer;
+use crate::scoring::Scoring;
+
+/// How often all publishers are compared with their reported sizes.
+const TICK: Duration = Duration::from_secs(1);
+/// The shortest time between two such comparisons.
+const PAUSE: Duration = Duration::from_millis(20);
+/// A store that has refused is likely to go on, as during an upgrade.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// How long ghosts without a loss stay a finding.
+const REPORTED_FOR: Duration = Duration::from_secs(3600);
+const SWEEPS_AT_ONCE_MAX: usize = 1024;
+
+/// Runs until the future is dropped.
+pub fn sweep_ghosts(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
+    let stores = scorer.scoring().replicas().iter().len();
+    let mut sweeper = Sweeper {
+        routes,
+        failures: vec![None; stores],
+        without_loss: BTreeMap::new(),
+    };
+
+    Box::pin(async move {
+        let diagnoses = Diagnoses::default();
+        let mut reported = Vec::new();
+        loop {
+            let found = sweeper.sweep_stores(scorer.scoring()).await;
+            if found != reported {
+                diagnoses.set(found.clone());
+                reported = found;
+            }
+            wait_for_growth(scorer.scoring()).await;
+        }
+    })
+}
+
+struct Sweeper {
+    routes: Arc<Routes>,
+    /// For each store, when and why its last append has failed.
+    failures: Vec<Option<(Instant, String)>>,
+    /// By the engine's address.
+    without_loss: BTreeMap<String, (Instant, Excess)>,
+}
+
+struct Overfull {
+    sweep: Sweep,
+    excess: Excess,
+    /// Under older rules, the check after a loss is a sweep already.
+    is_checking: bool,
+}
+
+impl Sweeper {
+    /// Returns the findings.
+    async fn sweep_stores(&mut self, scoring: &Scoring) -> Vec<Diagnosis> {
+        let mut found = Vec::new();
+        for (store, replica) in scoring.replicas().iter().enumerate() {
+            let overfull = find_overfull(scoring, &replica.content());
+            for one in overfull.iter().filter(|one| one.excess.is_without_loss) {
+                let address = one.sweep.publisher.endpoint.address().to_owned();
+                self.without_loss
+                    .insert(address, (Instant::now(), one.excess));
+            }
+
+            self.append(store, &overfull).await;
+            if let Some((_, failure)) = &self.failures[store]
+                && let Some(unchecked) = overfull.iter().find(|one| !one.is_checking)
+            {
+                found.push(cannot_sweep(unchecked, failure));
+            }
+        }
+
+        self.without_loss
+            .retain(|_, (seen_at, _)| seen_at.elapsed() < REPORTED_FOR);
+        found.extend(self.ghosts_without_loss());
+        found
+    }
+
+    async fn append(&mut self, store: usize, overfull: &[Overfull]) {
+        let failure = &mut self.failures[store];
+        if overfull.is_empty()
+            || failure
+                .as_ref()
+                .is_some_and(|(at, _)| at.elapsed() < RETRY_AFTER)
+        {
+            return;
+        }
+
+        let sweeps = overfull.iter().map(|one| one.sweep.clone()).collect();
+        let appended = self.routes.sweep(store, sweeps).await;
+        *failure = appended.err().map(|reason| (Instant::now(), reason));
+    }
+
+    fn ghosts_without_loss(&self) -> Option<Diagnosis> {
+        let (address, (_, excess)) = self.without_loss.first_key_value()?;
+        let others = match self.without_loss.len() - 1 {
+            0 => String::new(),
+            count => format!(". Likewise for {count} more"),
+        };
+
+        Some(Diagnosis {
+            level: Level::Warning,
+            subject: "more blocks than fit".to_owned(),
+            seen: format!(
+                "the index listed more blocks of {address} than the {} that fit, although no KV events \
+                 were lost{others}",
+                excess.fits
+            ),
+            expected: "a removal for every block that an engine announces".to_owned(),
+            advice: "the engine probably announces blocks again when it reuses them, as vLLM does for \
+                     requests with kv_cache_report_mode: full. Set reports_reuse for its model. Until \
+                     then, KVAtlas removes these blocks late"
+                .to_owned(),
+        })
+    }
+}
+
+fn cannot_sweep(overfull: &Overfull, failure: &str) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: "evicted blocks".to_owned(),
+        seen: format!(
+            "the index lists more blocks of {} than the {} that fit, and this scorer cannot have them \
+             checked: {failure}",
+            overfull.sweep.publisher, overfull.excess.fits
+        ),
+        expected: "a scorer that may write to a store of the newest format".to_owned(),
+        advice:
+            "let a scorer write to the store, as it does to record routes, and finish any upgrade"
+                .to_owned(),
+    }
+}
+
+async fn wait_for_growth(scoring: &Scoring) {
+    sleep(PAUSE).await;
+
+    let contents = Vec::from_iter(scoring.replicas().iter().map(|replica| replica.content()));
+    let outgrown = contents
+        .iter()
+        .map(|content| Box::pin(content.outgrown.notified()));
+    let _ = tokio::time::timeout(TICK, select_all(outgrown)).await;
+}
+
+fn find_overfull(scoring: &Scoring, content: &Content) -> Vec<Overfull> {
+    let served = scoring.engines().served();
+    let directory = content.directory();
+
+    let mut found = Vec::new();
+    for known in directory.publishers() {
+        let Some(status) = &known.status else {
+            continue;
+        };
+        let size = served
+            .cache_sizes
+            .of(known.name.endpoint.address(), &status.model);
+        let phase = known.learning.map(|learning| learning.phase);
+
+        for medium in Medium::ALL {
+            let Some(excess) = known
+                .fill
+                .excess(medium, blocks_that_fit(size, medium, known))
+            else {
+                continue;
+            };
+
+            found.push(Overfull {
+                sweep: Sweep {
+                    publisher: known.name_in_store(),
+                    medium,
+                    above: excess.limit(),
+                },
+                excess,
+                is_checking: matches!(phase, Some(LearningPhase::Checking { .. })),
+            });
+        }
+    }
+
+    found.truncate(SWEEPS_AT_ONCE_MAX);
+    found
+}
+
+/// `None` if the engine does not tell.
+fn blocks_that_fit(size: CacheSize, medium: Medium, known: &KnownPublisher) -> Option<u64> {
+    let in_blocks = |tokens: u32| {
+        // The spaces do not say which of several block sizes is this medium's.
+        let mut sizes = known.spaces.iter().map(|space| space.block_size);
+        let first = sizes
+            .next()
+            .filter(|first| sizes.all(|other| other == *first));
+        first.and_then(|size| tokens.checked_div(size)).unwrap_or(0)
+    };
+
+    let blocks = match medium {
+        Medium::Gpu if size.gpu_tokens > 0 => in_blocks(size.gpu_tokens).max(size.gpu_blocks),
+        Medium::Cpu if size.cpu_tokens > 0 => in_blocks(size.cpu_tokens),
+        _ => 0,
+    };
+    (blocks > 0).then_some(blocks.into())
+}

@@ -1,0 +1,121 @@
+//! When a scorer has its store sweep an engine's entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_engine::{CacheSize, EngineDescription, EngineKind};
+use proto_api::v1::TrustReason;
+use proto_model::{Command, Medium};
+use scorer_server::{Routes, index_listing, sweep_ghosts};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::common::{World, publisher, space, stored, tokens};
+use crate::engines::described::described;
+
+const ENGINE: &str = "10.0.0.1:8000";
+
+/// `may_write`: whether the scorer has a writer for its store.
+async fn sweeping(size: CacheSize, may_write: bool) -> World {
+    let world = World::new().await;
+    let writers = Vec::from_iter(may_write.then(|| Arc::clone(&world.store) as _));
+    let (routes, _) = Routes::new(&world.scorer, "default".to_owned(), writers);
+    let sweeper = sweep_ghosts(Arc::clone(&world.scorer), routes);
+    tokio::spawn(world.stop.clone().run_until_cancelled_owned(sweeper));
+
+    let models = json!([{"id": "m"}]);
+    let engines = described(ENGINE.parse().unwrap(), EngineKind::Vllm, None, &models);
+    world
+        .scorer
+        .scoring()
+        .describe(&[Arc::new(EngineDescription {
+            cache_size: size,
+            ..EngineDescription::clone(&engines[0])
+        })]);
+    world
+}
+
+/// Stores a new prompt of so many blocks, and returns the reason for the engine's trust afterwards.
+async fn store(world: &World, sequence: u64, blocks: u32) -> TrustReason {
+    let space = space("m", None, 4);
+    let change = stored(&space, &tokens(sequence as u32, 4 * blocks), Medium::Gpu);
+    world
+        .publish_at(&publisher(ENGINE, 0), &space, sequence, vec![change])
+        .await;
+
+    sleep(Duration::from_secs(2)).await;
+    let (endpoints, _) = index_listing(world.scorer.scoring()).unwrap();
+    endpoints[0].trust_reason()
+}
+
+fn findings() -> Vec<String> {
+    let all = common_server::diagnosis::current().into_iter();
+    all.map(|found| format!("{}: {}", found.subject, found.advice))
+        .collect()
+}
+
+fn hundred_blocks() -> CacheSize {
+    CacheSize {
+        gpu_tokens: 400,
+        ..CacheSize::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_blocks_than_fit_end_the_trust_and_name_the_setting() {
+    let world = sweeping(hundred_blocks(), true).await;
+    assert_eq!(store(&world, 0, 105).await, TrustReason::Unspecified);
+
+    assert_eq!(store(&world, 1, 1).await, TrustReason::TooManyBlocks);
+    assert!(
+        findings()
+            .iter()
+            .any(|found| found.contains("reports_reuse"))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pool_of_more_blocks_than_its_tokens_suggest_is_not_swept() {
+    let size = CacheSize {
+        gpu_blocks: 200,
+        ..hundred_blocks()
+    };
+    let world = sweeping(size, true).await;
+    assert_eq!(store(&world, 0, 200).await, TrustReason::Unspecified);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scorer_that_cannot_sweep_says_so() {
+    let world = sweeping(hundred_blocks(), false).await;
+    assert_eq!(store(&world, 0, 200).await, TrustReason::Unspecified);
+    assert!(
+        findings()
+            .iter()
+            .any(|found| found.starts_with("evicted blocks"))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_size_only_growth_after_a_loss_is_swept() {
+    let world = sweeping(CacheSize::default(), true).await;
+    store(&world, 0, 100).await;
+    assert_eq!(store(&world, 1, 100).await, TrustReason::Unspecified);
+
+    let name = publisher(ENGINE, 0);
+    let gap = Command::Gap {
+        publisher: name.clone(),
+        incarnation: Some(proto_model::Incarnation(1)),
+        next: 3,
+    };
+    world.append(gap).await;
+    let is_swept = || {
+        let content = world.scorer.scoring().replicas().first().content();
+        let learning = content.directory().publishers().next().unwrap().learning;
+        learning.unwrap().sweeping.contains(Medium::Gpu)
+    };
+
+    assert_eq!(store(&world, 3, 10).await, TrustReason::LostEvents);
+    assert!(!is_swept());
+    assert_eq!(store(&world, 4, 1).await, TrustReason::LostEvents);
+    assert!(is_swept());
+}
