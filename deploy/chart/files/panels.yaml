@@ -47,7 +47,7 @@
   legend: "{{name}}"
 - title: Engines that are not up, by state
   unit: short
-  expr: max by (state) (kvatlas_epp_engines{job="kvatlas",state!="up"})
+  expr: max by (state) (kvatlas_epp_engines{job="kvatlas",state!~"up|worker"})
   legend: "{{state}}"
 - title: Share of requests with status 5xx
   unit: percentunit

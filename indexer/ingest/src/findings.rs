@@ -111,7 +111,7 @@ pub struct Finding {
 }
 
 /// The text of a finding.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
     pub seen: String,
     pub expected: String,

@@ -83,8 +83,8 @@ pub(crate) struct PoolFollower {
     monitor: Monitor,
     engines: Arc<[PoolEngine]>,
     connections: HashMap<Subscription, Connection>,
-    /// The subjects of the findings that are currently reported.
-    reported: BTreeMap<FindingKind, BTreeSet<String>>,
+    /// The findings that are currently reported, by their subjects.
+    reported: BTreeMap<FindingKind, BTreeMap<String, Description>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
     incomplete: BTreeSet<String>,
 }
@@ -285,18 +285,19 @@ impl PoolFollower {
     /// Replaces the findings of one kind.
     fn report(&mut self, kind: FindingKind, found: BTreeMap<String, Description>) {
         let findings = &self.context.findings;
-        let mut before = self
-            .reported
-            .insert(kind, found.keys().cloned().collect())
-            .unwrap_or_default();
+        let before = self.reported.remove(&kind).unwrap_or_default();
 
-        for (subject, description) in found {
-            if !before.remove(&subject) {
-                findings.add(kind, &subject, || description);
+        for (subject, description) in &before {
+            if found.get(subject) != Some(description) {
+                findings.clear(kind, subject);
             }
         }
-        for subject in &before {
-            findings.clear(kind, subject);
+        for (subject, description) in &found {
+            if before.get(subject) != Some(description) {
+                findings.add(kind, subject, || description.clone());
+            }
         }
+
+        self.reported.insert(kind, found);
     }
 }

@@ -214,9 +214,9 @@ impl Engine {
         self.cause().is_none() && recovered_at.is_none_or(|recovered_at| recovered_at <= since)
     }
 
-    /// False once the engine is drained or has left the pool.
+    /// False for a worker, and once the engine is drained or has left the pool.
     pub fn takes_requests(&self) -> bool {
-        !self.is_drained.load(Relaxed) && !self.is_removed.load(Relaxed)
+        !self.is_drained.load(Relaxed) && !self.is_removed.load(Relaxed) && !self.is_worker()
     }
 
     /// Whether the engine's last request failed, or it is failing or stalled.

@@ -283,7 +283,7 @@ impl Engines {
         };
 
         for engine in self.current().all() {
-            if !engine.takes_requests() || engine.peer.is_some() || engine.is_worker() {
+            if !engine.takes_requests() || engine.peer.is_some() {
                 continue;
             }
             counters.endpoints += 1;

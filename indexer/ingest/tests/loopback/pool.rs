@@ -138,6 +138,17 @@ async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
             .contains("--endpoint 127.0.0.1:8000+NODE")
     );
 
+    listed.nodes.push([127, 0, 0, 3].into());
+    follow(&rig, &[&listed]);
+    let names_wrong_node = || async {
+        let findings = rig.ingestor.findings().list();
+        findings.iter().any(|one| one.advice.contains("127.0.0.3"))
+    };
+    eventually(names_wrong_node, || {
+        "the advice for listed nodes".to_owned()
+    })
+    .await;
+
     listed.nodes.push([127, 0, 0, 2].into());
     follow(&rig, &[&listed]);
     let is_mended = || async { rig.ingestor.findings().list().is_empty() };

@@ -95,7 +95,7 @@ impl Writer<'_> {
 
         // Further engines behind the same address would repeat a series.
         for engine in roster.all().filter(|engine| engine.id.url == 0) {
-            let Some(cause) = engine.cause() else {
+            let Some(cause) = engine.cause().filter(|_| !engine.is_worker()) else {
                 continue;
             };
             let explanation = cause.explain();

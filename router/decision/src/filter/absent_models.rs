@@ -46,7 +46,7 @@ impl AbsentModels {
         };
 
         let roster = self.engines.current();
-        let mut engines = roster.engines.iter();
+        let mut engines = roster.engines.iter().filter(|engine| !engine.is_worker());
         self.engines.away(name) == Some(true)
             || engines.all(|engine| is_other(engine, model, &configured))
     }

@@ -44,6 +44,12 @@ pub(super) fn decode_engines<'a>(
         return Err(no_endpoint(&roster.view));
     }
 
+    eligible.retain(|engine| !engine.is_worker());
+    if eligible.is_empty() {
+        let message = "only workers of engines on several nodes are ready: see `kvatlas pool`";
+        return Err(Refused::new(RefusedKind::NoEndpoint, message));
+    }
+
     keep_serving_model(&mut eligible, monitor, &requirements.model)?;
     keep_best(&mut eligible, Engine::has_unlisted_role);
     keep_paired(&mut eligible, roster, requirements);

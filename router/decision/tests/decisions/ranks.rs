@@ -55,7 +55,10 @@ async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
 
 #[tokio::test]
 async fn a_rank_without_metrics_or_events_gets_requests() {
-    let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 0)])).await;
+    // With the same keys, all prompts would look alike.
+    let mut answer = rows(vec![row(A, 0, 0), row(A, 1, 0)]);
+    answer.route_keys.clear();
+    let scorer = answering(answer).await;
     let picker = picker(&scorer, &[]);
     picker.engine(A).identified(Identity {
         ranks: 0..4,
@@ -63,28 +66,32 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
     });
 
     let mut in_flight = Vec::new();
+    let mut by_rank = [0; 4];
     for number in 0..16 {
-        let body = format!(r#"{{"model":"m","prompt":"{number} is a new prompt"}}"#);
-        in_flight.push(
-            picker
-                .route(post("/v1/completions", &body))
-                .await
-                .ok()
-                .unwrap(),
-        );
+        let prompt = format!("{number} is a new prompt. ").repeat(200);
+        let body = format!(r#"{{"model":"m","prompt":"{prompt}"}}"#);
+        let routed = picker.route(post("/v1/completions", &body)).await;
+        let routed = routed.ok().unwrap();
+
+        let (_, rank) = routed.set_headers.first().expect("a rank");
+        by_rank[rank.parse::<usize>().unwrap()] += 1;
+        in_flight.push(routed);
     }
 
-    // Without a name, the engine takes its ranks in turn.
-    let named = Vec::from_iter(
-        in_flight
-            .iter()
-            .filter_map(|routed| routed.set_headers.first()),
-    );
-    let on_first_node = named
-        .iter()
-        .filter(|(_, rank)| rank.parse::<u32>().unwrap() < 2);
-    assert!(on_first_node.count() <= 8, "{named:?}");
-    assert!(!named.is_empty());
+    assert_eq!(by_rank, [4; 4]);
+}
+
+#[tokio::test]
+async fn a_worker_gets_no_request_even_without_its_leader() {
+    let scorer = answering(rows(Vec::new())).await;
+    let picker = picker(&scorer, &[]);
+    picker.engine(A).set_worker(true);
+
+    for path in ["/v1/completions", "/tokenize"] {
+        let request = post(path, r#"{"model":"m","prompt":"hi"}"#);
+        let refused = picker.route(request).await.err().expect(path);
+        assert!(refused.message.contains("only workers"), "{path}");
+    }
 }
 
 #[tokio::test]

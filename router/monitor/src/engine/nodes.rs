@@ -6,11 +6,12 @@ use std::time::Duration;
 use http::StatusCode;
 use router_discovery::PoolEndpoint;
 
-use crate::{Cause, Engine};
+use crate::{Cause, Engine, HealthTier};
 
 impl Engine {
     pub fn is_worker(&self) -> bool {
-        self.cause() == Some(Cause::Worker)
+        // The tier is read first, because the cause takes a lock.
+        self.health_tier() == HealthTier::Excluded && self.cause() == Some(Cause::Worker)
     }
 
     /// Takes the nodes of the endpoint as it is in the newest view.
@@ -22,7 +23,7 @@ impl Engine {
         }
     }
 
-    pub(crate) fn set_worker(&self, is_worker: bool) {
+    pub fn set_worker(&self, is_worker: bool) {
         if is_worker {
             self.load.store(None);
         }

@@ -82,7 +82,8 @@ impl Engines {
         let mut engines: Vec<_> = self
             .current()
             .all()
-            .filter(|engine| engine.peer().is_none() && is_wanted(engine) && may_use(engine))
+            .filter(|engine| engine.peer().is_none() && !engine.is_worker())
+            .filter(|engine| is_wanted(engine) && may_use(engine))
             .cloned()
             .collect();
         if engines.is_empty() {

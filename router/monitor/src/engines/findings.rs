@@ -84,11 +84,11 @@ fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
 /// The other targets of a traffic split take such a target's share, so no client may notice a misspelt name.
 fn unlisted_target(roster: &Roster) -> Option<Diagnosis> {
     // An empty pool has a finding of its own.
-    roster.destinations().next()?;
+    roster.destinations().find(|engine| !engine.is_worker())?;
     let is_unlisted = |name: &str| {
         roster
             .destinations()
-            .all(|engine| engine.lists(name) == Some(false))
+            .all(|engine| engine.is_worker() || engine.lists(name) == Some(false))
     };
 
     let mut targets = Vec::new();

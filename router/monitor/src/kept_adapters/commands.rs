@@ -160,7 +160,8 @@ fn base_models(engines: &[Arc<Engine>]) -> BTreeSet<String> {
 
 fn unselected(pool: &Engines, selected: &[Arc<Engine>]) -> Vec<Arc<Engine>> {
     let selected: HashSet<_> = selected.iter().map(|engine| engine.id).collect();
-    let is_other =
-        |engine: &&Arc<Engine>| engine.peer().is_none() && !selected.contains(&engine.id);
+    let is_other = |engine: &&Arc<Engine>| {
+        engine.peer().is_none() && !engine.is_worker() && !selected.contains(&engine.id)
+    };
     pool.current().all().filter(is_other).cloned().collect()
 }

@@ -1,5 +1,7 @@
 //! SGLang on several nodes, and with a port for each rank.
 
+use std::fmt::Write as _;
+
 use loadtest_scripted_engine::{Answer, TestEngine};
 use serde_json::{Value, json};
 
@@ -16,7 +18,7 @@ fn metrics(ranks: &[u32]) -> Answer {
             ("num_queue_reqs", 0),
             ("max_total_num_tokens", 1000),
         ] {
-            text += &format!("sglang:{name}{{dp_rank=\"{rank}\"}} {value}\n");
+            writeln!(text, "sglang:{name}{{dp_rank=\"{rank}\"}} {value}").unwrap();
         }
     }
     Answer::Text(text)
@@ -110,5 +112,11 @@ async fn a_server_with_nothing_but_health_checks_is_a_worker() {
         assert_eq!(record.health_tier() == HealthTier::Excluded, is_worker);
         assert_eq!(pool.engines.descriptions().borrow().is_empty(), is_worker);
         assert_eq!(record.load().is_none(), is_worker);
+        assert_eq!(record.takes_requests(), !is_worker);
+
+        for wanted in ["all", "model=q"] {
+            let administered = pool.engines.select(wanted, |_| true);
+            assert_eq!(administered.is_err(), is_worker, "{wanted}");
+        }
     }
 }
