@@ -1,5 +1,7 @@
 """Chooses the checks, makes the recordings that they lack, plays them, and prints the outcomes."""
 
+import os
+import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
 from fnmatch import fnmatch
@@ -34,6 +36,8 @@ class Checks:
         if self.release.engine == "vllm":
             kinds["layouts"] = (list(all_layouts()), self._layouts)
             kinds["encoders"] = (encoders.NAMES, self._encoders)
+        else:
+            kinds["pages"] = (["hits"], self._page_sizes)
 
         known = [f"{kind}/{name}" for kind, (names, _) in kinds.items() for name in names]
         for pattern in patterns:
@@ -67,6 +71,10 @@ class Checks:
 
     def _encoders(self, names: list[str]) -> bool:
         return encoders.compare(self.release, self.kvatlas, names)
+
+    def _page_sizes(self, names: list[str]) -> bool:
+        command = self.release.command("sglang_page_sizes.py")
+        return subprocess.run(command, env=os.environ | self.release.environment()).returncode == 0
 
     def _is_due(self, recording: Path) -> bool:
         return self.records_again or not recording.exists()

@@ -60,7 +60,7 @@ def all_setups(engine: str) -> dict[str, Setup]:
     unmet = set().union(*pairs.values())
 
     # Only after a cold start must every prediction be equal, so each layout and tier has one with all features.
-    chosen = [(layout, "cold", tier, 2, True, True, True, True) for layout in choices[0] for tier in choices[2]]
+    chosen = [values for values in pairs if values[1] == "cold" and values[3:] == (2, True, True, True, True)]
     while unmet := unmet.difference(*(pairs[values] for values in chosen)):
         chosen.append(max(pairs, key=lambda values: len(pairs[values] & unmet)))
 

@@ -108,7 +108,7 @@ def model_flag(folder: Path, heading: Json) -> str:
 
 
 def predict(scorer: str, number: int, request: Json) -> Prediction:
-    query = {name: request[name] for name in ("tokens", "lora", "cache_salt") if name in request}
+    query: Json = {name: request[name] for name in ("tokens", "lora", "cache_salt") if name in request}
     rows = ask(scorer, "/v1/score", {"model": MODEL, "include_unmatched": True, **query}).get("endpoints", [])
     row: Json = next((row for row in rows if row["rank"] == request.get("rank", 0)), {})
 

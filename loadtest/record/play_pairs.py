@@ -24,7 +24,7 @@ def play_setup(kvatlas: Path, recording: Path, setup: Setup) -> Outcome:
         *(f"{count} {trust}" for trust, count in trusts.items()),
     ]
     allowed = 0 if setup.start == "cold" else BROKEN_SHARE_MAX * len(judged)
-    differences = [str(one) for one in broken] if len(broken) > allowed else []
+    differences = [str(one) for one in broken if len(broken) > allowed or one.trust == "exact"]
     if setup.start == "cold" and set(trusts) != {"exact"} and not setup.is_upper_bound:
         differences.append("no event was missed, but the trust is not always exact")
     return Outcome(", ".join(figures), differences)

@@ -35,7 +35,9 @@ ADAPTER_IDS = {name: LoRARef.deterministic_id(name, path) for name, path in ADAP
 class Engine:
     """Does with the tree what SGLang's scheduler does for one request at a time."""
 
-    def __init__(self, page_size: int, has_windows: bool, features: Features, rank: int) -> None:
+    def __init__(
+        self, page_size: int, has_windows: bool, features: Features, rank: int, gpu_size: int = GPU_SIZE
+    ) -> None:
         slots = [TreeSlot(component="FULL", family=TREE_TOKEN)]
         if has_windows:
             slots.append(TreeSlot(component="SWA", family=TREE_WINDOW, window=WINDOW))
@@ -59,6 +61,7 @@ class Engine:
         self._has_windows = has_windows
         self._host = HostTier(self._tree, features.tier) if features.tier else None
         self._rank = rank
+        self._gpu_size = gpu_size
         self._messages: list[str] = []
 
     def generate(self, name: str, prompt: Prompt) -> tuple[int, list[int]]:
@@ -88,7 +91,7 @@ class Engine:
         tree = self._tree
         node = tree.insert(InsertParams(key=key(prompt, tokens), value=torch.arange(len(tokens)))).last_device_node
         lock = tree.inc_lock_ref(node).to_dec_params()
-        if (excess := tree.evictable_size() + tree.protected_size() - GPU_SIZE) > 0:
+        if (excess := tree.evictable_size() + tree.protected_size() - self._gpu_size) > 0:
             tree.evict(EvictParams(num_tokens=excess))
         if self._has_windows and (excess := tree.window_evictable_size("SWA") - WINDOW_POOL_SIZE) > 0:
             tree.evict(EvictParams(window_num_tokens={"SWA": excess}))
@@ -110,9 +113,9 @@ class HostTier:
         self.write_policy = write_policy.replace("-", "_")
         self.ack_write_queue: list[Any] = []
         self.ack_load_queue: list[Any] = []
+        self._room = HOST_SIZE
         self.mem_pool_host = MagicMock(available_size=lambda: self._room)
         self.mem_pool_host.anchor_entry.host_evict_fn = None
-        self._room = HOST_SIZE
         self._tree = tree
 
         # What `init_hicache` does with a GPU.

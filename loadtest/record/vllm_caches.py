@@ -1,4 +1,4 @@
-"""Records the cache of the vLLM on Python's path. Arguments: the files to write, each named after its layout or set-up."""
+"""Records the cache of the vLLM on Python's path. Arguments: the files to write, named after layouts or set-ups."""
 
 import gc
 import importlib

@@ -30,6 +30,9 @@ use trace::Traced;
 /// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;
 
+/// SGLang computes fewer tokens than this again, although its host tier has them.
+const SGLANG_LOADED_TOKENS_MIN: u32 = 10;
+
 thread_local! {
     static WORKSPACE: RefCell<Workspace> = RefCell::default();
 }
@@ -245,6 +248,8 @@ pub(super) struct ReuseLimits {
     /// vLLM loads the prompt's last block from an offload tier, although it still computes the last
     /// token.
     loads_last: bool,
+    /// The fewest blocks that the engine loads from an offload tier.
+    loaded_blocks_min: usize,
     bypasses_cache: bool,
 }
 
@@ -258,9 +263,13 @@ impl ReuseLimits {
         };
 
         // SGLang leaves out the last token first, and then pairs each token with the next one for its
-        // draft model. The engines differ only for a prompt that ends with a block.
+        // draft model.
         let at_sglang = blocks_before(plan.space.lookahead().into());
-        let is_sglang = keys.len() > at_sglang
+        let sglang_loads = SGLANG_LOADED_TOKENS_MIN.div_ceil(plan.space.block_size.max(1)) as usize;
+
+        // The engine's kind takes a lock, and matters only for a prompt that ends with a block, or for
+        // small blocks.
+        let is_sglang = (keys.len() > at_sglang || sglang_loads > 1)
             && matches!(
                 source.library.engine(&source.target.model),
                 Engine::Sglang(_)
@@ -276,6 +285,7 @@ impl ReuseLimits {
             },
             drops_last: eagle && plan.space.lookahead() == 0,
             loads_last: !is_sglang,
+            loaded_blocks_min: if is_sglang { sglang_loads } else { 1 },
             bypasses_cache: source.prepared.bypasses_cache(),
         }
     }
@@ -304,7 +314,8 @@ impl ReuseLimits {
     ) -> HashMap<Holder, usize> {
         let mut ends = HashMap::new();
         let covers_prompt = keys.len() > self.max_blocks;
-        if !covers_prompt && !self.drops_last && !self.bypasses_cache {
+        if !covers_prompt && !self.drops_last && !self.bypasses_cache && self.loaded_blocks_min == 1
+        {
             return ends;
         }
 
@@ -324,11 +335,16 @@ impl ReuseLimits {
             let held = found.full.blocks as usize;
             let loads_last = held == keys.len() && offloaded.contains(&found.holder);
             let limit = if loads_last { held } else { self.max_blocks };
-            let end = if self.bypasses_cache {
+            let mut end = if self.bypasses_cache {
                 0
             } else {
                 held.min(limit).saturating_sub(self.drops_last.into())
             };
+
+            let on_gpu = found.full.prefix_within(Medium::Gpu) as usize;
+            if end < on_gpu + self.loaded_blocks_min {
+                end = end.min(on_gpu);
+            }
             if end < held {
                 ends.insert(found.holder, end);
             }

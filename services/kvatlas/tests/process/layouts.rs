@@ -1,7 +1,9 @@
-//! Predictions equal the cached tokens of vLLM's own scheduler, for each kind of cache layout.
+//! Predictions equal the cached tokens of the engines' own code, for each kind of cache layout, and with
+//! pictures, tiers, ranks, a draft model, adapters and salts together.
 //!
 //! `testdata/vllm/README.md` describes the recordings.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -18,30 +20,57 @@ use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 use crate::running::{Running, recordings, wait_for};
 
 const MODEL: &str = "recorded";
+const ALL_FEATURES: &str = "ranks+draft+adapters+salts+pictures+cold";
 
 #[test]
 fn windows_in_blocks_of_other_sizes() {
-    play("small-windows", Placement::ByEvents);
+    play("vllm/layouts/small-windows", Placement::ByEvents);
 }
 
 #[test]
 fn chunked_attention() {
-    play("small-chunked", Placement::ByEvents);
+    play("vllm/layouts/small-chunked", Placement::ByEvents);
 }
 
 #[test]
 fn mamba_states() {
-    play("small-mamba", Placement::ByEvents);
+    play("vllm/layouts/small-mamba", Placement::ByEvents);
 }
 
 #[test]
 fn windows_without_full_attention() {
-    play("small-windows-only", Placement::ByLinking);
+    play("vllm/layouts/small-windows-only", Placement::ByLinking);
 }
 
 #[test]
 fn tails_of_a_match_unit() {
-    play("small-match-unit", Placement::ByLinking);
+    play("vllm/layouts/small-match-unit", Placement::ByLinking);
+}
+
+#[test]
+fn pictures_in_vllms_cpu_tier() {
+    play(
+        &format!("vllm/pairs/full+cpu+{ALL_FEATURES}"),
+        Placement::ByEvents,
+    );
+}
+
+#[test]
+fn pictures_in_sglangs_host_tier_with_write_through() {
+    let recording = format!("sglang/pairs/pages-of-16+write-through+{ALL_FEATURES}");
+    play(&recording, Placement::ByEvents);
+}
+
+#[test]
+fn pictures_in_sglangs_host_tier_with_write_back() {
+    let recording = format!("sglang/pairs/pages-of-16+write-back+{ALL_FEATURES}");
+    play(&recording, Placement::ByEvents);
+}
+
+#[test]
+fn sglang_does_not_load_a_few_tokens_from_its_host_tier() {
+    let recording = format!("sglang/pairs/pages-of-1+write-through+{ALL_FEATURES}");
+    play(&recording, Placement::ByEvents);
 }
 
 /// How the index learns where a layout's blocks belong.
@@ -55,37 +84,61 @@ enum Placement {
 #[derive(Deserialize)]
 struct Request {
     note: String,
+    /// Up to the first picture.
     tokens: Vec<u32>,
+    #[serde(default)]
+    has_picture: bool,
+    #[serde(default)]
+    rank: u32,
+    lora: Option<String>,
+    cache_salt: Option<String>,
     cached: u64,
     messages: Vec<String>,
 }
 
-fn play(layout: &str, placement: Placement) {
-    let file = File::open(recordings().join(format!("layouts/{layout}.jsonl.gz"))).unwrap();
+fn play(recording: &str, placement: Placement) {
+    let file = File::open(recordings().join(format!("../{recording}.jsonl.gz"))).unwrap();
     let text = std::io::read_to_string(GzDecoder::new(file)).unwrap();
     let (heading, requests) = text.split_once('\n').unwrap();
+    let heading: Value = serde_json::from_str(heading).unwrap();
 
     let model = tempfile::tempdir().unwrap();
-    write_model(model.path(), &serde_json::from_str(heading).unwrap());
-    let scorer = Scorer::start(model.path());
-    let mut publisher = Publisher::connect(&scorer.standalone.events);
+    write_model(model.path(), &heading);
+    let scorer = Scorer::start(model.path(), heading["server"].as_str().unwrap_or("vllm"));
+    let mut publishers = HashMap::new();
 
     for (number, line) in requests.lines().enumerate() {
         let request: Request = serde_json::from_str(line).unwrap();
-        let what = format!("prediction for request {number} ({})", request.note);
-        let predicted = wait_for(&what, || {
-            let predicted = scorer.reusable_tokens(&request.tokens);
+        let what = format!("request {number} ({})", request.note);
+        let predicted = wait_for(&format!("prediction for {what}"), || {
+            let predicted = scorer.reusable_tokens(&request);
             (placement == Placement::ByEvents || predicted >= request.cached).then_some(predicted)
         });
-        assert_eq!(predicted, request.cached, "{what}");
+        if request.has_picture && request.cached + 1 >= request.tokens.len() as u64 {
+            // The engine's hit reaches the picture, which no query can name.
+            assert!(predicted <= request.cached, "{what}");
+        } else {
+            assert_eq!(predicted, request.cached, "{what}");
+        }
 
+        let publisher = publishers
+            .entry(request.rank)
+            .or_insert_with(|| Publisher::connect(&scorer.standalone.events));
         for message in &request.messages {
             publisher.publish(STANDARD.decode(message).unwrap());
         }
-        wait_for("last message in the index", || {
-            (scorer.next_sequence() == publisher.sequence).then_some(())
+        let listed = wait_for("last message in the index", || {
+            let listed = scorer.listed(request.rank);
+            (listed["next_sequence"].as_u64().unwrap_or(0) == publisher.sequence).then_some(listed)
         });
+        assert_ne!(listed["trust_reason"], "lost_events", "{what}");
     }
+}
+
+fn row_of_rank(answer: &Value, rank: u32) -> Value {
+    let mut rows = answer["endpoints"].as_array().into_iter().flatten();
+    let row = rows.find(|row| row["rank"] == rank);
+    row.cloned().unwrap_or_default()
 }
 
 fn write_model(folder: &Path, heading: &Value) {
@@ -100,8 +153,11 @@ struct Scorer {
 }
 
 impl Scorer {
-    fn start(model: &Path) -> Self {
-        let models = json!([{"name": MODEL, "source": model}]);
+    fn start(model: &Path, server: &str) -> Self {
+        let adapter = |name| json!({"name": name, "path": format!("/adapters/{name}")});
+        let adapters = ["poet", "lawyer"].map(adapter);
+        let models =
+            json!([{"name": MODEL, "source": model, "server": server, "adapters": adapters}]);
         let scorer = Self {
             standalone: Running::start(&["--set", &format!("models={models}")]),
             agent: Agent::config_builder().proxy(None).build().into(),
@@ -112,18 +168,19 @@ impl Scorer {
         scorer
     }
 
-    fn reusable_tokens(&self, tokens: &[u32]) -> u64 {
-        let question = json!({"model": MODEL, "tokens": tokens});
+    fn reusable_tokens(&self, request: &Request) -> u64 {
+        let question = json!({"model": MODEL, "tokens": request.tokens, "lora": request.lora,
+            "cache_salt": request.cache_salt});
         let answer = self.score(&question).unwrap();
-        let engine = &answer["endpoints"][0];
+        let engine = row_of_rank(&answer, request.rank);
         engine["reusable_tokens"].as_u64().unwrap_or(0)
     }
 
-    fn next_sequence(&self) -> u64 {
+    fn listed(&self, rank: u32) -> Value {
         let url = format!("{}/v1/endpoints", self.standalone.http);
         let body = self.agent.get(url).call().unwrap().into_body();
         let list: Value = serde_json::from_reader(body.into_reader()).unwrap();
-        list["endpoints"][0]["next_sequence"].as_u64().unwrap_or(0)
+        row_of_rank(&list, rank)
     }
 
     fn score(&self, question: &Value) -> Result<Value, ureq::Error> {
