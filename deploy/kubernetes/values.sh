@@ -72,6 +72,7 @@ gives access.enabled=true,access.job=true,access.secret=own '!q-access'
 VALUES=../chart/examples/autoscaling/values.yaml gives size=replicated --set=epp.pool.deletion_cost=true \
   'timeout: 10m' 'kind: ServiceMonitor' 'metadata.name":"monitoring"'
 VALUES=../chart/examples/prefill-decode/values.yaml gives size=replicated --set=gateway.hand_over=true
+VALUES=../chart/examples/multi-node/values.yaml gives size=replicated leaderworkerset.sigs.k8s.io/worker-index 'resources: [pods]'
 gives gateway.disaggregatedPrefill=true 'disaggregatedPrefill needs frontEnd=gateway'
 gives gateway.disaggregatedPrefill=true,frontEnd=gateway,discovery=dns "needs the pods' labels"
 fleet() { VALUES=../chart/examples/fleet.yaml gives "$@"; }

@@ -26,6 +26,10 @@ def require(holds: object, otherwise: str) -> None:
         raise Failure(otherwise)
 
 
+def step(text: str) -> None:
+    print(f"  {text}", flush=True)
+
+
 def run(*command: str, text: str | None = None) -> str:
     done = subprocess.run(command, input=text, capture_output=True, text=True)
     require(done.returncode == 0, f"{' '.join(command)[:200]}: {done.stdout[-2000:]}{done.stderr[-2000:]}")

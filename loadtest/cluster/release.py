@@ -81,8 +81,7 @@ class Release:
         self.space.helm("rollback", "q")
         self.space.settle()
 
-    def start_engines(self, flags: list[str], count: int = 3) -> None:
-        labels = dict([ENGINES.split("=")])
+    def engine_pod(self, flags: list[str]) -> dict[str, Any]:
         fields = {"POD_IP": "status.podIP", "POD": "metadata.name"}
         container = {
             "name": "engine",
@@ -93,12 +92,15 @@ class Release:
             "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
             "volumeMounts": [{"name": "model", "mountPath": "/model"}],
         }
-        pod = {
+        return {
             "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
             "volumes": [{"name": "model", "configMap": {"name": "tokenizer"}}],
             "containers": [container],
         }
-        template = {"metadata": {"labels": labels}, "spec": pod}
+
+    def start_engines(self, flags: list[str], count: int = 3) -> None:
+        labels = dict([ENGINES.split("=")])
+        template = {"metadata": {"labels": labels}, "spec": self.engine_pod(flags)}
         spec = {"replicas": count, "selector": {"matchLabels": labels}, "template": template}
         self.space.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "engine"}, "spec": spec})
         self.space.kubectl("rollout", "status", "deployment/engine", f"--timeout={PATIENCE}s")

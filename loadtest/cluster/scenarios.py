@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Callable
+from functools import partial
 
-from cluster import Skipped, require, wait_for
+from cluster import Skipped, require, step, wait_for
+from groups import multi_node, multi_node_examples
 from load import Load, load
 from manifests import manifests_in_any_order, providers
 from release import LISTENING, Release, Version, publishing_to
@@ -11,10 +13,6 @@ from release import LISTENING, Release, Version, publishing_to
 REPLICATED = "size=replicated"
 VOLUME = "small.persistence.enabled=true"
 REPLAY = "modelServers.replayPort=5700"
-
-
-def step(text: str) -> None:
-    print(f"  {text}", flush=True)
 
 
 def previous(release: Release) -> Version:
@@ -207,6 +205,9 @@ SCENARIOS: dict[str, Callable[[Release], None]] = {
     "rollback": rollback,
     "sizes": sizes,
     "volume": volume,
+    "multi-node-small": partial(multi_node, settings="size=small"),
+    "multi-node-replicated": partial(multi_node, settings=REPLICATED),
+    "multi-node-examples": multi_node_examples,
     "manifests": manifests_in_any_order,
     "providers": providers,
 }

@@ -61,6 +61,9 @@ class Installation:
         # Data-parallel attention pads its batches with a value that only the attention backend for AMX has.
         batches = self.sglang / "sglang/srt/model_executor/forward_batch_info.py"
         patch(batches, "model_runner.attn_backend.get_cpu_graph_seq_len_fill_value()", "1")
+        # The image processor of all Qwen models imports this one, which looks up its kernels for AMX at once.
+        qwen = self.sglang / "sglang/srt/models/qwen3_5.py"
+        patch(qwen, "torch.ops.sgl_kernel.", '__import__("sgl_kernel").')
         # Without a timeout, in microseconds, NIXL's progress threads keep the processors busy in an idle engine.
         nixl = self.root / "venv/lib/python3.12/site-packages/nixl_cu13/_api.py"
         patch(nixl, "pthrDelay = 0\n", "pthrDelay = 10_000\n")

@@ -1,12 +1,14 @@
-"""Sends conversations to an engine on two nodes, through the gateway and through Envoy, and judges where they went."""
+"""Sends conversations to an engine on two nodes, by the gateway, Envoy and Pick, and judges where they went."""
 
 import time
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
-from conversations import SDK_ERRORS, Conversation, text
+from conversations import OPENAI, SDK_ERRORS, Conversation, Usage, openai_usage, text
 from front_end import OPERATORS, FrontEnd
 from install import Installation
 from network import NODES
@@ -19,15 +21,30 @@ SHARES_OF_A_NODE = (0.4, 0.6)
 EXACT_SHARE_MIN = 0.95
 
 
+class PickedConversation(Conversation):  # type: ignore[misc]
+    """Asks Pick for an engine, and sends each turn there itself."""
+
+    def _chat(self, body: dict[str, Any], streamed: bool) -> Usage:
+        chat = chat_of(self)
+        pick = ask(OPERATORS, "/v1/pick", {"chat": chat, "request_id": body["extra_headers"]["x-request-id"]})
+
+        engine = OPENAI.with_options(base_url=f"http://{pick['endpoints'][0]['address']}/v1")
+        usage = openai_usage(engine.chat.completions, chat | {"extra_headers": pick.get("headers")}, streamed)
+
+        report = {"ticket": pick["ticket"], "event": "done", **asdict(usage)}
+        ask(OPERATORS, "/v1/pick/report", {"reports": [report]})
+        return usage
+
+
 def check_topology(installation: Installation, kvatlas: Path, topology: Topology, conversations: int) -> bool:
-    """Whether everything held. The second front end joins an engine that is warm."""
+    """Whether everything held. The later front ends join an engine that is warm."""
     front_end = FrontEnd(installation, kvatlas, [], installation.root / "run/nodes")
     flags = [f"--model={MODEL}={topology.model}", *(f"--endpoint={endpoint}" for endpoint in topology.endpoints)]
     violations = []
     try:
         topology.start()
-        for name in ("gateway", "Envoy"):
-            front_end.start(envoy=name == "Envoy", engine_flags=flags)
+        for name in ("gateway", "Envoy", "Pick"):
+            front_end.start(envoy=name != "gateway", engine_flags=flags)
             violations += [f"{name}: {one}" for one in converse(name, front_end, topology.ranks, conversations)]
             front_end.stop()
     except SDK_ERRORS as error:
@@ -49,7 +66,8 @@ def converse(name: str, front_end: FrontEnd, ranks: int, count: int) -> list[str
         cached = conversation.send_next_turn(request_id).cached_tokens
         return front_end.decision(request_id)["result"].get("predicted_tokens"), cached
 
-    conversations = [Conversation("chat", MODEL, False, text(40)) for _ in range(count)]
+    kind = PickedConversation if name == "Pick" else Conversation
+    conversations = [kind("chat", MODEL, False, text(40)) for _ in range(count)]
     with ThreadPoolExecutor(USERS_AT_ONCE) as users:
         turns = list(users.map(send, conversations))
         time.sleep(SECONDS_BETWEEN_TURNS)
@@ -80,7 +98,10 @@ def converse(name: str, front_end: FrontEnd, ranks: int, count: int) -> list[str
 
 def holding_rank(conversation: Conversation) -> int | None:
     """The rank whose own events have announced the conversation."""
-    chat = {"model": MODEL, "messages": [{"role": "system", "content": conversation.system}, *conversation.messages]}
-    rows = ask(OPERATORS, "/v1/score", {"model": MODEL, "chat": chat}).get("endpoints", [])
+    rows = ask(OPERATORS, "/v1/score", {"model": MODEL, "chat": chat_of(conversation)}).get("endpoints", [])
     best = max(rows, key=lambda row: row["reusable_tokens"], default=None)
     return best["rank"] if best and best["reusable_tokens"] else None
+
+
+def chat_of(conversation: Conversation) -> dict[str, Any]:
+    return {"model": MODEL, "messages": [{"role": "system", "content": conversation.system}, *conversation.messages]}

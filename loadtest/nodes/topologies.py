@@ -99,7 +99,7 @@ def behind_leader(installation: Installation, ranks_per_node: int, servers: list
 
 
 def model_folder(installation: Installation) -> Path:
-    return narrow_model(installation, MODEL, QWEN_3)
+    return Path(narrow_model(installation, MODEL, QWEN_3))
 
 
 def vllm_node(installation: Installation, node: Node, ranks_per_node: int, flags: str) -> Server:

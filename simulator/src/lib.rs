@@ -37,5 +37,5 @@ pub use kv_events::event_batch;
 pub use publisher::EventsEndpoint;
 pub use server::{
     Apart, Core, EngineSim, Faults, MEDIA_DELAY_HEADER, SimConfig, Stats, StepObserver, Tiers,
-    Tokenizer, Truth, port_above, unix_time,
+    Tokenizer, Truth, port_above, start_worker, unix_time,
 };

@@ -10,6 +10,7 @@ mod development;
 mod driver;
 mod messages;
 mod metrics;
+mod nodes;
 mod ongoing;
 mod rank;
 mod render;
@@ -40,6 +41,7 @@ pub use tokens::Tokenizer;
 use crate::engine::{Engine, EngineConfig, Generation, Lora};
 use crate::publisher::{EventsEndpoint, Publisher, PublisherConfig};
 use driver::Driver;
+pub use nodes::start_worker;
 use rank::Rank;
 use shared::Shared;
 
@@ -62,6 +64,8 @@ pub struct SimConfig {
     pub apart: Option<Apart>,
     /// `--data-parallel-size`. Each rank binds the ports for events and replays plus its number.
     pub ranks: u16,
+    /// So many of the last ranks are heard only at a [worker](start_worker).
+    pub worker_ranks: u16,
     /// `VLLM_SERVER_DEV_MODE`: the routes that pause the engine and put it to sleep.
     pub development: bool,
     /// Otherwise `/metrics` is empty.
@@ -101,6 +105,7 @@ impl Default for SimConfig {
             tiers: Tiers::default(),
             apart: None,
             ranks: 1,
+            worker_ranks: 0,
             development: false,
             logs_stats: true,
             tokenizer: Arc::new(Tokenizer::plain()),
@@ -237,7 +242,9 @@ impl EngineSim {
 fn publisher_config(config: &SimConfig, rank: u16) -> Result<Option<PublisherConfig>> {
     let events = match &config.events {
         None => return Ok(None),
-        Some(EventsEndpoint::Bind(first)) => EventsEndpoint::Bind(port_above(*first, rank)?),
+        Some(EventsEndpoint::Bind(first)) => {
+            EventsEndpoint::Bind(config.bound_socket(*first, rank)?)
+        }
         Some(subscriber) => subscriber.clone(),
     };
     let model = config.models.first().map_or("", String::as_str);
@@ -248,7 +255,7 @@ fn publisher_config(config: &SimConfig, rank: u16) -> Result<Option<PublisherCon
         events,
         replay: config
             .replay
-            .map(|first| port_above(first, rank))
+            .map(|first| config.bound_socket(first, rank))
             .transpose()?,
         replay_steps: config.replay_steps,
         topic: topic.unwrap_or_default().into(),

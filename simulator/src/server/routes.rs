@@ -150,13 +150,13 @@ async fn health(State(shared): Engine) -> StatusCode {
 }
 
 async fn kv_event_sources(State(shared): Engine) -> Response {
-    let url = |address| format!("tcp://{address}");
     let sources = shared
         .ranks
         .iter()
         .enumerate()
         .filter_map(|(number, rank)| {
             let sockets = rank.sockets.as_ref()?;
+            let url = |bound| format!("tcp://{}", shared.config.named_socket(bound, number));
             let endpoint = match &sockets.events {
                 EventsEndpoint::Bind(address) => url(*address),
                 EventsEndpoint::Connect(subscriber) => subscriber.clone(),

@@ -9,9 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use simulator::engine::{EngineConfig, Generation, Lora};
 use simulator::{
-    Apart, EngineSim, EventsEndpoint, Faults, SimConfig, Tiers, Tokenizer, port_above,
+    Apart, EngineSim, EventsEndpoint, Faults, SimConfig, Tiers, Tokenizer, port_above, start_worker,
 };
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
 
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "callers read the addresses")]
@@ -21,6 +22,7 @@ async fn main() -> Result<()> {
         lost_percent: args.lost_percent,
         ..Faults::default()
     };
+    let leader = args.worker_of.clone();
     let configs = args.engines()?;
 
     // A caller may send a signal as soon as it has read the addresses.
@@ -28,7 +30,13 @@ async fn main() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
 
     let mut engines = Vec::with_capacity(configs.len());
+    let mut workers = JoinSet::new();
     for config in configs {
+        if let Some(leader) = &leader {
+            workers.spawn(start_worker(&config, leader).await?.join_all());
+            continue;
+        }
+
         let name = config.name.clone();
         let engine = EngineSim::start(config).await?;
         engine.set_faults(faults.clone());
@@ -69,6 +77,12 @@ struct Args {
     /// Data-parallel ranks of each engine. Each takes the next ports for events and replays.
     #[arg(long, default_value_t = 1)]
     ranks: u16,
+    /// So many of the last ranks are heard only at a process with `--worker-of`.
+    #[arg(long, default_value_t = 0)]
+    worker_ranks: u16,
+    /// Serves no requests, and has the sockets for the `--worker-ranks` of the engine on this host.
+    #[arg(long, value_name = "HOST", requires = "worker_ranks")]
+    worker_of: Option<String>,
     /// Serves the routes that pause an engine and put it to sleep; needs `--like v0.32`.
     #[arg(long)]
     development: bool,
@@ -186,6 +200,7 @@ impl Args {
                 tiers: self.tiers(listen, &listeners[..number])?,
                 apart: self.apart(listen, u16::try_from(number)?)?,
                 ranks: self.ranks,
+                worker_ranks: self.worker_ranks,
                 development: self.development,
                 logs_stats: !self.disable_log_stats,
                 has_topic: !self.no_topic,

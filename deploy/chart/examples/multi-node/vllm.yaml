@@ -1,0 +1,47 @@
+# Two vLLM engines, each with 16 data-parallel ranks on two nodes (docs/guides/engines/multi-node.md).
+# Add what your network between the GPUs needs, such as RDMA devices.
+apiVersion: leaderworkerset.x-k8s.io/v1
+kind: LeaderWorkerSet
+metadata:
+  name: deepseek
+spec:
+  replicas: 2
+  leaderWorkerTemplate:
+    size: 2
+    restartPolicy: RecreateGroupOnPodRestart
+    leaderTemplate:
+      spec:
+        # A Service named `vllm` would otherwise set VLLM_PORT.
+        enableServiceLinks: false
+        containers:
+        - name: vllm
+          image: &image vllm/vllm-openai:v0.32.0
+          command: [sh, -c, 'exec vllm serve "$@" --port=8000 --enable-prompt-tokens-details', sh]
+          args: &args
+          - deepseek-ai/DeepSeek-V3
+          - --enable-expert-parallel
+          - --data-parallel-size=16
+          - --data-parallel-size-local=8
+          - --data-parallel-address=$(LWS_LEADER_ADDRESS)
+          # Each rank adds its number to both ports, and listens in its own pod.
+          - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
+          readinessProbe:
+            httpGet: {path: /health, port: 8000}
+            timeoutSeconds: 5
+          resources: &resources
+            limits: {nvidia.com/gpu: 8}
+          volumeMounts: &mounts
+          - {name: shm, mountPath: /dev/shm}
+        volumes: &volumes
+        - {name: shm, emptyDir: {medium: Memory, sizeLimit: 32Gi}}
+    workerTemplate:
+      spec:
+        enableServiceLinks: false
+        containers:
+        - name: vllm
+          image: *image
+          command: [sh, -c, 'exec vllm serve "$@" --headless --data-parallel-start-rank=$((8 * LWS_WORKER_INDEX))', sh]
+          args: *args
+          resources: *resources
+          volumeMounts: *mounts
+        volumes: *volumes
