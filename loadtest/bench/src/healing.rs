@@ -85,8 +85,8 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         index.check(events == Events::RandomSeeds || exact >= 99.0, || {
             format!("{name}: fewer than 99 % of the predictions are exact")
         });
-        index.check(outcome.listed <= 1.02, || {
-            format!("{name}: more than 1.02 times a cache's blocks are listed")
+        index.check(outcome.listed <= 1.06, || {
+            format!("{name}: more than 1.06 times a cache's blocks are listed")
         });
         index.row([
             name.to_owned(),

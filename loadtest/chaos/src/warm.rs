@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use loadtest_engines::{Cache, Engine, Population, Ports, Prompt, free_ports};
 use proto_api::v1::{EndpointInfo, Trust};
 use rand::rngs::SmallRng;
@@ -99,7 +99,9 @@ impl WarmEngine {
         }
     }
 
-    /// Serves prompts without a loss, until every scorer has exactly the engine's cache.
+    /// Serves prompts until every scorer has exactly the engine's cache.
+    ///
+    /// Ghosts stay until there are enough for a sweep. So once all predictions are right, an outage adds more.
     pub(crate) async fn heal(&mut self, limit: Duration, findings: &Findings) {
         let began = Instant::now();
         let healed = wait_for(limit, async || {
@@ -110,7 +112,13 @@ impl WarmEngine {
             findings.count("turnovers_to_heal", 1);
 
             for mut scorer in self.scorers.clone() {
-                self.compare(&mut scorer, limit, findings).await?;
+                let ghosts = self.compare(&mut scorer, limit).await?;
+                if ghosts > 0 {
+                    for _ in 0..TURNOVER_PROMPTS {
+                        self.serve(1.0).await?;
+                    }
+                    bail!("the index lists {ghosts} blocks more than the engine has");
+                }
             }
             Ok(())
         });
@@ -136,13 +144,8 @@ impl WarmEngine {
         self.engine.run(&prompt).await.map(drop)
     }
 
-    /// The error is a difference that may still heal. A trusted block that does not exist is a violation.
-    async fn compare(
-        &self,
-        scorer: &mut Client,
-        limit: Duration,
-        findings: &Findings,
-    ) -> Result<()> {
+    /// Returns the number of ghosts. The error is a difference that may still heal.
+    async fn compare(&self, scorer: &mut Client, limit: Duration) -> Result<u64> {
         let sent = self.engine.sequence();
         let listed = wait_for(limit, async || {
             let listed = listing(scorer).await?;
@@ -163,26 +166,21 @@ impl WarmEngine {
             let answer = scorer.score_hashes(MODEL, prompt).await?;
             let seen = matched(&answer, &self.engine.address) as usize;
             let held = self.engine.holds(prompt);
-            let what =
-                format!("the warm engine holds {held} blocks of {prompt:?}, the index says {seen}");
-            if seen > held {
-                findings.violation("I10", what.clone());
-            }
-            ensure!(seen == held, what);
+            ensure!(
+                seen == held,
+                "the warm engine holds {held} blocks of {prompt:?}, the index says {seen}"
+            );
         }
 
         let seen = listed.blocks.unwrap_or_default().gpu;
         let held = self.engine.cache.len() as u64;
-        ensure!(
-            seen == held,
-            "the index has {seen} blocks, the engine {held}"
-        );
-        Ok(())
+        seen.checked_sub(held)
+            .with_context(|| format!("the index has {seen} blocks, the engine {held}"))
     }
 }
 
 /// What the scorer lists of the warm engine.
-pub(crate) async fn listing(scorer: &mut Client) -> Result<EndpointInfo> {
+async fn listing(scorer: &mut Client) -> Result<EndpointInfo> {
     let (listed, _) = scorer.endpoints().await?;
     let found = listed
         .into_iter()

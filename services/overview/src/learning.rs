@@ -99,19 +99,16 @@ impl CacheSizes {
 
 /// Such as `checking 40%: 900 of 1280 blocks listed, 12 waiting`. `None` if nothing was to be learned.
 pub fn learning_progress(endpoint: &EndpointInfo, sizes: &CacheSizes) -> Option<String> {
-    let held = endpoint.blocks.unwrap_or_default();
-    let has_tiers = held.cpu + held.disk + held.remote > 0;
     let percent = checked_percent(endpoint);
 
     let phase = match phase_of(endpoint) {
         LearningPhase::Unspecified => return None,
         LearningPhase::Done => return Some("done".to_owned()),
-        LearningPhase::Checking if has_tiers => format!("checking {percent}% of the slowest tier"),
         LearningPhase::Checking => format!("checking {percent}%"),
         LearningPhase::Linking => "linking".to_owned(),
     };
 
-    let listed = held.gpu;
+    let listed = endpoint.blocks.unwrap_or_default().gpu;
     let blocks = match sizes.blocks_of(endpoint) {
         Some(size) if listed > u64::from(size) => format!("{listed} blocks listed, {size} fit"),
         Some(size) => format!("{listed} of {size} blocks listed"),
@@ -175,15 +172,6 @@ mod tests {
             }),
             ..Default::default()
         }
-    }
-
-    #[test]
-    fn progress_says_that_it_may_wait_for_another_tier() {
-        let mut offloading = endpoint("10.0.0.1", LearningPhase::Checking, 0, 400);
-        offloading.blocks.as_mut().unwrap().cpu = 50;
-
-        let progress = learning_progress(&offloading, &CacheSizes::default()).unwrap();
-        assert!(progress.starts_with("checking 0% of the slowest tier"));
     }
 
     #[test]

@@ -79,10 +79,10 @@ async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
     let _low = connect(settings(&server, 4, false)).await;
     assert_eq!(
         meta(&server, "configuration").await.as_deref(),
-        Some("4 10")
+        Some("5 10")
     );
     drop(high);
-    until(&server, "configuration", |it| it == Some("4 4")).await;
+    until(&server, "configuration", |it| it == Some("5 4")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,7 +149,7 @@ async fn a_writer_learns_that_redis_may_have_lost_batches() {
     let second = append(&store, &batch(Vec::new())).await;
     assert_eq!(store.losses(), 1);
     assert_ne!(first.history, second.history);
-    until(&server, "configuration", |it| it == Some("4 10")).await;
+    until(&server, "configuration", |it| it == Some("5 10")).await;
 }
 
 /// Registers as a process of release 4c3813dc does.
@@ -193,7 +193,7 @@ async fn the_newest_rules_begin_when_the_last_older_offer_has_expired() {
     register_with_second_rules(&server).await;
     let store = connect(settings(&server, 10, false)).await;
 
-    until(&server, "configuration", |text| text == Some("4 10")).await;
+    until(&server, "configuration", |text| text == Some("5 10")).await;
     append(&store, &drains(&[], &[1])).await;
 }
 

@@ -82,6 +82,14 @@ impl Cluster {
         self.statuses().await.iter().map(entries).min().unwrap_or(0)
     }
 
+    /// The highest version of the rules that a node or Redis has in force.
+    pub(crate) async fn rules_version(&self) -> Option<u32> {
+        if self.settings.backend.is_redis() {
+            return self.rules_in_redis().await;
+        }
+        self.statuses().await.iter().map(|node| node.rules).max()
+    }
+
     /// Whether the node is ready, and votes.
     pub(crate) async fn serves_as_voter(&self, id: u64) -> bool {
         self.statuses().await.iter().any(|node| {

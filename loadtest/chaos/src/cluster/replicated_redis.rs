@@ -37,13 +37,7 @@ impl RedisProcess {
 
     /// The answer to one command, as it is on the wire. It must contain `expected`.
     pub(crate) async fn ask(&self, command: &str, expected: &str) -> Result<String> {
-        let mut connection = TcpStream::connect(loopback(self.port)).await?;
-        connection
-            .write_all(format!("{command}\r\n").as_bytes())
-            .await?;
-        connection.shutdown().await?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await?;
+        let answer = ask_redis(self.port, command).await?;
         let who = self.member.who;
         ensure!(
             answer.contains(expected),
@@ -58,7 +52,32 @@ impl RedisProcess {
     }
 }
 
+async fn ask_redis(port: u16, command: &str) -> Result<String> {
+    let mut connection = TcpStream::connect(loopback(port)).await?;
+    connection
+        .write_all(format!("{command}\r\n").as_bytes())
+        .await?;
+    connection.shutdown().await?;
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).await?;
+    Ok(answer)
+}
+
 impl Cluster {
+    /// From the first server that has the index.
+    pub(super) async fn rules_in_redis(&self) -> Option<u32> {
+        let alone = self.nodes.iter().map(|node| node.grpc);
+        for port in alone.chain(self.redis.iter().map(|process| process.port)) {
+            // The value follows its length, and begins with the version.
+            if let Ok(answer) = ask_redis(port, "HGET {kvatlas}:meta configuration").await
+                && answer.starts_with('$')
+            {
+                return answer.split_whitespace().nth(1)?.parse().ok();
+            }
+        }
+        None
+    }
+
     pub(super) async fn prepare_sentinel(&mut self) -> Result<()> {
         let master = self.add_redis(Who::Node(1), 1, "").await?;
         for machine in 2..=3 {

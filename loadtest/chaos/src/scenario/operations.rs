@@ -8,10 +8,9 @@ use anyhow::{Context, Result, ensure};
 
 use super::Dice;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
-use crate::client::Client;
 use crate::links::Who;
+use crate::load;
 use crate::world::World;
-use crate::{load, warm};
 
 /// Longer than a Raft leader takes to notice that all nodes are upgraded.
 const NEGOTIATION: Duration = Duration::from_secs(5);
@@ -90,6 +89,10 @@ pub(super) async fn new_certificates(world: &mut World, dice: &mut Dice) -> Resu
 pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     let settings = world.cluster.settings.clone();
     let older = settings.other_release.context("no other release")?;
+    // The older release takes a moment to put its own rules in force.
+    tokio::time::sleep(NEGOTIATION).await;
+    let older_rules = world.cluster.rules_version().await;
+
     let mut order = restart_order(world, dice);
     let holds_state = |who: &Who| match who {
         Who::Scorer(_) => settings.backend.is_redis(),
@@ -107,7 +110,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     .await;
     drop(load);
     ensure!(
-        !has_new_format(world).await?,
+        world.cluster.rules_version().await == older_rules,
         "the new format is on too early"
     );
     dice.shuffle(&mut order);
@@ -118,7 +121,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     world.step("wait for the new format");
     let _load = load::start(&world.cluster.scorers, &world.findings)?;
     let upgraded = Instant::now();
-    while !has_new_format(world).await? {
+    while world.cluster.rules_version().await <= older_rules {
         ensure!(
             upgraded.elapsed() < 4 * CHALLENGE,
             "the new format stays off"
@@ -131,15 +134,4 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     // Scorers on Redis compare their copies with the first checkpoint.
     tokio::time::sleep(NEGOTIATION).await;
     Ok(())
-}
-
-/// Only the newest format learns what the warm engine holds.
-async fn has_new_format(world: &World) -> Result<bool> {
-    for scorer in &world.cluster.scorers {
-        let listed = warm::listing(&mut Client::new(scorer.grpc)?).await?;
-        if listed.learning.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -5,7 +5,7 @@
 //! needs no other stored format.
 //!
 //! What fits is the size that the engine reports. Without one, it is the most that was listed before
-//! the first loss since the last sweep.
+//! the first loss since the last sweep. A cache that is still filling goes on raising that mark.
 
 use crate::{Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
 
@@ -18,6 +18,8 @@ pub struct CacheFill {
     media: [MediumFill; Medium::ALL.len()],
     /// `None` before the first sample.
     messages: Option<MessageCounts>,
+    /// What came before the first sample, except for a loss that was still being checked.
+    unseen: MessageCounts,
 }
 
 /// A publisher after one command.
@@ -53,7 +55,7 @@ struct MediumFill {
     sweep_began: Option<MessageCounts>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct MessageCounts {
     all: u64,
     lost: u64,
@@ -71,11 +73,17 @@ impl CacheFill {
             .learning
             .map_or(MediumSet::EMPTY, |learning| learning.sweeping);
 
-        // An unreadable message or a restored store loses no message, but begins a check.
         let phase = sample.learning.map(|learning| learning.phase);
         let is_checking = matches!(phase, Some(LearningPhase::Checking { .. }));
+        if before.is_none() {
+            let lost = if is_checking { 0 } else { messages.lost };
+            self.unseen = MessageCounts { lost, ..messages };
+        }
+
+        // An unreadable message or a restored store loses no message, but begins a check.
         let has_loss = (is_checking && sweeping.is_empty())
-            || before.is_some_and(|before| before.lost < messages.lost);
+            || before.unwrap_or(self.unseen).lost < messages.lost;
+        let has_lost_little = messages.has_lost_little_since(self.unseen);
 
         let mut has_outgrown = false;
         for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
@@ -85,11 +93,12 @@ impl CacheFill {
             fill.has_evicted |= sample.evicted.contains(medium);
             if before.is_none() {
                 fill.first_listed = fill.listed;
+                fill.sweep_began = sweeping.contains(medium).then_some(self.unseen);
             }
 
-            // A tier can take days to fill, and has no ghosts until then.
-            let is_filling = medium != Medium::Gpu && !fill.has_evicted;
-            if is_filling || (!fill.has_loss && fill.sweep_began.is_none()) {
+            // A cache has no ghosts until it is full. After a long outage it evicts only unknown blocks.
+            let is_filling = !fill.has_evicted && has_lost_little;
+            if fill.sweep_began.is_none() && (is_filling || !fill.has_loss) {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }
 
@@ -142,14 +151,20 @@ impl MediumFill {
                 self.sweep_began = None;
 
                 // Otherwise a steady trickle of losses would keep a size that is too small for ever.
-                let lost = now.lost.saturating_sub(began.lost);
-                let all = now.all.saturating_sub(began.all);
-                if lost.saturating_mul(100) <= all.saturating_mul(SLACK_PERCENT) {
+                if now.has_lost_little_since(began) {
                     self.most_listed = self.most_listed.max(self.listed);
                 }
             }
             _ => {}
         }
+    }
+}
+
+impl MessageCounts {
+    fn has_lost_little_since(self, earlier: Self) -> bool {
+        let lost = self.lost.saturating_sub(earlier.lost);
+        let all = self.all.saturating_sub(earlier.all);
+        lost.saturating_mul(100) <= all.saturating_mul(SLACK_PERCENT)
     }
 }
 
@@ -264,15 +279,32 @@ mod tests {
     fn a_sweep_corrects_the_size_unless_much_was_lost_meanwhile() {
         for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
             let mut gpu = Watched::new(Medium::Gpu);
-            assert_eq!(gpu.lists(100).loses(1).lists(900).fits(None), Some(100));
+            assert_eq!(gpu.lists(100).loses(50).lists(900).fits(None), Some(100));
             assert_eq!(gpu.is_swept_to(1000, lost_meanwhile).fits(None), expected);
         }
     }
 
     #[test]
-    fn a_tier_that_still_fills_is_not_swept() {
+    fn a_reader_that_joins_during_a_sweep_takes_the_size_from_its_end() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.listed = 2000;
+        gpu.is_swept_to(1000, 0);
+
+        assert_eq!(gpu.loses(50).lists(1100).fits(None), Some(1000));
+    }
+
+    #[test]
+    fn a_long_outage_does_not_pass_for_filling() {
         let mut cpu = Watched::new(Medium::Cpu);
-        assert_eq!(cpu.lists(100).loses(1).lists(1000).fits(None), None);
-        assert_eq!(cpu.lists(999).lists(1100).fits(None), Some(1000));
+        assert_eq!(cpu.lists(100).loses(50).lists(200).fits(None), Some(100));
+    }
+
+    #[test]
+    fn a_cache_that_still_fills_is_not_swept() {
+        for medium in [Medium::Gpu, Medium::Cpu] {
+            let mut cache = Watched::new(medium);
+            assert_eq!(cache.lists(100).loses(1).lists(1000).fits(None), None);
+            assert_eq!(cache.lists(999).lists(1100).fits(None), Some(1000));
+        }
     }
 }

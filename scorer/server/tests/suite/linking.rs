@@ -12,6 +12,7 @@ use proto_model::engine::HashAlgorithm;
 use proto_model::linking::{HashScheme, LinkPrompt};
 use proto_model::{
     Batch, Change, Command, EngineHash, KeySpace, LocalHash, Lora, Medium, Publisher, StoredBlock,
+    Sweep,
 };
 use scorer_server::{
     AdapterPaths, ModelSettings, ModelsSettings, Routes, Scorer, ScorerSettings, index_listing,
@@ -97,7 +98,7 @@ impl<'a> WarmEngine<'a> {
         }
     }
 
-    async fn lose_a_message(&mut self) {
+    async fn begin_sweep_after_gap(&mut self) {
         let cursor = self
             .world
             .publish_at(&self.name, &self.space, self.next, Vec::new())
@@ -110,6 +111,13 @@ impl<'a> WarmEngine<'a> {
             next: self.next,
         };
         self.world.append(gap).await;
+
+        let sweep = Sweep {
+            publisher: self.name.clone(),
+            medium: Medium::Gpu,
+            above: 0,
+        };
+        self.world.append(Command::Sweep(sweep)).await;
     }
 
     /// Stores the prompt's blocks after the first `cached` ones.
@@ -267,7 +275,7 @@ async fn hashes_are_tried_before_a_listed_parent_is_confirmed_by_its_key() {
         let world = linking(World::new().await);
         let mut engine = WarmEngine::join(&world, "10.0.0.1", seeded(seed)).await;
         engine.compute(&chat(1), 0).await;
-        engine.lose_a_message().await;
+        engine.begin_sweep_after_gap().await;
         engine.compute(&chat(2), 5).await;
         assert_eq!(learning(&world).open_questions, 1);
 
@@ -288,7 +296,7 @@ async fn keys_that_a_caller_has_chained_confirm_nothing() {
     let world = linking(World::new().await);
     let mut engine = WarmEngine::join(&world, "10.0.0.1", seeded("random")).await;
     engine.compute(&chat(1), 0).await;
-    engine.lose_a_message().await;
+    engine.begin_sweep_after_gap().await;
     engine.compute(&chat(2), 5).await;
 
     let mut chain = proto_model::ContentChain::root();

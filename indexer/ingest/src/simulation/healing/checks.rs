@@ -2,8 +2,8 @@
 //!
 //! - At any time: what is listed as `exact` was the engine's at the state's cursor. So no such link is
 //!   wrong, and no such prediction is too high once the index has caught up.
-//! - Two turnovers of the cache after the last loss: trust is back, at most 1.06 times the cache is
-//!   listed, and 99 % of the predictions are exact.
+//! - Two turnovers of the cache after the last loss: 99 % of the predictions are exact.
+//! - One turnover later: trust is back, and at most 1.06 times the cache is listed.
 //! - Later, learning ends where it can: the index stays complete for a turnover, without a question.
 //!
 //! `partial` allows a few ghosts, so its predictions that are too high are counted. An engine whose
@@ -23,9 +23,11 @@ use super::workload::Request;
 
 /// Turnovers after the last loss.
 const HEALED_AFTER: f64 = 2.0;
-const WATCHED_UNTIL: f64 = 3.5;
+/// Ghosts show in the size only when known blocks have replaced the missed ones, so a sweep can begin late.
+const SWEPT_AFTER: f64 = 3.0;
+const WATCHED_UNTIL: f64 = 5.0;
 /// The eviction of a linked block begins one more round, however late it comes.
-const LEARNT_AFTER: f64 = 30.0;
+const LEARNT_AFTER: f64 = 15.0;
 
 /// How often all listed blocks are looked at. A ghost stays for longer than that.
 const MESSAGES_PER_FULL_CHECK: usize = 5;
@@ -44,9 +46,9 @@ pub(super) enum Violation {
 }
 
 impl Violation {
-    /// Whether the index has only missed the goal for two turnovers, and has claimed nothing false.
+    /// Whether the index has only missed a goal, and has claimed nothing false.
     ///
-    /// Outages in quick succession leave so many ghosts that a round waits longer. And a hybrid model
+    /// Without a reported size, a new reader takes old ghosts for a part of the cache. And a hybrid model
     /// can store a whole chain again just as a hole in it is mended, which hides the next hole.
     pub(super) fn is_shortfall(self) -> bool {
         matches!(
@@ -136,15 +138,17 @@ impl Checks {
         self.tally.too_high += usize::from(predicted > hit && known.is_trusted());
         self.tally.too_low += usize::from(predicted < hit && known.is_complete());
 
-        let must_be_healed = engine.turnovers() >= self.lost_at + HEALED_AFTER;
-        if must_be_healed {
+        if engine.turnovers() >= self.lost_at + HEALED_AFTER {
             self.tally.predictions += 1;
             self.tally.exact += usize::from(predicted == hit);
             if predicted < hit && engine.setup.design == Design::CpuTier {
                 let on_gpu = request.hit(None, |_, key| engine.holds(Medium::Gpu, key));
                 self.tally.short_off_gpu += usize::from(predicted >= on_gpu);
             }
+        }
+        if engine.turnovers() >= self.lost_at + SWEPT_AFTER {
             self.require(known.is_trusted(), Violation::StillSuspect);
+            self.check_size(engine, known);
         }
 
         if engine
@@ -156,9 +160,6 @@ impl Checks {
                 !known.is_exact() || known.listed.iter().all(exists),
                 Violation::ExactWithGhost,
             );
-            if must_be_healed {
-                self.check_size(engine, known);
-            }
         }
     }
 
@@ -227,9 +228,9 @@ impl Tally {
         100.0 * self.equal as f64 / self.asked as f64
     }
 
-    /// Whether at most 0.5 % of the predictions were too high, and as few too low, against their trust.
+    /// Whether at most 0.1 % of the predictions were too high, and as few too low, against their trust.
     pub(super) fn keeps_its_claims(&self) -> bool {
-        200 * self.too_high.max(self.too_low) <= self.asked
+        1000 * self.too_high.max(self.too_low) <= self.asked
     }
 
     pub(super) fn is_exact_on_gpu(&self, percent: usize) -> bool {

@@ -177,13 +177,7 @@ fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize
             scenario.engines[0].traffic = traffic;
             scenario.engines[0].reports_size = seed == 0;
             scenario.incidents = vec![
-                Incident::Calm {
-                    steps: if traffic == Traffic::LargeBlocks {
-                        900
-                    } else {
-                        200
-                    },
-                },
+                Incident::Calm { steps: 200 },
                 Incident::SomeLost {
                     every,
                     steps: 200,

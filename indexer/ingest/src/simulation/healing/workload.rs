@@ -89,7 +89,7 @@ impl Workload {
                 self.with_reply(prompt)
             }
             Traffic::LargeBlocks => {
-                let prompt = self.customer_prompt(8, 4);
+                let prompt = self.customer_prompt(18, 4);
                 if self.random.chance(10) {
                     self.with_reply(prompt)
                 } else {

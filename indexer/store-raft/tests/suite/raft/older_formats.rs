@@ -1,16 +1,16 @@
-//! Directories that older nodes have written: format 5 by 110cea05, format 4 by 4c3813dc, and
-//! format 3 by that release with `store.keep_format`. Each has a
-//! snapshot with 10 blocks of one engine, and a log with 5 more.
+//! Directories that nodes have written: format 6 by 39d9c9b8, format 5 by 110cea05, format 4 by
+//! 4c3813dc, and format 3 by that release with `store.keep_format`. Each has a snapshot with 10 blocks
+//! of one engine, and a log with 5 more. From format 6 on, that engine is being swept.
 
 use std::path::Path;
 
-use indexer_store::IndexWriter;
-use indexer_store::conformance::{Outage, lease};
+use futures::StreamExt;
+use indexer_store::{IndexWatch, IndexWriter, WatchItem};
 use indexer_store_raft::RaftSettings;
-use proto_model::Batch;
+use proto_model::{Batch, Command, Delta, Medium, Sweep};
 use tokio::net::TcpListener;
 
-use crate::raft::batches::message;
+use crate::raft::batches::{message, publisher};
 use crate::raft::directories::copy;
 use crate::raft::support::{TestNode, wait_for};
 
@@ -34,9 +34,25 @@ async fn append(node: &TestNode, batch: &Batch) {
     wait_for(|| async { node.store.append(batch).await.ok() }).await;
 }
 
+async fn is_sweeping(node: &TestNode) -> bool {
+    let shows_sweep = |delta: &Delta| match delta {
+        Delta::Learning { learning, .. } => learning.is_some_and(|it| !it.sweeping.is_empty()),
+        _ => false,
+    };
+
+    let mut watch = node.store.watch(None);
+    loop {
+        match watch.next().await.expect("an item").expect("no error") {
+            WatchItem::Snapshot(piece) if piece.iter().any(shows_sweep) => return true,
+            WatchItem::SnapshotEnd(..) => return false,
+            _ => {}
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_of_each_older_format_opens_whole_and_moves_its_snapshot_to_a_file() {
-    for format in [3, 4, 5] {
+    for format in 3..=7 {
         let golden = format!("../../testdata/store/raft/format-{format}");
         let data = tempfile::tempdir().expect("a directory");
         copy(
@@ -47,9 +63,15 @@ async fn a_directory_of_each_older_format_opens_whole_and_moves_its_snapshot_to_
         let node = start(data.path()).await;
         assert_eq!(node.store.stats().state.memberships, STORED_BLOCKS);
 
-        // The store takes a lease and an answer once the newest format has begun.
-        append(&node, &lease(1, 1, Some(1), &[])).await;
-        append(&node, &Outage::default().answers[0]).await;
+        // The store takes a sweep, here of an unknown engine, once the newest format has begun.
+        let commands = vec![Command::Sweep(Sweep {
+            publisher: publisher(2),
+            medium: Medium::Gpu,
+            above: 0,
+        })];
+        append(&node, &Batch { commands }).await;
+        assert_eq!(is_sweeping(&node).await, format >= 6, "format {format}");
+
         let upgraded_at = node.store.status().last_log;
         let mut messages = 0;
         while node.store.status().purged <= upgraded_at {

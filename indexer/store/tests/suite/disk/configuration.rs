@@ -6,7 +6,7 @@ use std::path::Path;
 use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
-use proto_model::{HistoryId, Trust};
+use proto_model::{Command, HistoryId, Trust};
 
 use crate::disk::golden::golden;
 use crate::disk::support::*;
@@ -43,12 +43,12 @@ async fn a_raised_limit_applies_to_later_batches_only() {
 async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(2), directory.path());
-    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 5]), (true, &[2, 2, 5])] {
+    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 6]), (true, &[2, 2, 6])] {
         let store = open_set(directory.path(), |it| it.keep_format = keep_format);
         let history = append(&store, 3, 0).await;
         store.close().await;
         assert_eq!(formats(directory.path()), expected);
-        assert_eq!(history.is_some(), expected.contains(&5));
+        assert_eq!(history.is_some(), expected.contains(&6));
     }
 }
 
@@ -74,7 +74,9 @@ async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
 async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(4), directory.path());
-    let outage = Outage::default();
+    let mut outage = Outage::default();
+    let is_sweep = |command: &Command| matches!(command, Command::Sweep(_));
+    outage.gap.commands.retain(|command| !is_sweep(command));
 
     let store = open_set(directory.path(), |history| history.keep_format = true);
     for batch in [drains(&[], &[9]), lease(9, 1, Some(1), &[]), outage.gap] {
@@ -90,6 +92,21 @@ async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
 
     let switched = open(directory.path()).expect("opens");
     assert!(content(&switched).await.iter().any(is_learning));
+}
+
+#[tokio::test]
+async fn a_kept_format_5_takes_answers_and_no_sweep() {
+    let directory = tempfile::tempdir().expect("a directory");
+    copy(&golden(5), directory.path());
+    let outage = Outage::default();
+
+    let store = open_set(directory.path(), |history| history.keep_format = true);
+    store.append(&outage.answers[0]).await.expect("appended");
+    let refused = store.append(&outage.gap).await;
+    assert!(matches!(refused, Err(AppendError::Refused { .. })));
+
+    store.close().await;
+    assert_eq!(formats(directory.path()), [5, 5]);
 }
 
 #[tokio::test]
@@ -113,7 +130,7 @@ async fn a_round_goes_on_after_a_restart_and_is_counted() {
         "answers_total 2",
         "blocks_linked_total 3",
         "blocks_swept_total 2",
-        "rules_version 4",
+        "rules_version 5",
     ] {
         assert!(
             text.contains(&format!("kvatlas_store_{series}\n")),

@@ -66,9 +66,12 @@ async fn is_read(format: u32) {
     copy(&golden(format), directory.path());
     let expected = fs::read_to_string(golden(format).join("content.txt")).expect("read");
     let store = open(directory.path()).expect("opens");
-    // A field that those versions did not have yet.
+    // Fields that those versions did not have yet.
     let content = content(&store).await.into_iter();
-    let plain = |line: &str| line.replace(", markers: [0, 0, 0, 0]", "");
+    let plain = |line: &str| {
+        line.replace(", markers: [0, 0, 0, 0]", "")
+            .replace(", sweeping: MediumSet(0)", "")
+    };
     let content = content.map(|line| plain(&line));
     assert!(content.eq(expected.lines().map(plain)), "format {format}");
     let files = |prefix| all(&golden(format), prefix).len();
