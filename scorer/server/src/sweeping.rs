@@ -204,9 +204,13 @@ fn blocks_that_fit(size: CacheSize, medium: Medium, known: &KnownPublisher) -> O
         first.and_then(|size| tokens.checked_div(size)).unwrap_or(0)
     };
 
+    // A tier's tokens do not tell how many blocks a hybrid model's groups have there.
+    let status = known.status.as_ref()?;
+    let is_hybrid = status.markers[medium as usize] > 0;
+
     let blocks = match medium {
         Medium::Gpu if size.gpu_tokens > 0 => in_blocks(size.gpu_tokens).max(size.gpu_blocks),
-        Medium::Cpu if size.cpu_tokens > 0 => in_blocks(size.cpu_tokens),
+        Medium::Cpu if !is_hybrid => in_blocks(size.cpu_tokens),
         _ => 0,
     };
     (blocks > 0).then_some(blocks.into())

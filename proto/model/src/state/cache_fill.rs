@@ -7,19 +7,24 @@
 //! What fits is the size that the engine reports. Without one, it is the most that was listed before
 //! the first loss since the last sweep. A cache that is still filling goes on raising that mark.
 
-use crate::{Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
+use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
 
 /// How much more than fits may be listed.
 const SLACK_PERCENT: u64 = 5;
+
+/// A hybrid model's block can also be listed under the tail of a prompt.
+const KEYS_PER_HYBRID_BLOCK: u64 = 2;
 
 /// What a reader has seen of one holder's media.
 #[derive(Debug, Clone, Default)]
 pub struct CacheFill {
     media: [MediumFill; Medium::ALL.len()],
     /// `None` before the first sample.
-    messages: Option<MessageCounts>,
-    /// What came before the first sample, except for a loss that was still being checked.
-    unseen: MessageCounts,
+    incarnation: Option<Incarnation>,
+    /// The messages before the first sample.
+    baseline: MessageCounts,
+    /// The lost messages at the last sample.
+    lost: u64,
 }
 
 /// A publisher after one command.
@@ -48,10 +53,12 @@ struct MediumFill {
     first_listed: u64,
     /// Without what was listed after a loss.
     most_listed: u64,
+    /// What the last sweep has left, if few messages were lost during it.
+    swept_to: u64,
     has_markers: bool,
     has_evicted: bool,
-    /// Since the last sweep began.
-    has_loss: bool,
+    /// Removals may have been lost since the last sweep began.
+    may_have_ghosts: bool,
     sweep_began: Option<MessageCounts>,
 }
 
@@ -64,47 +71,32 @@ struct MessageCounts {
 impl CacheFill {
     /// Returns whether a medium has just outgrown all that it listed before a loss.
     pub fn note(&mut self, sample: FillSample<'_>) -> bool {
-        let messages = MessageCounts {
-            all: sample.status.cursor.next,
-            lost: sample.status.lost,
-        };
-        let before = self.messages.replace(messages);
-        let sweeping = sample
-            .learning
-            .map_or(MediumSet::EMPTY, |learning| learning.sweeping);
-
-        let phase = sample.learning.map(|learning| learning.phase);
-        let is_checking = matches!(phase, Some(LearningPhase::Checking { .. }));
-        if before.is_none() {
-            let lost = if is_checking { 0 } else { messages.lost };
-            self.unseen = MessageCounts { lost, ..messages };
+        if self.incarnation != Some(sample.status.cursor.incarnation) {
+            *self = Self::before(&sample);
         }
 
         // An unreadable message or a restored store loses no message, but begins a check.
-        let has_loss = (is_checking && sweeping.is_empty())
-            || before.unwrap_or(self.unseen).lost < messages.lost;
-        let has_lost_little = messages.has_lost_little_since(self.unseen);
+        let messages = sample.messages();
+        let shows_loss =
+            self.lost < messages.lost || (sample.is_checking() && sample.sweeping().is_empty());
+        self.lost = messages.lost;
 
         let mut has_outgrown = false;
         for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
-            let had_excess = fill.excess(None).is_some();
+            let had_excess = fill.excess(medium, None).is_some();
             fill.listed = sample.listed[medium as usize];
             fill.has_markers = sample.status.markers[medium as usize] > 0;
             fill.has_evicted |= sample.evicted.contains(medium);
-            if before.is_none() {
-                fill.first_listed = fill.listed;
-                fill.sweep_began = sweeping.contains(medium).then_some(self.unseen);
-            }
 
             // A cache has no ghosts until it is full. After a long outage it evicts only unknown blocks.
-            let is_filling = !fill.has_evicted && has_lost_little;
-            if fill.sweep_began.is_none() && (is_filling || !fill.has_loss) {
+            let is_filling = !fill.has_evicted && messages.has_lost_little_since(self.baseline);
+            if fill.sweep_began.is_none() && (is_filling || !fill.may_have_ghosts) {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }
 
-            fill.follow_sweep(sweeping.contains(medium), messages);
-            fill.has_loss |= has_loss;
-            has_outgrown |= !had_excess && fill.excess(None).is_some();
+            fill.follow_sweep(sample.sweeping().contains(medium), messages);
+            fill.may_have_ghosts |= shows_loss && fill.listed > 0;
+            has_outgrown |= !had_excess && fill.excess(medium, None).is_some();
         }
         has_outgrown
     }
@@ -112,7 +104,45 @@ impl CacheFill {
     /// `reported` is the medium's size in blocks, if the engine tells it.
     #[must_use]
     pub fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
-        self.media[medium as usize].excess(reported)
+        self.media[medium as usize].excess(medium, reported)
+    }
+
+    /// During a check, any of the earlier losses may be recent.
+    fn before(first: &FillSample<'_>) -> Self {
+        let mut baseline = first.messages();
+        if first.is_checking() {
+            baseline.lost = 0;
+        }
+
+        Self {
+            media: Medium::ALL.map(|medium| MediumFill {
+                first_listed: first.listed[medium as usize],
+                sweep_began: first.sweeping().contains(medium).then_some(baseline),
+                ..MediumFill::default()
+            }),
+            incarnation: Some(first.status.cursor.incarnation),
+            baseline,
+            lost: baseline.lost,
+        }
+    }
+}
+
+impl FillSample<'_> {
+    fn messages(&self) -> MessageCounts {
+        MessageCounts {
+            all: self.status.cursor.next,
+            lost: self.status.lost,
+        }
+    }
+
+    fn is_checking(&self) -> bool {
+        let phase = self.learning.map(|learning| learning.phase);
+        matches!(phase, Some(LearningPhase::Checking { .. }))
+    }
+
+    fn sweeping(&self) -> MediumSet {
+        self.learning
+            .map_or(MediumSet::EMPTY, |learning| learning.sweeping)
     }
 }
 
@@ -125,11 +155,17 @@ impl Excess {
 }
 
 impl MediumFill {
-    fn excess(&self, reported: Option<u64>) -> Option<Excess> {
+    fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
         let fits = match reported {
-            // One of a hybrid model's blocks can have several keys.
-            Some(size) if self.has_markers => size.max(self.most_listed),
+            // The metrics are wrong for this rank, which would be swept again and again.
+            Some(size) if self.swept_to > with_slack(size) => self.swept_to,
+            Some(size) if self.has_markers => {
+                let keys_max = size.saturating_mul(KEYS_PER_HYBRID_BLOCK);
+                self.most_listed.clamp(size, keys_max)
+            }
             Some(size) => size,
+            // Only evictions end a sweep, and a tier can take days to fill.
+            None if medium != Medium::Gpu && !self.has_evicted => return None,
             None => self.most_listed,
         };
 
@@ -137,7 +173,7 @@ impl MediumFill {
         (self.listed > limit && self.sweep_began.is_none()).then_some(Excess {
             listed: self.listed,
             fits,
-            is_without_loss: !self.has_loss && self.first_listed <= limit,
+            is_without_loss: !self.may_have_ghosts && self.first_listed <= limit,
         })
     }
 
@@ -145,13 +181,14 @@ impl MediumFill {
         match self.sweep_began {
             None if is_sweeping => {
                 self.sweep_began = Some(now);
-                self.has_loss = false;
+                self.may_have_ghosts = false;
             }
             Some(began) if !is_sweeping => {
                 self.sweep_began = None;
 
                 // Otherwise a steady trickle of losses would keep a size that is too small for ever.
                 if now.has_lost_little_since(began) {
+                    self.swept_to = self.listed;
                     self.most_listed = self.most_listed.max(self.listed);
                 }
             }
@@ -296,7 +333,34 @@ mod tests {
     #[test]
     fn a_long_outage_does_not_pass_for_filling() {
         let mut cpu = Watched::new(Medium::Cpu);
-        assert_eq!(cpu.lists(100).loses(50).lists(200).fits(None), Some(100));
+        assert_eq!(cpu.lists(100).loses(50).lists(200).fits(None), None);
+        assert_eq!(cpu.lists(199).fits(None), Some(100));
+    }
+
+    #[test]
+    fn a_reported_size_gives_way_to_what_a_sweep_has_left() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        assert_eq!(gpu.lists(600).fits(Some(500)), Some(500));
+        assert_eq!(gpu.is_swept_to(1000, 0).fits(Some(500)), None);
+        assert_eq!(gpu.lists(1051).fits(Some(500)), Some(1000));
+    }
+
+    #[test]
+    fn a_hybrid_model_may_list_two_keys_for_a_block() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.status.markers[Medium::Gpu as usize] = 1;
+
+        assert_eq!(gpu.lists(2000).fits(Some(1000)), None);
+        assert_eq!(gpu.lists(2101).fits(Some(1000)), Some(2000));
+    }
+
+    #[test]
+    fn the_first_messages_after_a_restart_have_no_removals() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.lists(100).loses(50);
+
+        gpu.status.cursor.incarnation = Incarnation(2);
+        assert_eq!(gpu.lists(0).loses(50).lists(1000).fits(None), None);
     }
 
     #[test]

@@ -7,9 +7,9 @@ use common_engine::{CacheSize, EngineDescription};
 
 /// By `ip:port` and by `ip`, because events may have either form.
 #[derive(Debug, Default)]
-pub(crate) struct CacheSizes(HashMap<String, Vec<Arc<EngineDescription>>>);
+pub(crate) struct ReportedSizes(HashMap<String, Vec<Arc<EngineDescription>>>);
 
-impl CacheSizes {
+impl ReportedSizes {
     pub(super) fn new<'a>(engines: impl Iterator<Item = &'a Arc<EngineDescription>>) -> Self {
         let mut by_name = HashMap::<_, Vec<_>>::new();
         for engine in engines {
@@ -36,7 +36,10 @@ impl CacheSizes {
         let engines = self.0.get(address).into_iter().flatten().filter(has_size);
         engines
             .map(|engine| engine.cache_size)
-            .max()
-            .unwrap_or_default()
+            .fold(CacheSize::default(), |largest, size| CacheSize {
+                gpu_tokens: largest.gpu_tokens.max(size.gpu_tokens),
+                gpu_blocks: largest.gpu_blocks.max(size.gpu_blocks),
+                cpu_tokens: largest.cpu_tokens.max(size.cpu_tokens),
+            })
     }
 }

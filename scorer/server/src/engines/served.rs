@@ -7,7 +7,7 @@ use std::sync::Arc;
 use common_engine::{EngineDescription, ModelList, ServedModel};
 
 use super::aliases::EngineAliases;
-use super::cache_sizes::CacheSizes;
+use super::cache_sizes::ReportedSizes;
 use super::follow::DescribedEngines;
 use super::model_engine::{ModelEngine, differences_of, renderings_of};
 use super::renderings::Renderings;
@@ -21,7 +21,7 @@ pub(crate) struct ServedModels {
     /// `None` for a name that engines use for different models.
     names: HashMap<String, Option<Meaning>>,
     pub(super) aliases: EngineAliases,
-    pub(crate) cache_sizes: CacheSizes,
+    pub(crate) cache_sizes: ReportedSizes,
     /// Whether any model has several renderings.
     pub(super) is_mixed: bool,
     /// Whether a probe of any model differs.
@@ -86,7 +86,7 @@ impl ServedModels {
     pub(super) fn new(engines: &DescribedEngines, scoring: &Scoring) -> Self {
         let mut served = Self {
             aliases: EngineAliases::new(engines),
-            cache_sizes: CacheSizes::new(engines.trusted()),
+            cache_sizes: ReportedSizes::new(engines.trusted()),
             ..Self::default()
         };
         for (engine, is_trusted) in engines.all() {
