@@ -100,7 +100,7 @@ def vision_model(installation: Installation) -> Path:
         "vocab_size": first_id + 64,
         "hidden_size": 64,
         "rope_scaling": {"type": "mrope", "mrope_section": [8, 12, 12]},
-        "vision_config": {"depth": 1, "embed_dim": 64, "num_heads": 1, "hidden_size": 64},
+        "vision_config": {"depth": 1, "embed_dim": 64, "num_heads": 1, "hidden_size": 64, "in_chans": 3},
     }
     folder = narrow_model(installation, VISION_MODEL, config | ids)
 

@@ -13,7 +13,7 @@ from PIL import Image
 
 from conversations import Conversation, text
 from front_end import OPERATORS
-from model import VISION_MODEL
+from model import VISION_MODEL, vision_model
 from processes import ask
 from scenarios import Run, Scenario
 from traffic import SECONDS_BETWEEN_TURNS
@@ -26,7 +26,9 @@ PICTURE_PIXELS = (168, 168)
 
 
 def pictures(run: Run) -> None:
-    run.front_end.start()
+    [engine] = run.engines
+    model = f"--model={VISION_MODEL}={vision_model(run.installation)}"
+    run.front_end.start(engine_flags=[model, f"--endpoint={engine.address}"])
     send = run.traffic.send_turn
 
     for _ in range(ROUNDS):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from engines import ADMIN_KEY
 from front_end import FrontEnd
+from install import Installation
 from model import ADAPTER, ALIAS, MODEL, template_with_tools
 from processes import Failure, Server, ask, call, wait_for
 from traffic import Traffic, Turn
@@ -19,6 +20,7 @@ SECONDS_FOR_A_FINDING = 15
 
 @dataclass
 class Run:
+    installation: Installation
     engines: list[Server]
     front_end: FrontEnd
     traffic: Traffic
