@@ -46,6 +46,9 @@ def check_topology(installation: Installation, kvatlas: Path, topology: Topology
         for name in ("gateway", "Envoy", "Pick"):
             front_end.start(envoy=name != "gateway", engine_flags=flags)
             violations += [f"{name}: {one}" for one in converse(name, front_end, topology.ranks, conversations)]
+            for finding in front_end.findings():
+                if not any(expected in finding for expected in topology.expected_findings):
+                    violations.append(f"{name}: doctor: {finding}")
             front_end.stop()
     except SDK_ERRORS as error:
         raise Failure(f"a request has failed: {error!r}") from error
@@ -92,8 +95,7 @@ def converse(name: str, front_end: FrontEnd, ranks: int, count: int) -> list[str
         (exact >= EXACT_SHARE_MIN * len(turns), "too few predictions are exact"),
         (listed == list(range(ranks)), "Score lacks a rank"),
     ]
-    findings = [f"doctor: {finding}" for finding in front_end.findings()]
-    return [otherwise for holds, otherwise in checks if not holds] + findings
+    return [otherwise for holds, otherwise in checks if not holds]
 
 
 def holding_rank(conversation: Conversation) -> int | None:

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-INSIDE = "KVATLAS_NODES_INSIDE"
+INSIDE = "INSIDE_NODES_NETWORK"
 BRIDGE = "10.77.0.1"
 
 

@@ -36,6 +36,8 @@ class Topology:
     ports: list[str]
     # The values of --endpoint.
     endpoints: list[str]
+    # Findings with one of these texts are right.
+    expected_findings: tuple[str, ...] = ()
 
     def start(self) -> None:
         for server in self.servers:
@@ -82,7 +84,10 @@ def sglang_one_port(installation: Installation, ranks_per_node: int) -> Topology
 def sglang_port_per_rank(installation: Installation, ranks_per_node: int) -> Topology:
     servers = [sglang_node(installation, node, ranks_per_node, {"SGLANG_RUST_SERVER": "1"}) for node in NODES]
     ports = [f"{node.ip}:{PORT + offset}" for node in NODES for offset in range(ranks_per_node)]
-    return Topology(model_folder(installation), len(ports), servers, ports, ports)
+
+    # This front end joins a message's text parts in another way than the one in Python.
+    expected_findings = ("text parts",)
+    return Topology(model_folder(installation), len(ports), servers, ports, ports, expected_findings)
 
 
 TOPOLOGIES: dict[str, Callable[[Installation, int], Topology]] = {

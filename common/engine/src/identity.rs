@@ -1,6 +1,6 @@
 //! An engine's kind and version, its role in disaggregated prefill, its ranks, and where they publish.
 
-use std::net::IpAddr;
+use std::net::{AddrParseError, IpAddr};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -140,14 +140,14 @@ impl EngineClient {
         Ok(serde_json::from_slice(&answer.body).ok())
     }
 
-    /// The value of [`EventSource::host`]. `None` for the name of another host, which is one that the
+    /// The value of [`EventSource::host`]. Fails for the name of another host, which is one that the
     /// engine connects to. With `tcp://*:0`, vLLM names the address that it has bound.
-    fn socket_host(&self, host: &str) -> Option<Option<IpAddr>> {
+    fn socket_host(&self, host: &str) -> Result<Option<IpAddr>, AddrParseError> {
         let own = self.location();
         match host.trim_matches(['[', ']']) {
-            "*" | "0.0.0.0" | "::" => Some(None),
-            host if host == own.url.host() => Some(Some(own.address.ip())),
-            host => host.parse().ok().map(Some),
+            "*" | "0.0.0.0" | "::" => Ok(None),
+            host if host == own.url.host() => Ok(Some(own.address.ip())),
+            host => host.parse().map(Some),
         }
     }
 
@@ -169,7 +169,7 @@ impl EngineClient {
 
         Some(EventSource {
             rank: rank.parse().ok()?,
-            host: self.socket_host(host)?,
+            host: self.socket_host(host).ok()?,
             port,
             replay_port: tcp_host_and_port(&settings["replay_endpoint"]).map(|(_, port)| port),
             topic: topic(settings)?,
@@ -179,6 +179,7 @@ impl EngineClient {
     /// SGLang names the ports of rank 0; each further rank has the next ones.
     fn sglang_sources(&self, server_info: &Value) -> Vec<EventSource> {
         let events = &server_info["kv_events"];
+        let host = events["endpoint_host"].as_str().unwrap_or("*");
         let source = |rank: u32| {
             let port = |field: &str| {
                 let port = events[field].as_u64()?.checked_add(rank.into())?;
@@ -186,7 +187,7 @@ impl EngineClient {
             };
             Some(EventSource {
                 rank,
-                host: self.socket_host(events["endpoint_host"].as_str().unwrap_or("*"))?,
+                host: self.socket_host(host).ok()?,
                 port: port("endpoint_port_base")?,
                 replay_port: port("replay_endpoint_port_base"),
                 topic: topic(events)?,

@@ -94,6 +94,8 @@ pub struct Engine {
 pub(crate) struct ProcessInfo {
     /// `None` before the first check has ended.
     pub(crate) identity: Option<Identity>,
+    /// False while `identity` only stands in for an answer.
+    pub(crate) has_told_identity: bool,
     /// `None` if the next check has to query the identity.
     pub(crate) identified_at: Option<Instant>,
     /// `None` if the engine does not show its configuration.

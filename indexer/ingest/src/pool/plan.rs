@@ -54,8 +54,8 @@ impl Plan {
             for rank in &engine.sockets {
                 let host = rank.host.unwrap_or_else(|| engine.address.ip());
                 let socket = |port| SocketAddr::new(host.to_canonical(), port);
-                let elsewhere = sockets_on_other_nodes(engine, rank);
-                if is_taken(socket(rank.port)) || elsewhere.iter().copied().any(&is_taken) {
+                let on_other_nodes = sockets_on_other_nodes(engine, rank);
+                if is_taken(socket(rank.port)) || on_other_nodes.iter().copied().any(&is_taken) {
                     continue;
                 }
                 for port in rank.replay_port.into_iter().chain([rank.port]) {
@@ -80,7 +80,7 @@ impl Plan {
                     replay: rank.replay_port,
                     run: rank.replay_port.is_some().then_some(engine.run),
                 };
-                wanted.push((subscription, elsewhere));
+                wanted.push((subscription, on_other_nodes));
             }
         }
 

@@ -71,7 +71,10 @@ impl RouteRecorder {
             let kind = v1::RouteKind::Estimated;
             if let Some(mut route) = self.route(kind, placement, &text_match.holdings) {
                 // The only rank of an engine need not be 0, and the route must end with that rank's cache.
-                route.rank = indexed.map_or(route.rank, |row| row.rank);
+                route.rank = indexed
+                    .map(|row| row.rank)
+                    .or_else(|| assignment.engine().only_rank())
+                    .unwrap_or(route.rank);
                 route.capacity = text_match.rules.capacity;
                 assignment
                     .pending_prefix

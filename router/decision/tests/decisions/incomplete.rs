@@ -1,7 +1,9 @@
 //! An engine whose index may lack a prompt is routed by the estimates that all pickers share.
 
 use proto_api::v1::{self, LearningPhase, Trust};
+use router_cost::Load;
 use router_decision::{RequestEvent, TokenPrompt};
+use router_monitor::EngineLoad;
 
 use crate::eventually;
 use crate::pool::{chat, post, row, rows};
@@ -79,8 +81,14 @@ async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
     let scorer = ScorerDouble::start(sent_to_b(answer)).await;
     let picker = precise(&scorer, &[A, B]);
 
+    // The port serves one rank of a larger engine.
+    let mut sample = EngineLoad::of(Load::default());
+    sample.ranks = vec![(3, Load::default())];
+    picker.engine(B).sampled(sample);
+
     assert_eq!(picker.first(chat()).await, B);
-    assert_eq!(estimated_route(&scorer).await.address, B);
+    let route = estimated_route(&scorer).await;
+    assert_eq!((&*route.address, route.rank), (B, 3));
 }
 
 #[tokio::test]

@@ -59,9 +59,19 @@ impl Engine {
         self.reported(|identity| identity.bootstrap_port)
     }
 
-    /// See [`Identity::ranks`]. `None` before the first check has ended.
+    /// See [`Identity::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
     pub fn reported_ranks(&self) -> Option<Range<u32>> {
-        self.reported(|identity| Some(identity.ranks.clone()))
+        let process = self.process.lock();
+        let identity = process.identity.as_ref()?;
+        process.has_told_identity.then(|| identity.ranks.clone())
+    }
+
+    /// The rank behind the engine's address, if there is exactly one. It need not be 0.
+    pub fn only_rank(&self) -> Option<u32> {
+        match self.last_load()?.ranks[..] {
+            [(rank, _)] => Some(rank),
+            _ => None,
+        }
     }
 
     /// `None` if the engine does not say. Only SGLang does.
@@ -102,7 +112,11 @@ impl Engine {
 
     /// Takes the identity of an engine that is not polled.
     pub fn identified(&self, identity: Identity) {
-        self.process.lock().identity = Some(identity);
+        let mut process = self.process.lock();
+        process.identity = Some(identity);
+        process.has_told_identity = true;
+        drop(process);
+
         self.has_known_weights.store(true, Relaxed);
         self.shared.description_changed();
     }

@@ -39,8 +39,9 @@ struct TransferQueues {
 impl RankLoads {
     pub(crate) const PATH: &str = "/v1/loads";
 
-    fn of(&self, rank: u32) -> Option<Load> {
-        let load = self.loads.iter().find(|load| load.dp_rank == rank)?;
+    /// An address counts its ranks from 0, so a rank's own port calls it 0.
+    fn of(&self, number: u32) -> Option<Load> {
+        let load = self.loads.iter().find(|load| load.dp_rank == number)?;
         let deferred = load.disaggregation.as_ref().map_or(0, |queues| {
             let bootstrap = queues.prefill_bootstrap_queue_reqs;
             bootstrap.saturating_add(queues.decode_transfer_queue_reqs)
@@ -71,7 +72,7 @@ impl EngineLoad {
             let in_metrics = self.ranks.iter().find(|(known, _)| *known == rank);
             let load = in_metrics
                 .map(|(_, load)| *load)
-                .or_else(|| others.of(rank))?;
+                .or_else(|| others.of(rank - ranks.start))?;
             Some(Load {
                 reply_tokens,
                 ..load

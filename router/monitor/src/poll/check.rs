@@ -131,7 +131,11 @@ impl Engine {
                 *found = None;
                 false
             }
-            None => self.endpoint.is_worker_pod() && self.models().is_none(),
+            // A pod that is silent may have an API behind a firewall.
+            None => {
+                let has_closed_port = self.process.lock().was_refused;
+                has_closed_port && self.endpoint.is_worker_pod() && self.models().is_none()
+            }
         };
         self.set_worker(is_worker);
     }
@@ -277,6 +281,7 @@ impl Engine {
         let mut process = self.process.lock();
         let is_current = answer.is_some() && process.run == run;
         process.identified_at = is_current.then(Instant::now);
+        process.has_told_identity |= answer.is_some();
 
         let unknown = || Identity {
             kind: kind.unwrap_or_default(),

@@ -151,6 +151,12 @@ impl Engine {
         let late_at = sampled_at.checked_add(self.late_after(&shared, own_rank));
         let grace = self.grace();
 
+        // The reader may know only the ranks in one node's metrics.
+        let ranks = self.reported_ranks().unwrap_or_default();
+        if !ranks.is_empty() && !shared.sample.rank_numbers().eq(ranks) {
+            return;
+        }
+
         // Only the engine itself is believed that it sleeps, wakes or has restarted.
         let life_cycle = |sample: &EngineLoad| (sample.sleeps, sample.process_start_ms);
         let known = self

@@ -1,13 +1,20 @@
 //! SGLang on several nodes, and with a port for each rank.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use loadtest_scripted_engine::{Answer, TestEngine};
 use serde_json::{Value, json};
+use tokio::net::TcpSocket;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::engine::until;
-use super::polls::{Pool, quick};
-use crate::{EngineState, HealthTier};
+use super::polls::{Pool, quick, view};
+use crate::{EngineState, Engines, HealthTier};
+
+/// Fails a query like a timeout, without the wait.
+const UNREADABLE_STATUS: u16 = 0;
 
 /// The metrics of a node, whose rank `n` runs `n + 1` requests.
 fn metrics(ranks: &[u32]) -> Answer {
@@ -91,8 +98,30 @@ async fn a_ranks_own_port_has_only_that_rank_with_and_without_metrics() {
     let first = sglang(metrics(&[2, 3]), info(2), &[]).await;
     assert_eq!(ranks_of(&first).await, (vec![(2, 3)], 1000));
 
-    let second = sglang(Answer::Status(404, String::new()), info(3), &[3]).await;
-    assert_eq!(ranks_of(&second).await, (vec![(3, 30)], 1000));
+    let second = sglang(Answer::Status(404, String::new()), info(3), &[0]).await;
+    assert_eq!(ranks_of(&second).await, (vec![(3, 0)], 1000));
+}
+
+#[tokio::test]
+async fn a_nodes_metrics_name_no_ranks_until_the_port_has_told_its_own() {
+    let engine = sglang(metrics(&[2, 3]), Value::Null, &[]).await;
+    engine.route("/server_info", UNREADABLE_STATUS, "");
+
+    let pool = Pool::of(&[engine.address], quick());
+    pool.engines.asked().await;
+    let record = pool.engine(&engine.address).unwrap();
+    let asked_at = Instant::now();
+    let newer_sample = || {
+        record
+            .last_load()
+            .filter(|sample| sample.sampled_at > asked_at)
+    };
+    until("a sample", || newer_sample().is_some()).await;
+    assert!(newer_sample().unwrap().ranks.is_empty());
+
+    let info = json!({"version": "1.0.1", "deployment_info": {"dp_size": 4, "dp_rank": 2}});
+    engine.route("/server_info", 200, &info.to_string());
+    until("the port's rank", || record.only_rank() == Some(2)).await;
 }
 
 #[tokio::test]
@@ -119,4 +148,26 @@ async fn a_server_with_nothing_but_health_checks_is_a_worker() {
             assert_eq!(administered.is_err(), is_worker, "{wanted}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_groups_further_pod_is_a_worker_if_its_port_is_closed_and_not_if_it_is_silent() {
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let silent = TestEngine::with_metrics(Answer::Raw(Vec::new())).await;
+    silent.route("/v1/models", UNREADABLE_STATUS, "");
+
+    let mut pods = view(&[closed.local_addr().unwrap(), silent.address]);
+    for pod in &mut pods.endpoints {
+        let label = "leaderworkerset.sigs.k8s.io/worker-index".to_owned();
+        Arc::make_mut(pod).labels.insert(label, "1".to_owned());
+    }
+    let (_views, pool) = watch::channel(Arc::new(pods));
+    let engines = Arc::new(Engines::new(quick(), pool).unwrap());
+    tokio::spawn(Arc::clone(&engines).run());
+
+    let roster = engines.current();
+    until("a worker", || roster.engines[0].is_worker()).await;
+    until("a check", || roster.engines[1].description().is_some()).await;
+    assert!(!roster.engines[1].is_worker());
 }

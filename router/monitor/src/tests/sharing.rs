@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::Identity;
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::Load;
@@ -102,6 +103,24 @@ async fn a_reading_does_not_make_an_engine_reachable() {
     exchange(&mut pickers);
     assert_eq!(pickers[1].first().cause(), Some(Cause::Unreachable));
     assert_eq!(pickers[1].read(1), 1);
+}
+
+#[tokio::test]
+async fn a_reading_that_lacks_ranks_is_not_taken() {
+    for (ranks, is_taken) in [(0..2, false), (0..4, true)] {
+        let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
+        pickers[1].first().identified(Identity {
+            ranks: 0..4,
+            ..Identity::default()
+        });
+
+        let mut sample = EngineLoad::of(Load::default());
+        sample.ranks = ranks.map(|rank| (rank, Load::default())).collect();
+        pickers[0].first().sampled(sample);
+        exchange(&mut pickers);
+
+        assert_eq!(pickers[1].first().load().is_some(), is_taken);
+    }
 }
 
 #[tokio::test]
