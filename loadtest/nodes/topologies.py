@@ -64,6 +64,9 @@ def vllm_one_port(installation: Installation, ranks_per_node: int) -> Topology:
 
 
 def vllm_port_per_node(installation: Installation, ranks_per_node: int) -> Topology:
+    # With one rank, vLLM switches to its external load balancing, which is only for mixtures of experts.
+    ranks_per_node = max(ranks_per_node, 2)
+
     servers = []
     for node in NODES:
         first_rank = node.number * ranks_per_node
