@@ -25,23 +25,22 @@ _ANSWERS = 4096
 class ScorerOrder:
     """Rendezvous hashing with bounded loads. Threads may lose a count, which does no harm."""
 
-    def __init__(self, servers: Sequence[Server]) -> None:
-        self._servers = servers
+    def __init__(self) -> None:
         # The calls of about the last second.
-        self._recent = dict.fromkeys(servers, 0.0)
+        self._recent: dict[Server, float] = {}
         self._faded_at = time.monotonic()
         self._by_last_key: OrderedDict[str, Server] = OrderedDict()
 
-    def of(self, request: Mapping[str, Any]) -> Sequence[Server]:
+    def of(self, servers: Sequence[Server], request: Mapping[str, Any]) -> Sequence[Server]:
         """All scorers, the best first. Counts a call to that one."""
         # Estimation needs no tokens, and must find the routes that were recorded at the first address.
-        if len(self._servers) == 1 or request.get("estimation") is not None:
-            return self._servers
+        if len(servers) == 1 or request.get("estimation") is not None:
+            return servers
 
         now = time.monotonic()
         kept = math.exp(min(self._faded_at - now, 0))
         self._faded_at = now
-        recent = {server: calls * kept for server, calls in self._recent.items()}
+        recent = {server: self._recent.get(server, 0) * kept for server in servers}
 
         working = [calls for server, calls in recent.items() if server.demoted_until <= now]
         bound = _LOAD_FACTOR * sum(working) / max(len(working), 1) + _LOAD_SLACK
@@ -51,7 +50,7 @@ class ScorerOrder:
             hashed = b"" if conversation is None else blake2b(f"{conversation} {server.name}".encode()).digest()
             return server.demoted_until > now, recent[server] > bound, hashed
 
-        order = sorted(self._servers, key=rank)
+        order = sorted(servers, key=rank)
         recent[order[0]] += 1
         self._recent = recent
         return order
@@ -62,10 +61,10 @@ class ScorerOrder:
             if len(self._by_last_key) > _ANSWERS:
                 self._by_last_key.popitem(last=False)
 
-    def of_route(self, keys: Sequence[int | str]) -> Sequence[Server]:
+    def of_route(self, servers: Sequence[Server], keys: Sequence[int | str]) -> Sequence[Server]:
         """The scorer that gave the keys comes first. It gets the next turn, and may have a store of its own."""
         source = self._by_last_key.get(_last_key(keys))
-        return sorted(self._servers, key=lambda server: server is not source)
+        return sorted(servers, key=lambda server: server is not source)
 
 
 def _last_key(keys: Any) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Coroutine, Generator, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -34,10 +35,11 @@ class AsyncClient:
         *,
         timeout: float = 5.0,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         ca: str | None = None,
         connections: int = 32,
     ) -> None:
-        self._client = Client(url, timeout=timeout, token=token, ca=ca)
+        self._client = Client(url, timeout=timeout, token=token, token_file=token_file, ca=ca)
         if not isinstance(connections, int) or connections < 1:
             raise invalid("connections", f"found {connections!r}; expected 1 or more")
         self._threads = ThreadPoolExecutor(connections, "kvatlas")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -13,8 +14,10 @@ from urllib.parse import urlencode
 from ._affinity import ScorerOrder
 from ._encoding import encode
 from ._errors import Error, invalid
+from ._names import NamedServers
 from ._picks import Pick, Picks, Reporter
 from ._servers import REQUEST_BYTES, Server, refusal, with_failover
+from ._token import Token
 from ._types import Endpoint, EndpointScore, PickRequest, Request, Route, Scores, known
 
 if TYPE_CHECKING:
@@ -35,47 +38,53 @@ class Client:
         *,
         timeout: float = 5.0,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         ca: str | None = None,
     ) -> None:
         """`url` is one address, or several in a list or with commas. The next one is asked when one fails.
         `score` spreads conversations over all addresses, and picks prefer the first.
+        A host name stands for all its IP addresses.
 
         `timeout` is in seconds, for a whole call; only looking up a host name is not bounded.
         `token` is needed where KVAtlas lists its clients, `ca` where no authority of the system
         has signed its certificate: the file (PEM) of the one that has.
+        `token_file` replaces `token`, and is read again when the token is renewed.
         """
         urls = url.split(",") if isinstance(url, str) else url if isinstance(url, Iterable) else []
-        self._servers = [Server(str(each).strip(), token, ca) for each in urls]
-        if not self._servers:
+        bearer = Token(token, token_file)
+        self._names = [NamedServers(Server(str(each).strip(), bearer, ca)) for each in urls]
+        if not self._names:
             raise invalid("url", f"{url!r} has no address; expected http://HOST:8090")
-        self._reporters = {server: Reporter(server, timeout) for server in self._servers}
-        self._scorers = ScorerOrder(self._servers)
-        self._without_packed_tokens: set[Server] = set()
+
+        self._reporters: dict[Server, Reporter] = {}
+        self._scorers = ScorerOrder()
         self._timeout = timeout
 
     def score(self, model: str = "", *, timeout: float | None = None, **request: Unpack[Request]) -> Scores:
         """Who holds how much of the prompt. `model` may be left out if the prompt is a body that names it."""
 
         def ask(server: Server, deadline: float) -> Scores:
-            packs = server not in self._without_packed_tokens
+            packs = server.takes_packed_tokens
             body = encode({"model": model, **request}, pack_tokens=packs)
             try:
                 scores = server.call("/v1/score", body, deadline, _scores)
             except Error as error:
                 if not packs or "unknown field `token_ids_le`" not in str(error):
                     raise
-                self._without_packed_tokens.add(server)
+                server.takes_packed_tokens = False
                 return ask(server, deadline)
 
             self._scorers.answered(server, scores)
             return scores
 
-        return with_failover(self._scorers.of(request), self._deadline(timeout), ask)
+        deadline = self._deadline(timeout)
+        return with_failover(self._scorers.of(self._resolve(deadline), request), deadline, ask)
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Pick:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""
         body = encode({"model": model, **request})
-        return with_failover(self._servers, self._deadline(timeout), partial(self._pick, body))
+        deadline = self._deadline(timeout)
+        return with_failover(self._resolve(deadline), deadline, partial(self._pick, body))
 
     def pick_batch(
         self,
@@ -93,7 +102,7 @@ class Client:
         deadline, picks = self._deadline(timeout), Picks()
         try:
             for body in _batches(model, requests, samples, candidates):
-                picks += with_failover(self._servers, deadline, partial(self._pick_batch, body))
+                picks += with_failover(self._resolve(deadline), deadline, partial(self._pick_batch, body))
         except BaseException:
             picks.cancel()
             raise
@@ -123,11 +132,12 @@ class Client:
         def record(server: Server, deadline: float) -> None:
             server.call("/v1/routes", body, deadline, dict)
 
-        with_failover(self._scorers.of_route(keys), self._deadline(timeout), record)
+        deadline = self._deadline(timeout)
+        with_failover(self._scorers.of_route(self._resolve(deadline), keys), deadline, record)
 
     def flush(self) -> None:
         """Waits until the reports of picks have been sent."""
-        for reporter in self._reporters.values():
+        for reporter in list(self._reporters.values()):
             reporter.flush()
 
     def close(self) -> None:
@@ -141,6 +151,24 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def _servers(self) -> list[Server]:
+        return [server for name in self._names for server in name.servers]
+
+    def _resolve(self, deadline: float) -> list[Server]:
+        for name in self._names:
+            name.refresh(deadline)
+        return self._servers
+
+    def _reporter(self, server: Server) -> Reporter:
+        if reporter := self._reporters.get(server):
+            return reporter
+
+        # The open picks of a server that has left its name keep their reporter.
+        for departed in set(self._reporters) - set(self._servers):
+            self._reporters.pop(departed, None)
+        return self._reporters.setdefault(server, Reporter(server, self._timeout))
+
     def _deadline(self, timeout: float | None) -> float:
         seconds = self._timeout if timeout is None else timeout
         if not isinstance(seconds, Real) or math.isnan(seconds):
@@ -148,14 +176,15 @@ class Client:
         return time.monotonic() + float(seconds)
 
     def _call(self, path: str, body: bytes | None, deadline: float, read: Callable[[Any], T]) -> T:
-        return with_failover(self._servers, deadline, lambda server, until: server.call(path, body, until, read))
+        servers = self._resolve(deadline)
+        return with_failover(servers, deadline, lambda server, until: server.call(path, body, until, read))
 
     def _pick(self, body: bytes, server: Server, deadline: float) -> Pick:
-        return server.call("/v1/pick", body, deadline, lambda answer: Pick(answer, self._reporters[server]))
+        return server.call("/v1/pick", body, deadline, lambda answer: Pick(answer, self._reporter(server)))
 
     def _pick_batch(self, body: bytes, server: Server, deadline: float) -> Picks:
         def read(answer: Any) -> Picks:
-            picks = Picks(Pick(each, self._reporters[server]) for each in answer["picks"] if not each.get("error"))
+            picks = Picks(Pick(each, self._reporter(server)) for each in answer["picks"] if not each.get("error"))
             for each in answer["picks"]:
                 if each.get("error"):
                     picks.cancel()

@@ -6,12 +6,11 @@ import logging
 import os
 import time
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from ._asynchronous import AsyncClient
 from ._client import DEFAULT_URL
-from ._errors import Error, invalid
+from ._errors import Error
 from ._picks import Picks
 from ._types import PickRequest
 
@@ -44,13 +43,9 @@ class Advisor:
         timeout: float = 2.0,
     ) -> None:
         """What is not given comes from the variables that the `kvatlas` commands read."""
-        token_file = token_file or os.environ.get("KVATLAS_TOKEN_FILE")
-        try:
-            token = Path(token_file).read_text("utf-8-sig") if token_file else None
-        except (OSError, ValueError) as error:
-            raise invalid("token_file", f"{token_file} cannot be read: {error}") from error
+        token_file = token_file or os.environ.get("KVATLAS_TOKEN_FILE") or None
         url = url or os.environ.get("KVATLAS_HTTP") or DEFAULT_URL
-        self._client = AsyncClient(url, timeout=timeout, token=token, ca=ca or os.environ.get("KVATLAS_CA"))
+        self._client = AsyncClient(url, timeout=timeout, token_file=token_file, ca=ca or os.environ.get("KVATLAS_CA"))
         self.timeout = float(timeout)
         self._paused_until = 0.0
         self._last_seen: dict[str, float] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import http.client
 import json
 import os
@@ -11,12 +12,12 @@ import ssl
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, Callable, TypeVar
 from urllib.parse import urlsplit
 
 from ._errors import Error, invalid
+from ._token import Token
 
 T = TypeVar("T")
 
@@ -36,42 +37,57 @@ _EXPECTED = "expected a scorer's HTTP port, 8090 by default, not its gRPC port"
 class Server:
     """One process. Connections stay open, one for each request in flight."""
 
-    def __init__(self, url: str, token: str | None, ca: str | None) -> None:
+    def __init__(self, url: str, token: Token, ca: str | None) -> None:
         try:
             parts = urlsplit(url if "://" in url else f"http://{url}")
             secure = parts.scheme == "https"
-            self._host, self._port = parts.hostname or "", parts.port or (443 if secure else 80)
-            if parts.scheme not in ("http", "https") or not self._host.encode("idna"):
+            self.host, self._port = parts.hostname or "", parts.port or (443 if secure else 80)
+            if parts.scheme not in ("http", "https") or not self.host.encode("idna"):
                 raise ValueError(url)
             if " " in url or not url.isprintable() or not parts.path.isascii():
                 raise ValueError(url)
         except (TypeError, ValueError):
             raise invalid("url", f"{url!r} is no address of KVAtlas; expected http://HOST:8090") from None
-        self._kind: Callable[..., http.client.HTTPConnection] = http.client.HTTPConnection
+
+        self._tls: ssl.SSLContext | None = None
         if secure:
             try:
-                self._kind = partial(http.client.HTTPSConnection, context=ssl.create_default_context(cafile=ca))
+                self._tls = ssl.create_default_context(cafile=ca)
             except OSError as error:
                 raise invalid("ca", f"{ca} cannot be read: {error}; expected certificates in PEM") from error
+
         self._prefix = parts.path.rstrip("/").removesuffix("/v1")
-        self.name = f"{parts.scheme}://{self._host}:{self._port}"
-        host = parts.netloc.rpartition("@")[2] if self._host.isascii() else self._host.encode("idna").decode()
+        self.name = f"{parts.scheme}://{self.host}:{self._port}"
+        host = parts.netloc.rpartition("@")[2] if self.host.isascii() else self.host.encode("idna").decode()
         self._headers = f"host: {host}\r\ncontent-type: application/json\r\n"
-        if token is not None:
-            if not isinstance(token, str) or not token.isascii() or not token.strip().isprintable():
-                raise invalid("token", "the token cannot be sent; expected a `str` with one line of ASCII")
-            self._headers += f"authorization: Bearer {token.strip()}\r\n"
-        self._idle: list[http.client.HTTPConnection] = []
-        self._pid = os.getpid()
+        self._token = token
+        self._reset((self.host,))
+
+    def at(self, addresses: tuple[str, ...]) -> Server:
+        """The process at the first of these IP addresses that connects. TLS and `Host` keep the name."""
+        server = copy.copy(self)
+        server.name = f"{self.name} at {addresses[0]}"
+        server._reset(addresses)
+        return server
+
+    def _reset(self, addresses: tuple[str, ...]) -> None:
+        self.addresses = addresses
         self.demoted_until = 0.0
+        self.takes_packed_tokens = True
+        self._idle: list[socket.socket] = []
+        self._pid = os.getpid()
 
     def call(self, path: str, body: bytes | None, deadline: float, read: Callable[[Any], T]) -> T:
         """GET, or POST with a body. `read` gets the JSON of an answer with status 200."""
         if body is not None and len(body) > REQUEST_BYTES:
             text = f"the request has {len(body)} bytes; at most {REQUEST_BYTES} are allowed"
             raise Error("too_large", f"{text}; send the beginning of the prompt")
+
+        token = self._token.current()
         try:
-            status, content = self._exchange(path, body, deadline)
+            status, content = self._exchange(self._request(path, body, token), deadline)
+            if status == 401 and (renewed := self._token.reread()) != token:
+                status, content = self._exchange(self._request(path, body, renewed), deadline)
         except socket.timeout as error:
             text = f"{self.name} did not answer in time; raise `timeout`, or give several addresses"
             raise Error("deadline_exceeded", text) from error
@@ -97,40 +113,54 @@ class Server:
             while True:
                 self._idle.pop().close()
 
-    def _exchange(self, path: str, body: bytes | None, deadline: float) -> tuple[int, bytes]:
+    def _request(self, path: str, body: bytes | None, token: str | None) -> bytes:
+        # `http.client` takes longer to write and parse headers than the server takes to pick.
+        start = f"GET {self._prefix}{path}" if body is None else f"POST {self._prefix}{path}"
+        authorization = "" if token is None else f"authorization: Bearer {token}\r\n"
+        head = f"{start} HTTP/1.1\r\n{self._headers}{authorization}content-length: {len(body or b'')}\r\n\r\n"
+        return head.encode() + (body or b"")
+
+    def _exchange(self, request: bytes, deadline: float) -> tuple[int, bytes]:
         if self._pid != os.getpid():
             # On an inherited connection, processes would read each other's answers.
             self.close()
             self._pid = os.getpid()
+
         while True:
+            reused = None
+            with suppress(IndexError):
+                reused = self._idle.pop()
+            stream = reused or self._connect(deadline)
+
             try:
-                connection = self._idle.pop()
-            except IndexError:
-                connection = self._kind(self._host, self._port)
-            reused = connection.sock is not None
-            try:
-                answer = self._send(connection, path, body, deadline)
+                answer = self._send(stream, request, deadline)
             except BaseException as error:
-                connection.close()
+                stream.close()
                 # The server may have closed it while it was idle. Asking twice does no harm.
-                if reused and isinstance(error, ConnectionError):
+                if reused and isinstance(error, (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)):
                     continue
                 raise
-            self._idle.append(connection)
+
+            if stream.fileno() >= 0:
+                self._idle.append(stream)
             return answer
 
-    def _send(
-        self, connection: http.client.HTTPConnection, path: str, body: bytes | None, deadline: float
-    ) -> tuple[int, bytes]:
-        if connection.sock is None:
-            connection.timeout = _left(deadline)
-            connection.connect()
-        stream = connection.sock
-        # `http.client` takes longer to write and parse headers than the server takes to pick.
-        start = f"GET {self._prefix}{path}" if body is None else f"POST {self._prefix}{path}"
-        head = f"{start} HTTP/1.1\r\n{self._headers}content-length: {len(body or b'')}\r\n\r\n"
+    def _connect(self, deadline: float) -> socket.socket:
+        for address in self.addresses[:-1]:
+            with suppress(OSError):
+                return self._connect_to(address, _left(deadline) / 2)
+        return self._connect_to(self.addresses[-1], _left(deadline))
+
+    def _connect_to(self, address: str, timeout: float) -> socket.socket:
+        stream = socket.create_connection((address, self._port), timeout)
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return self._tls.wrap_socket(stream, server_hostname=self.host) if self._tls else stream
+
+    def _send(self, stream: socket.socket, request: bytes, deadline: float) -> tuple[int, bytes]:
+        """Closes the stream if it can take no further request."""
         stream.settimeout(_left(deadline))
-        stream.sendall(head.encode() + (body or b""))
+        stream.sendall(request)
+
         stream.settimeout(_left(deadline))
         with stream.makefile("rb") as reader:
             received = reader.peek()
@@ -146,7 +176,7 @@ class Server:
                 piece = response.read1(1 << 20)
                 if not piece:
                     if response.will_close or response.length:
-                        connection.close()
+                        stream.close()
                     return response.status, bytes(content)
                 content += piece
         raise http.client.HTTPException(f"an answer of more than {_ANSWER_BYTES} bytes")

@@ -22,6 +22,12 @@ fn conversations_keep_their_scorers() {
     passes("test_affinity.py");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn tokens_and_addresses_are_renewed() {
+    passes("test_renewal.py");
+}
+
 fn passes(tests: &str) {
     let output = Command::new("python3")
         .arg(format!("{CLIENT}/tests/{tests}"))
