@@ -1,4 +1,4 @@
-"""Tests stock Python and Node.js gRPC clients with proto/service-config.json, while scorers come and roles restart."""
+"""Tests stock gRPC clients with the manual's settings, while scorers come, roles restart, and a scorer is lost."""
 
 import argparse
 import importlib.util
@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from guide import build_programs
 from name_server import NameServer
 from replicated import (
     GATEWAYS,
@@ -98,7 +99,10 @@ def add_scorers(deployment: Deployment, names: NameServer, clients: list[Client]
     time.sleep(max(0, began + CONNECTION_AGE_SECONDS + SETTLING_SECONDS - time.monotonic()))
 
 
-def run(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitStack) -> None:
+def restart_roles(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitStack) -> None:
+    if not (NODE_FOLDER / "node_modules").is_dir():
+        subprocess.run(["npm", "install", "--silent", "--prefix", str(NODE_FOLDER), *NODE_PACKAGES], check=True)
+
     deployment = Deployment(kvatlas, folder, cleanup)
     deployment.start(simulator)
     cached_tokens = cache_prompt()
@@ -120,11 +124,22 @@ def run(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitStack) -> Non
         client.expect_only("Pick", "ok")
 
 
+def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
+    if missing := [tool for tool in ("unshare", "ip", "nft", "openssl") if not shutil.which(tool)]:
+        raise Failure(f"{', '.join(missing)} must be on the path")
+    build_programs(folder)
+
+    script = [sys.executable, str(Path(__file__).with_name("lost_scorer.py"))]
+    if subprocess.run(["unshare", "--map-root-user", "--net", *script, kvatlas, simulator, folder]).returncode:
+        raise Failure("the part lost-scorer has not passed")
+
+
 def main() -> int:
     built = ROOT / "target/debug"
     parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
+    parser.add_argument("--only", choices=["restarts", "lost-scorer"], help="default: both parts")
     arguments = parser.parse_args()
 
     for program in (arguments.kvatlas, arguments.simulator):
@@ -132,13 +147,16 @@ def main() -> int:
             parser.error(f"{program} is missing; run cargo build -p kvatlas -p loadtest-engines")
     if not importlib.util.find_spec("grpc_tools") or not shutil.which("npm"):
         parser.error("grpcio-tools or npm is missing; run ./test.sh --prepare, and use target/peers/bin/python")
-    if not (NODE_FOLDER / "node_modules").is_dir():
-        subprocess.run(["npm", "install", "--silent", "--prefix", str(NODE_FOLDER), *NODE_PACKAGES], check=True)
 
+    kvatlas = arguments.kvatlas.resolve()
+    simulator = arguments.simulator.resolve()
     folder = Path(tempfile.mkdtemp(prefix="kvatlas-clients-"))
     try:
-        with ExitStack() as cleanup:
-            run(arguments.kvatlas.resolve(), arguments.simulator.resolve(), folder, cleanup)
+        if arguments.only in (None, "restarts"):
+            with ExitStack() as cleanup:
+                restart_roles(kvatlas, simulator, folder, cleanup)
+        if arguments.only in (None, "lost-scorer"):
+            lose_scorer(kvatlas, simulator, folder)
     except Failure as failure:
         print(f"FAILED: {failure}. The logs are in {folder}")
         return 1

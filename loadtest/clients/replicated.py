@@ -64,11 +64,7 @@ class Deployment:
         self.by_host: dict[str, Process] = {}
 
     def start(self, simulator: Path) -> None:
-        command = [str(simulator), "--listen", f"{ENGINE}:{INFERENCE_PORT}", "--model", MODEL, "--speed", "0"]
-        command += ["--like", "v0.32", "--tokenizer", str(TOKENIZER / "tokenizer.json")]
-        command += ["--events", f"bind={ENGINE}:{EVENTS_PORT}", "--replay", f"{ENGINE}:{REPLAY_PORT}"]
-        Process(command, self.folder / "engine.log", self.cleanup)
-        wait_until("the engine", lambda: ask(f"{ENGINE}:{INFERENCE_PORT}/v1/models"))
+        start_engine(simulator, self.folder, self.cleanup)
 
         (self.folder / "kvatlas.yaml").write_text(json.dumps(configuration()))
         for number, host in enumerate(STORES, 1):
@@ -90,6 +86,14 @@ class Deployment:
     def start_role(self, role: str, host: str, *flags: str) -> None:
         command = [str(self.kvatlas), role, "--config", "kvatlas.yaml", "--http", f"{host}:{HTTP_PORT}", *flags]
         self.by_host[host] = Process(command, self.folder / f"{role}-{host}.log", self.cleanup)
+
+
+def start_engine(simulator: Path, folder: Path, cleanup: ExitStack) -> None:
+    command = [str(simulator), "--listen", f"{ENGINE}:{INFERENCE_PORT}", "--model", MODEL, "--speed", "0"]
+    command += ["--like", "v0.32", "--tokenizer", str(TOKENIZER / "tokenizer.json")]
+    command += ["--events", f"bind={ENGINE}:{EVENTS_PORT}", "--replay", f"{ENGINE}:{REPLAY_PORT}"]
+    Process(command, folder / "engine.log", cleanup)
+    wait_until("the engine", lambda: ask(f"{ENGINE}:{INFERENCE_PORT}/v1/models"))
 
 
 def configuration() -> dict[str, object]:
