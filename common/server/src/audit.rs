@@ -1,4 +1,4 @@
-//! The audit log: one line for each manual change.
+//! The audit log: one line for each administrative change, by an operator or by a store node.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ impl Caller {
 
         // The text is truncated, because the caller controls part of it.
         let change = format!("{change:.256}");
-        tracing::info!(target: AUDIT, who, from, change, done, "changed by hand");
+        tracing::info!(target: AUDIT, who, from, change, done, "administrative change");
     }
 }
 

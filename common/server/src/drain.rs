@@ -196,6 +196,7 @@ pub fn cancel_on_signal(token: CancellationToken) -> io::Result<()> {
 
         let second = next_signal(&mut terminate, &mut interrupt).await;
         tracing::warn!(signal = second, "ending without drain");
+        crate::telemetry::flush_log_unless_stalled();
         std::process::exit(FORCED_EXIT_CODE);
     });
     Ok(())

@@ -43,6 +43,7 @@ impl Default for Metrics {
         registry.register_collector(Box::new(ProcessCollector::new()));
         crate::tls::register(&mut registry);
         crate::diagnosis::register(&mut registry);
+        crate::telemetry::register(&mut registry);
 
         Self {
             registries: Arc::new(RwLock::new(vec![registry.into()])),

@@ -1,6 +1,7 @@
 //! Logs to standard error, and traces over OTLP where an endpoint is given.
 
 mod compat;
+mod log_queue;
 mod otlp;
 mod settings;
 mod trace_context;
@@ -14,6 +15,8 @@ pub use trace_context::{
 use std::backtrace::Backtrace;
 use std::io::{self, IsTerminal};
 use std::panic::{self, PanicHookInfo};
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use opentelemetry_otlp::ExporterBuildError;
 use opentelemetry_sdk::trace::SdkTracerProvider;
@@ -24,6 +27,13 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer, Registry};
+
+use log_queue::LogQueue;
+
+static LOG: LazyLock<LogQueue> = LazyLock::new(LogQueue::default);
+
+/// How long a log that is not read may delay the exit.
+const MAX_LOG_FLUSH_TIME: Duration = Duration::from_secs(2);
 
 /// Target prefixes of libraries that see prompts or requests. At debug and trace level, some log
 /// their input text, or whole frames and headers. Prompts are never logged, so these targets are
@@ -48,7 +58,7 @@ const QUIET_TARGETS: [&str; 13] = [
 /// Raft member or the API server is down, and request spans ([`SPANS`]).
 const NAMED_ONLY: &str = "openraft=off,kube_client=off,kvatlas_spans=off";
 
-/// The running telemetry. Call [`Telemetry::shutdown`] last.
+/// The running telemetry. Call [`Telemetry::shutdown`] last. Dropping it flushes only the log.
 #[must_use = "spans that are still here when the process ends are lost"]
 #[derive(Debug)]
 pub struct Telemetry {
@@ -72,16 +82,18 @@ pub enum TelemetryError {
     },
     #[error("the log of this process is already set up")]
     Twice(#[source] TryInitError),
+    #[error("the thread that writes the log cannot start; check the limit on threads")]
+    Writer(#[source] io::Error),
 }
 
 /// Sets up the log and traces of this process, and logs panics. Call it once, inside a tokio
-/// runtime if traces are configured. The service name in traces is `kvatlas-<role>`.
+/// runtime. The service name in traces is `kvatlas-<role>`.
 ///
 /// # Errors
-/// [`TelemetryError`]; then nothing is set up.
+/// [`TelemetryError`]; then nothing is logged.
 pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, TelemetryError> {
     let colours = io::stderr().is_terminal();
-    let log = log_layer::<Registry, _>(settings, io::stderr, colours)?;
+    let log = log_layer::<Registry, _>(settings, LOG.clone(), colours)?;
     let traces = otlp::provider(&settings.otlp, role)?;
     let spans = traces.as_ref().map(otlp::layer);
 
@@ -90,6 +102,12 @@ pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, Telem
         .with(layers)
         .try_init()
         .map_err(TelemetryError::Twice)?;
+
+    std::thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(|| LOG.write_forever(io::stderr()))
+        .map_err(TelemetryError::Writer)?;
+    tokio::spawn(LOG.clone().report_drops());
     log_panics();
 
     if let Some(protocol) = otlp::other_protocol(&settings.otlp) {
@@ -100,6 +118,15 @@ pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, Telem
         );
     }
     Ok(Telemetry { traces })
+}
+
+pub(crate) fn register(registry: &mut crate::metrics::Registry) {
+    LOG.register(registry);
+}
+
+/// Gives the queued lines a moment to be written, where the process may end without a shutdown.
+pub(crate) fn flush_log_unless_stalled() {
+    LOG.flush_unless_stalled();
 }
 
 /// The log as one layer, so that its filter does not affect traces.
@@ -142,9 +169,11 @@ where
 }
 
 impl Telemetry {
-    /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`].
-    pub async fn shutdown(self) {
-        let Some(provider) = self.traces else { return };
+    /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`], and then the log.
+    pub async fn shutdown(mut self) {
+        let Some(provider) = self.traces.take() else {
+            return;
+        };
 
         // The exporter blocks its thread while the runtime sends for it.
         let flushed =
@@ -154,6 +183,12 @@ impl Telemetry {
             Ok(Err(error)) => tracing::warn!(%error, "the last spans may be lost"),
             Err(error) => tracing::warn!(%error, "the last spans may be lost"),
         }
+    }
+}
+
+impl Drop for Telemetry {
+    fn drop(&mut self) {
+        LOG.flush(MAX_LOG_FLUSH_TIME);
     }
 }
 
@@ -173,6 +208,9 @@ fn log_panic(info: &PanicHookInfo<'_>) {
         "panic: {}",
         message(info)
     );
+
+    // A panic that cannot unwind aborts the process.
+    flush_log_unless_stalled();
 }
 
 /// The panic's message if it is a literal. A formatted message may quote a prompt (slicing a string

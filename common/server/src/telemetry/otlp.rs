@@ -1,4 +1,6 @@
 //! Spans to an OpenTelemetry collector.
+//!
+//! The SDK exports from a thread of its own, and drops spans while its bounded queue is full.
 
 use std::time::Duration;
 
@@ -6,9 +8,10 @@ use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig, WithTonicConfig};
 use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
-use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
+use opentelemetry_sdk::trace::{self, Sampler, SdkTracerProvider, SpanData};
 use tonic::transport::ClientTlsConfig;
 use tracing::Subscriber;
 use tracing::level_filters::LevelFilter;
@@ -18,6 +21,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::settings::OtlpSettings;
 use super::{QUIET_TARGETS, TelemetryError};
+use crate::diagnosis::{self, Diagnoses, Diagnosis};
 
 /// How long flushing spans may delay the exit.
 pub const MAX_FLUSH_TIME: Duration = Duration::from_secs(5);
@@ -50,8 +54,12 @@ pub(super) fn provider(
         return Ok(None);
     };
 
+    let exporter = DiagnosedExporter {
+        exporter: exporter(endpoint)?,
+        findings: Diagnoses::default(),
+    };
     let mut provider = SdkTracerProvider::builder()
-        .with_batch_exporter(exporter(endpoint)?)
+        .with_batch_exporter(exporter)
         .with_resource(resource(role));
     if settings.sample_ratio < 1.0 {
         let sampler = Sampler::TraceIdRatioBased(settings.sample_ratio);
@@ -73,6 +81,41 @@ fn exporter(endpoint: String) -> Result<SpanExporter, TelemetryError> {
     exporter
         .build()
         .map_err(|source| TelemetryError::Exporter { endpoint, source })
+}
+
+/// Keeps a finding from an export that fails until one succeeds.
+#[derive(Debug)]
+struct DiagnosedExporter<E> {
+    exporter: E,
+    findings: Diagnoses,
+}
+
+impl<E: trace::SpanExporter> trace::SpanExporter for DiagnosedExporter<E> {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let exported = self.exporter.export(batch).await;
+
+        match &exported {
+            Ok(()) => self.findings.clear(),
+            Err(error) => self.findings.set(vec![Diagnosis {
+                level: diagnosis::Level::Warning,
+                subject: "traces".to_owned(),
+                seen: format!("spans are dropped, because their export failed: {error}"),
+                expected: "a collector that accepts OTLP over gRPC".to_owned(),
+                advice: "check the collector, and its address in telemetry.otlp.endpoint or \
+                         OTEL_EXPORTER_OTLP_ENDPOINT"
+                    .to_owned(),
+            }]),
+        }
+        exported
+    }
+
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.exporter.shutdown_with_timeout(timeout)
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.exporter.set_resource(resource);
+    }
 }
 
 /// The attributes that identify this process in traces.
@@ -143,9 +186,43 @@ fn targets() -> Targets {
 
 #[cfg(test)]
 mod tests {
+    use opentelemetry_sdk::error::OTelSdkError;
+    use opentelemetry_sdk::trace::SpanExporter as _;
     use tracing::Level;
 
     use super::*;
+
+    #[derive(Debug)]
+    struct Collector {
+        is_up: bool,
+    }
+
+    impl trace::SpanExporter for Collector {
+        async fn export(&self, _: Vec<SpanData>) -> OTelSdkResult {
+            let timeout = OTelSdkError::Timeout(MAX_FLUSH_TIME);
+            self.is_up.then_some(()).ok_or(timeout)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_collector_is_a_finding_while_it_fails() {
+        let is_found = || {
+            diagnosis::current()
+                .iter()
+                .any(|found| found.subject == "traces")
+        };
+        let mut diagnosed = DiagnosedExporter {
+            exporter: Collector { is_up: false },
+            findings: Diagnoses::default(),
+        };
+
+        diagnosed.export(Vec::new()).await.unwrap_err();
+        assert!(is_found());
+
+        diagnosed.exporter.is_up = true;
+        diagnosed.export(Vec::new()).await.unwrap();
+        assert!(!is_found());
+    }
 
     #[test]
     fn the_standard_variables_name_a_collector() {

@@ -1,6 +1,9 @@
 use std::sync::{Arc, Mutex};
 
 use super::*;
+use crate::audit::AUDIT;
+use crate::diagnosis;
+use crate::metrics::Metrics;
 
 /// A log that stays in memory.
 #[derive(Clone, Default)]
@@ -131,4 +134,131 @@ fn a_panic_is_one_line_of_the_log_without_what_a_user_sent() {
     );
     assert!(line["location"].as_str().unwrap().contains("tests.rs"));
     assert!(!line.to_string().contains("cret"), "{line}");
+}
+
+/// A queue without a writer, to which this thread logs JSON while the guard lives.
+fn queued_log() -> (LogQueue, tracing::subscriber::DefaultGuard) {
+    let queue = LogQueue::default();
+    let settings = TelemetrySettings {
+        log_format: LogFormat::Json,
+        ..TelemetrySettings::default()
+    };
+
+    let layer = log_layer::<Registry, _>(&settings, queue.clone(), false).unwrap();
+    let subscriber = tracing_subscriber::registry().with(vec![layer]);
+    (queue, tracing::subscriber::set_default(subscriber))
+}
+
+/// An output that calls a function for each write.
+struct Output<F>(F);
+
+impl<F: FnMut(&[u8]) -> io::Result<usize>> io::Write for Output<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn json_lines(log: &[u8]) -> Vec<serde_json::Value> {
+    let lines = str::from_utf8(log).unwrap().lines();
+    lines
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
+
+#[test]
+fn a_full_queue_drops_audit_lines_last_and_marks_the_gap_where_it_is() {
+    let (queue, _guard) = queued_log();
+    let padding = "x".repeat(1 << 20);
+    (0..7).for_each(|_| tracing::info!(padding, "routine"));
+    (0..2).for_each(|_| tracing::warn!(padding, "problem"));
+    (0..3).for_each(|_| tracing::info!(target: AUDIT, padding, "audit"));
+
+    let mut log = Vec::new();
+    queue.write_batch(&mut Output(|bytes: &[u8]| {
+        if log.is_empty() {
+            tracing::info!("after the gap");
+        }
+        log.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }));
+    queue.write_batch(&mut log);
+
+    let lines = json_lines(&log);
+    let messages: Vec<_> = lines.iter().map(|line| &line["message"]).collect();
+    assert_eq!(messages[..4], ["routine"; 4]);
+    assert_eq!(messages[4..6], ["problem", "audit"]);
+    assert_eq!(lines[6]["target"], AUDIT);
+    assert_eq!(lines[6]["lines"], 2);
+    assert_eq!(lines[7]["lines"], 6);
+    assert_eq!(messages[8..], ["after the gap"]);
+
+    let metrics = Metrics::default();
+    metrics.register(|registry| queue.register(registry));
+    let text = metrics.encode().unwrap();
+    assert!(text.contains("kvatlas_log_dropped_lines_total 6\n"));
+    assert!(text.contains("kvatlas_log_dropped_audit_lines_total 2\n"));
+}
+
+#[test]
+fn an_output_that_fails_within_a_line_gets_the_rest_later() {
+    let (queue, _guard) = queued_log();
+    (0..200).for_each(|number| tracing::info!(number));
+
+    let mut log = Vec::new();
+    let mut results = [Ok(10), Err(io::ErrorKind::StorageFull)].into_iter();
+    queue.write_batch(&mut Output(|bytes: &[u8]| {
+        assert!(bytes.len() <= 4096 && bytes.ends_with(b"\n"));
+        let written = results.next().unwrap_or(Ok(bytes.len()))?;
+        log.extend_from_slice(&bytes[..written]);
+        Ok(written)
+    }));
+
+    let lines = json_lines(&log);
+    let numbers = lines.iter().map(|line| line["number"].as_u64().unwrap());
+    assert!(numbers.eq(0..200));
+}
+
+#[test]
+fn a_flush_waits_for_the_writer_but_not_for_ever() {
+    let (queue, _guard) = queued_log();
+    let log = Lines::default();
+    tracing::info!("the last line");
+    queue.flush(Duration::from_millis(1));
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_millis(50));
+            queue.write_batch(&mut log.clone());
+        });
+
+        queue.flush(Duration::from_secs(3600));
+        assert_eq!(json_lines(&log.0.lock().unwrap()).len(), 1);
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_lines_are_a_finding_for_a_minute() {
+    let finding = || {
+        diagnosis::current()
+            .into_iter()
+            .find(|found| found.subject == "log")
+    };
+    let (queue, _guard) = queued_log();
+    tokio::spawn(queue.clone().report_drops());
+
+    tracing::info!(padding = "x".repeat(4 << 20));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(finding(), None);
+
+    (0..3).for_each(|_| tracing::info!("dropped"));
+    queue.write_batch(&mut io::sink());
+    tokio::time::sleep(Duration::from_secs(55)).await;
+    assert!(finding().unwrap().seen.contains("3 lines were dropped"));
+
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(finding(), None);
 }

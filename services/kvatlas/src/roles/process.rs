@@ -72,8 +72,10 @@ pub(crate) async fn run(
 
     let serving = process.roles.serve(config.drain_timeout.duration());
     let served = tokio::spawn(serving).await.context("roles")?;
+    let code = exit_code(served);
+
     telemetry.shutdown().await;
-    Ok(exit_code(served))
+    Ok(code)
 }
 
 /// Sets the operating system's limits and options for this process.
