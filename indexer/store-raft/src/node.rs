@@ -96,7 +96,7 @@ impl Node {
         let advice = if self.cluster.settings.bootstrap {
             "start all nodes of store.peers, and they create the store or admit this node"
         } else {
-            "run `kvatlas store init`, or join an existing store"
+            "run `kvatlas store init --at NODE`, or join an existing store"
         };
 
         match self.not_admitted.lock().as_ref() {

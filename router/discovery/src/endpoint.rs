@@ -116,13 +116,15 @@ const ENDPOINT_BYTES_MAX: usize = 2048;
 
 /// An endpoint that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "endpoint {given:?} is not accepted; accepted is an address with its port: ip:port, [ip]:port, \
-     host:port, http://host:port, https://host:port/prefix, each also with =name. An engine's \
-     other nodes follow without a port, as in host:port+host+host"
-)]
-pub struct EndpointError {
-    given: String,
+pub enum EndpointError {
+    #[error("endpoint {0:?} without a port (write host:port, as in 10.0.0.1:8000)")]
+    NoPort(String),
+    #[error(
+        "endpoint {0:?} in a form that is not accepted (write ip:port, [ip]:port, host:port, \
+         http://host:port or https://host:port/prefix, each also with =name. An engine's other \
+         nodes follow without a port, as in host:port+host+host)"
+    )]
+    Malformed(String),
 }
 
 impl FromStr for NamedEndpoint {
@@ -135,12 +137,23 @@ impl FromStr for NamedEndpoint {
                 Some((_, rest)) => ("USER:PASSWORD@", rest),
                 None => ("", given),
             };
-            let given = user.chars().chain(rest.chars().take(QUOTED_CHARS));
-            EndpointError {
-                given: given.collect(),
+            let quoted = user.chars().chain(rest.chars().take(QUOTED_CHARS));
+            if lacks_port(given) {
+                EndpointError::NoPort(quoted.collect())
+            } else {
+                EndpointError::Malformed(quoted.collect())
             }
         })
     }
+}
+
+fn lacks_port(given: &str) -> bool {
+    let location = given.split(['=', '+', '/']).next().unwrap_or_default();
+    let host = location.trim().trim_matches(['[', ']']);
+
+    // A number alone is a port without a host.
+    let is_name = is_host_name(host) && host.contains(char::is_alphabetic);
+    is_name || host.parse::<IpAddr>().is_ok()
 }
 
 fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
@@ -391,6 +404,18 @@ mod tests {
 
     fn read(given: &str) -> NamedEndpoint {
         given.parse().expect(given)
+    }
+
+    #[test]
+    fn a_missing_port_is_called_that() {
+        let error = |given: &str| given.parse::<NamedEndpoint>().unwrap_err().to_string();
+
+        for given in ["127.0.0.1", "[::1]", "engine", "engine=a", "a+b", "a/v1"] {
+            assert!(error(given).contains("without a port (write"), "{given}");
+        }
+        for given in ["a:99999", "ftp://a", "./engines.txt", "a:1="] {
+            assert!(error(given).contains("is not accepted"), "{given}");
+        }
     }
 
     #[test]

@@ -91,7 +91,8 @@ impl PoolClient<'_> {
         if status == 404 && !json.contains("endpoint") {
             bail!(
                 "{url}: no pool there; ask a gateway, a picker (--http http://PICKER:9090), a \
-                 standalone with endpoints, or a scorer to which one of them reports"
+                 standalone with endpoints, or a scorer to which one of them reports. Without a picker, \
+                 `kvatlas endpoints` lists the engines in the index, and `kvatlas doctor` the others"
             );
         }
         if status != 200 {

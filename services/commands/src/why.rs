@@ -216,13 +216,23 @@ fn as_table(decisions: &[Decision]) -> String {
             prompt_tokens(decision).to_string(),
             or_dash(marked_prediction(decision)),
             or_dash(result.and_then(|result| result.cached_tokens)),
-            or_dash(result.and_then(|result| result.status)),
+            or_dash(result.and_then(outcome)),
             or_dash(decision.key.as_ref()),
             or_dash(decision.tenant.as_ref()),
             or_dash(decision.conversation.as_ref()),
         ]);
     }
     table.render()
+}
+
+/// The HTTP status. A stream has sent its status before it fails, so its end is added.
+fn outcome(result: &DecisionResult) -> Option<String> {
+    let status = result.status?;
+    Some(match &result.refusal {
+        Some(code) if status < 400 => format!("{status} {code}"),
+        None if status < 400 && !result.complete => format!("{status} cancelled"),
+        _ => status.to_string(),
+    })
 }
 
 /// The whole story of one request, from its arrival to its end.
@@ -521,6 +531,27 @@ mod tests {
             (text.contains("answered by"), text.contains("rejected"))
         };
         assert_eq!([said(200), said(502)], [(true, false), (false, true)]);
+    }
+
+    #[test]
+    fn the_list_tells_a_stream_that_broke_from_one_that_was_served() {
+        for (refusal, complete, shown) in [
+            (None, true, "200  "),
+            (None, false, "200 cancelled"),
+            (Some("engine_failed"), false, "200 engine_failed"),
+        ] {
+            let result = DecisionResult {
+                status: Some(200),
+                refusal: refusal.map(str::to_owned),
+                complete,
+                ..Default::default()
+            };
+            let table = as_table(&[Decision {
+                result: Some(result),
+                ..Default::default()
+            }]);
+            assert!(table.contains(shown), "{table}");
+        }
     }
 
     #[test]

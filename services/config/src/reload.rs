@@ -125,19 +125,19 @@ impl ConfigFile {
             "the file has no setting, so it may be half-written; `{{}}` stands for all defaults"
         );
 
-        // A file that was moved into place is complete.
-        if inode(&self.path) != self.inode {
+        // A file that was moved into place is complete, and SIGHUP says that its writer has finished.
+        if inode(&self.path) != self.inode || trigger != ReloadTrigger::Interval {
             return Ok(());
         }
 
         let ends_line = |text: &str| text.trim_end_matches(' ').ends_with('\n');
         ensure!(
             ends_line(text) || text.ends_with('}') || !ends_line(&self.accepted),
-            "the file may be half-written; if it is complete, end it with a line break"
+            "the file may be half-written; if it is complete, end it with a line break, or send SIGHUP"
         );
 
         let is_shortened = text.len() < self.accepted.len() && self.accepted.starts_with(text);
-        if is_shortened && trigger == ReloadTrigger::Interval {
+        if is_shortened {
             let bytes = text.len();
             let since = match shortened {
                 Some(earlier) if earlier.bytes == bytes => earlier.since,

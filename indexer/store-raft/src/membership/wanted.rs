@@ -90,5 +90,5 @@ impl MembershipChanges {
 }
 
 fn join_command(id: NodeId, address: &str) -> String {
-    format!("kvatlas store join --node {id}={address}")
+    format!("kvatlas store join --node {id}={address} --at NODE")
 }

@@ -128,6 +128,13 @@ impl ClusterDrains {
             let name = picker.name();
             match picker.presence {
                 PickerPresence::Missing => awaited.insert(format!("{name}, which no scorer hears")),
+                PickerPresence::Vanished if pickers.has_joined_beside(&picker) => {
+                    troubles.insert(format!(
+                        "an earlier picker on {} has vanished, and another one runs there. If that \
+                         was a restart, nothing is wrong; otherwise the earlier one may use the engine",
+                        picker.host
+                    ))
+                }
                 PickerPresence::Vanished => troubles.insert(format!(
                     "{name} has vanished without confirming the drain; if it still runs, it may use \
                      the engine"

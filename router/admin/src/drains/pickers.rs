@@ -20,7 +20,7 @@ pub(super) struct Pickers<'a> {
 /// One picker of a drain's pool.
 pub(super) struct PickerOfDrain<'a> {
     pub(super) id: u64,
-    host: &'a str,
+    pub(super) host: &'a str,
     pub(super) presence: PickerPresence,
     /// `None` if the picker has not heard of the drain.
     pub(super) applied: Option<&'a AppliedDrain>,
@@ -41,6 +41,12 @@ impl<'a> Pickers<'a> {
             is_complete: news.values().any(|news| news.is_settled),
             older: news.values().map(|news| news.older_pickers).sum(),
         }
+    }
+
+    /// Whether a joined picker has the same host. It may be the same service after a restart.
+    pub(super) fn has_joined_beside(&self, picker: &PickerOfDrain<'_>) -> bool {
+        let mut all = self.by_id.values();
+        all.any(|other| other.host == picker.host && other.presence() == PickerPresence::Joined)
     }
 
     /// Without those that have left on purpose.

@@ -68,6 +68,22 @@ async fn a_bad_file_changes_nothing_and_is_a_finding_until_it_is_repaired() {
     assert!(gateway.write(FIRST).await.is_empty());
 }
 
+#[test]
+fn sighup_says_that_a_file_without_its_last_line_break_is_complete() {
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, FIRST).unwrap();
+    let args = ConfigArgs {
+        config: Some(file.path().to_owned()),
+        overrides: Vec::new(),
+    };
+    let mut opened = ConfigFile::open(&args, &[], Role::Gateway).unwrap();
+
+    let mut is_complete = |text: &str, trigger| opened.check_complete(text, trigger).is_ok();
+    assert!(!is_complete(FIRST.trim_end(), ReloadTrigger::Interval));
+    assert!(is_complete(FIRST.trim_end(), ReloadTrigger::Hangup));
+    assert!(!is_complete("", ReloadTrigger::Hangup));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_file_that_is_still_growing_is_not_used() {
     let gateway = Followed::start(Vec::new());

@@ -204,7 +204,10 @@ fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
 
     frozen.signal("-CONT");
     let said = pool(&asked, &["drain", &drained.address, "--wait"]);
-    assert!(said.contains("has vanished"), "{said}");
+    assert!(
+        said.contains("has vanished, and another one runs there"),
+        "{said}"
+    );
     assert!(!is_used(&drained, &frozen));
 }
 
