@@ -99,3 +99,12 @@ tests:
   alert_rule_test:
   - {eval_time: 25m, alertname: KVAtlasNoEvents, exp_alerts: [{}]}
   - {eval_time: 25m, alertname: KVAtlasStoreWithoutQuorum, exp_alerts: [{}]}
+
+- name: an engine that stays out of the index is an alert, also while another scorer restarts
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="a"}', values: 1 1 0 1x10}
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="b"}', values: 1 1 0 1 1 0 1x7}
+  alert_rule_test:
+  - {eval_time: 7m, alertname: KVAtlasEnginesNotIndexed}
+  - {eval_time: 8m, alertname: KVAtlasEnginesNotIndexed, exp_alerts: [{}]}

@@ -263,6 +263,12 @@ impl EngineKind {
             Self::Unknown => &UNKNOWN,
         }
     }
+
+    /// Whether engines of this kind may have KV events that an ingestor reads.
+    #[must_use]
+    pub fn can_publish_events(self) -> bool {
+        !matches!(self, Self::TensorrtLlm | Self::LlamaServer | Self::Ollama)
+    }
 }
 
 impl fmt::Display for EngineKind {

@@ -10,6 +10,7 @@ use common_server::access::TokenFile;
 use common_server::telemetry::inject_current;
 use common_server::tls::{ClientTls, TlsClient};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -39,6 +40,7 @@ type Addresses = BTreeMap<SocketAddr, Option<String>>;
 #[derive(Debug)]
 pub struct ScorerAddresses {
     channels: watch::Sender<Vec<Arc<ScorerChannel>>>,
+    by_name: Mutex<Vec<(String, Vec<SocketAddr>)>>,
     tls: ClientTls,
     token: Option<Arc<TokenFile>>,
     is_scorer_missing: Notify,
@@ -72,6 +74,7 @@ impl ScorerAddresses {
     ) -> Arc<Self> {
         let addresses = Arc::new(Self {
             channels: watch::Sender::default(),
+            by_name: Mutex::default(),
             tls,
             token: token_file.map(|path| Arc::new(TokenFile::new("access.token_file", path))),
             is_scorer_missing: Notify::new(),
@@ -89,6 +92,12 @@ impl ScorerAddresses {
     #[must_use]
     pub fn channels(&self) -> Vec<Arc<ScorerChannel>> {
         self.channels.borrow().clone()
+    }
+
+    /// Each configured name, with the addresses that it last had.
+    #[must_use]
+    pub fn by_name(&self) -> Vec<(String, Vec<SocketAddr>)> {
+        self.by_name.lock().clone()
     }
 
     /// A scorer keeps its channel for as long as its address stays.
@@ -114,6 +123,9 @@ impl ScorerAddresses {
     }
 
     fn replace(&self, names: &[Name]) {
+        let listed = |name: &Name| (name.text.clone(), name.addresses.clone());
+        *self.by_name.lock() = names.iter().map(listed).collect();
+
         let mut addresses = Addresses::new();
         for name in names {
             let (_, tls_host) = split(&name.text);

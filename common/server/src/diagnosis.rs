@@ -34,6 +34,22 @@ pub struct Diagnosis {
     pub advice: String,
 }
 
+impl Diagnosis {
+    pub fn log(&self) {
+        let Self {
+            level,
+            subject,
+            seen,
+            expected,
+            advice,
+        } = self;
+        match level {
+            Level::Warning => tracing::warn!(expected, advice, "{subject}: {seen}"),
+            Level::Error => tracing::error!(expected, advice, "{subject}: {seen}"),
+        }
+    }
+}
+
 /// Diagnoses by the part of the process that found them.
 type ByPart = BTreeMap<u64, Vec<Diagnosis>>;
 
@@ -106,17 +122,7 @@ impl Diagnoses {
         let (new, mended) = self.replace(found);
 
         for diagnosis in new {
-            let Diagnosis {
-                level,
-                subject,
-                seen,
-                expected,
-                advice,
-            } = diagnosis;
-            match level {
-                Level::Warning => tracing::warn!(expected, advice, "{subject}: {seen}"),
-                Level::Error => tracing::error!(expected, advice, "{subject}: {seen}"),
-            }
+            diagnosis.log();
         }
 
         for subject in mended {

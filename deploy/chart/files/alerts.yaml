@@ -71,6 +71,11 @@ groups:
     for: 2m
     annotations:
       summary: No ingestor hears any engine, so the index does not follow the caches. Check the ingestors and their network to the engines.
+  - alert: KVAtlasEnginesNotIndexed
+    expr: max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
+    for: 5m
+    annotations:
+      summary: The KV events of some engines do not reach the index. `kvatlas doctor` names each engine with its cause.
   - alert: KVAtlasScoreErrors
     expr: >-
       max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"resource_exhausted|unavailable|deadline_exceeded|internal"}[5m]))

@@ -55,7 +55,10 @@ pub use http::http_routes;
 pub use ingestor::{Ingestor, Monitor, StartError};
 pub use pool::{FollowedPool, PoolEngine, RankSockets};
 pub use publishers::PublisherView;
-pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
+pub use report::{
+    EngineCondition, EngineOutage, EventSocket, IngestReport, ReportedEngine, ReportedFinding,
+    ReportedPublisher,
+};
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };

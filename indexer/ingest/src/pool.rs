@@ -21,7 +21,7 @@ use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
 use crate::receive::queue::Inbound;
 use crate::receive::resolver::PublisherResolver;
-use crate::{IngestSettings, Monitor};
+use crate::{EngineCondition, IngestSettings, Monitor};
 
 /// How often the ranks that engines have are compared with those that are heard.
 const RANKS_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,6 +43,7 @@ pub struct PoolEngine {
     pub ranks: Vec<u32>,
     /// Grows when its process restarts.
     pub run: u64,
+    pub condition: EngineCondition,
 }
 
 impl PoolEngine {
@@ -68,6 +69,8 @@ pub struct RankSockets {
 /// A pool that an ingestor follows.
 #[derive(Debug, Default)]
 pub struct FollowedPool {
+    /// `None` until there is a pool.
+    pub cluster: Option<String>,
     pub engines: Arc<[PoolEngine]>,
     /// The publishers that are asked for their replay once they are connected.
     pub replayed: Vec<Publisher>,
@@ -154,6 +157,7 @@ impl PoolFollower {
                 .collect();
             self.apply(plan, Arc::clone(&engines)).await;
             followed.send_replace(Arc::new(FollowedPool {
+                cluster: Some(self.settings.cluster.clone()),
                 engines,
                 replayed,
                 left_to_others,

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use common_server::diagnosis::Level;
 use serde::{Deserialize, Serialize};
 
 use crate::{Finding, Monitor, PoolEngine, PublisherView};
@@ -18,6 +19,9 @@ pub struct IngestReport {
     /// The engines of the pool that the ingestor follows.
     #[serde(default)]
     pub engines: Vec<ReportedEngine>,
+    /// The cluster under which the index has `engines`.
+    #[serde(default)]
+    pub cluster: Option<String>,
     /// How many other ingestors renew a lease in the store, and are not stopping.
     #[serde(default)]
     pub other_ingestors: usize,
@@ -64,6 +68,47 @@ pub struct ReportedEngine {
     /// Another ingestor hears the engine.
     #[serde(default, rename = "is_left_to_peer")]
     pub is_left_to_other: bool,
+    #[serde(default)]
+    pub model: Option<String>,
+    #[serde(default)]
+    pub condition: EngineCondition,
+}
+
+/// What an engine's HTTP port shows of why its events may be missing. The ingestor only reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EngineCondition {
+    /// The pool's name for the engine.
+    pub name: Option<String>,
+    pub is_draining: bool,
+    pub outage: Option<EngineOutage>,
+    pub event_socket: EventSocket,
+}
+
+/// Why an engine does not answer, in the words of the engine monitor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineOutage {
+    pub level: Level,
+    pub seen: String,
+    pub advice: String,
+}
+
+/// What an engine answers when it is asked where it publishes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventSocket {
+    /// On one of the engine's nodes.
+    Own,
+    /// At an IP address that the pool does not list for the engine.
+    Elsewhere,
+    /// Its events are off, or it connects to a host by name.
+    Absent,
+    /// The engine does not answer this question.
+    Unreported,
+    /// The report is from an ingestor of another release.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 impl IngestReport {
@@ -78,6 +123,8 @@ impl IngestReport {
             address: engine.address,
             can_publish: engine.can_publish,
             is_left_to_other: pool.left_to_others.contains(&engine.address),
+            model: engine.model.clone(),
+            condition: engine.condition.clone(),
         };
 
         Self {
@@ -85,6 +132,7 @@ impl IngestReport {
             publishers: publishers.iter().map(ReportedPublisher::of).collect(),
             silent_hosts,
             engines: pool.engines.iter().map(engine).collect(),
+            cluster: pool.cluster.clone(),
             other_ingestors: monitor.other_ingestors(),
         }
     }

@@ -37,7 +37,7 @@ const HOP_PAUSE: Duration = Duration::from_millis(250);
 /// Administers a cluster through any of its nodes.
 #[derive(Debug, Clone)]
 pub struct AdminClient {
-    address: String,
+    pub(crate) address: String,
     tls: Option<TlsClient>,
     /// The node that calls; `None` for an operator.
     caller: Option<Arc<RaftSettings>>,

@@ -17,9 +17,31 @@ pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
         let mut findings = MemberFindings::default();
         loop {
             sleep(MemberFindings::CHECK_INTERVAL).await;
-            findings.update(&node.cluster_status().await);
+            let status = node.cluster_status().await;
+            findings.update(&status, unjoined_peers(&node, &status));
         }
     })
+}
+
+/// The nodes of `store.peers` that have never been members. Only the leader's list admits nodes.
+fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
+    let node = &store.node;
+    if !node.cluster.leads() {
+        return Vec::new();
+    }
+
+    let is_member = |id| status.nodes.iter().any(|member| member.node_id == id);
+    let mut peers = node.cluster.peers();
+    peers.retain(|id, _| !is_member(*id) && !node.machine.was_removed(*id));
+
+    let finding = |(id, address)| Diagnosis {
+        level: Level::Warning,
+        subject: format!("store node {id} at {address}"),
+        seen: "store.peers names it, but it has not joined the store".to_owned(),
+        expected: "each node of store.peers as a member".to_owned(),
+        advice: "start the node and read its log, or delete it from store.peers".to_owned(),
+    };
+    peers.into_iter().map(finding).collect()
 }
 
 /// This process's findings about the members of one store. They end when this is dropped.
@@ -34,8 +56,10 @@ impl MemberFindings {
     pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
     /// Reports only what two updates in a row have found, because a restarting node misses one.
-    pub fn update(&mut self, status: &ClusterStatus) {
+    /// `of_settings` are the findings about configured nodes that are no members.
+    pub fn update(&mut self, status: &ClusterStatus, of_settings: Vec<Diagnosis>) {
         let mut found = diagnose(status);
+        found.extend(of_settings);
         let subjects = found
             .iter()
             .map(|finding| finding.subject.clone())
@@ -76,6 +100,10 @@ fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
         .collect();
     let has_lost_majority = status.leader_id.is_none() && !status.nodes.is_empty();
 
+    let mut members = status.nodes.iter();
+    let present = members.find(|member| absence(status, member).is_none());
+    let at = present.map_or("NODE", |member| &member.address);
+
     let mut found = Vec::new();
     if has_lost_majority {
         found.push(lost_majority(status, &absent));
@@ -85,7 +113,7 @@ fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
             "start it again".to_owned()
         } else {
             let id = member.node_id;
-            format!("start it again; if it is lost for good: kvatlas store remove {id}")
+            format!("start it again; if it is lost for good: kvatlas store remove {id} --at {at}")
         };
         found.push(Diagnosis {
             level: Level::Warning,

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use common_server::diagnosis::{Diagnosis, Level, with_causes};
 use common_server::tls::TlsClient;
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{AdminClient, ClusterStatus, Role};
 
@@ -59,6 +60,38 @@ impl StatusClient {
             outdated
         })
     }
+
+    /// The configured addresses that are no member's, and at which nothing answers.
+    pub async fn diagnose_addresses(&self, status: &ClusterStatus) -> Vec<Diagnosis> {
+        // An address may be another name of a silent member, which has its own finding.
+        if status.nodes.iter().any(|member| member.node.is_none()) {
+            return Vec::new();
+        }
+
+        let is_member = |address: &str| status.nodes.iter().any(|member| member.address == address);
+        let mut checks = Vec::new();
+        for client in &self.0 {
+            if !is_member(&client.address) {
+                checks.push(diagnose_address(client));
+            }
+        }
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+}
+
+async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {
+    let reason = match timeout(ANSWER_TIMEOUT, client.status()).await {
+        Ok(answer) => with_causes(&answer.err()?),
+        Err(_) => "no answer in time".to_owned(),
+    };
+
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("store address {}", client.address),
+        seen: format!("it leads to no node of the store: {reason}"),
+        expected: "a node at each address, because a starting process knows only these".to_owned(),
+        advice: "start the node, or correct store.addresses (--store) and restart".to_owned(),
+    })
 }
 
 /// Periodically gives a client the store's members, so that the client outlives the nodes that it

@@ -13,8 +13,8 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    Evidence, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S, Scope,
-    TrustSummary, examine, examine_scorer,
+    Coverage, Evidence, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S,
+    Scope, TrustSummary, examine, examine_scorer,
 };
 
 use crate::cli::{AskArgs, DoctorArgs};
@@ -118,6 +118,11 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
     };
     processes::add_ingestors(args, &mut evidence).await;
     processes::add_named(args, &mut evidence.of_processes).await;
+
+    if let Some((endpoints, _)) = &evidence.index {
+        let pool = args.ask.fetch_pool().await;
+        evidence.coverage = Coverage::of(endpoints, &evidence.ingestors, pool.as_ref());
+    }
 
     // Without any ingestor's report, an idle engine cannot be told from one that has gone.
     if evidence.ingestors.is_empty() && args.silent_after.is_none() {

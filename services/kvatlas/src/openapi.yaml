@@ -339,7 +339,8 @@ paths:
                 properties:
                   findings: *diagnoses
                   engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text}}}
-                  has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index}
+                  has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index and of the ingestors' pools}
+                  missing_engines: {type: integer, description: "The engines whose KV events should reach the index, and do not"}
                   peers: *members
                   stores: {type: array, items: *members, description: The nodes of each Raft store}
                   index:
@@ -485,7 +486,23 @@ paths:
                   publishers: {type: array, items: {type: object, properties: {publisher: *text, connections: *count, replaying: *flag, replayable: *flag, is_pooled: *flag, restarts: *count, lag: *countOrNull}}}
                   silent_peers: *texts
                   other_ingestors: *count
-                  engines: {type: array, items: {type: object, properties: {address: *text, can_publish: *flag, is_left_to_peer: *flag}}}
+                  cluster: {type: [string, "null"]}
+                  engines:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        address: *text
+                        can_publish: *flag
+                        is_left_to_peer: *flag
+                        model: {type: [string, "null"]}
+                        condition:
+                          type: object
+                          properties:
+                            name: *text
+                            is_draining: *flag
+                            outage: {type: [object, "null"], description: Why the engine does not respond, properties: {level: *level, seen: *text, advice: *text}}
+                            event_socket: {enum: [own, elsewhere, absent, unreported], description: Where the engine says that it publishes}
         default: *error
   /v1/store:
     get:

@@ -12,6 +12,7 @@ mod publishers;
 mod scorer;
 mod shared_store;
 mod trust;
+mod unused;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,12 +24,13 @@ use indexer_ingest::IngestReport;
 use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
+use scorer_server::SharedTierSettings;
 
 pub use self::pool::{examine_pool_troubles, refuses_all_requests};
-pub(crate) use self::processes::{of_processes, reaches_no_scorer};
-pub(crate) use self::publishers::address_of;
+pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;
 use crate::cluster::{Backlog, PickerPools};
+use crate::coverage::Coverage;
 use crate::learning::{FleetLearning, waits_for_prompts};
 
 /// Seconds after which a silent publisher is worth a finding.
@@ -53,6 +55,8 @@ pub struct Evidence {
     pub pool: Option<PoolListing>,
     /// The pool is empty, and callers of `Pick` are to bring its engines.
     pub awaits_candidates: bool,
+    pub coverage: Coverage,
+    pub shared_tiers: Vec<SharedTierSettings>,
     pub backlog: Backlog,
     pub silent_after_s: u64,
 }
@@ -67,17 +71,18 @@ impl Evidence {
     /// Why the index lacks engines' caches, in setups that may be meant that way and so have no finding.
     pub fn hint(&self) -> Option<String> {
         let (endpoints, _) = self.index.as_ref()?;
-        if endpoints.iter().any(waits_for_prompts) {
-            return Some(AWAITS_PROMPTS.to_owned());
-        }
-        if endpoints.iter().any(|endpoint| endpoint.incarnation > 0) {
-            return None;
-        }
+        let has_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
 
-        if self.awaits_candidates {
-            return Some(AWAITS_CANDIDATES.to_owned());
+        let mut hints = Vec::new();
+        if endpoints.iter().any(waits_for_prompts) {
+            hints.push(AWAITS_PROMPTS.to_owned());
         }
-        publishers::hint_at_events(&ingestors::publisher_context(&self.ingestors, false))
+        if self.awaits_candidates && !has_events {
+            hints.push(AWAITS_CANDIDATES.to_owned());
+        }
+        hints.extend(self.coverage.hint());
+        hints.extend(unused::hints(self));
+        (!hints.is_empty()).then(|| hints.join(" "))
     }
 
     /// The publishers that were connected to an ingestor, and are to none.
@@ -90,6 +95,7 @@ pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
         found.extend(examine_publishers(evidence, endpoints, stats));
+        found.extend(unused::unknown_tier_endpoints(evidence, endpoints));
     }
 
     found.extend_from_slice(&evidence.of_processes);
@@ -101,6 +107,12 @@ pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
     ));
     found.extend(evidence.pool.iter().flat_map(pool::diagnose));
     found.extend(backlog::diagnose(&evidence.backlog));
+
+    // An engine that a picker finds down needs no second finding.
+    let errors = found.iter().filter(|finding| finding.level == Level::Error);
+    let down: BTreeSet<_> = errors.map(|finding| finding.subject.clone()).collect();
+    let missing = evidence.coverage.findings();
+    found.extend(missing.filter(|finding| !down.contains(&finding.subject)));
     found
 }
 
@@ -155,6 +167,8 @@ fn examine_publishers(
     let pooled = evidence.pool.iter().flat_map(|pool| &pool.endpoints);
     let peers = pooled.filter(|endpoint| endpoint.peer.is_some());
     context.peers = peers.map(|peer| peer.address.to_string()).collect();
+    let missing = evidence.coverage.missing();
+    context.missing = missing.map(|engine| engine.address.to_string()).collect();
 
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)

@@ -10,7 +10,8 @@ use scorer_analytics::history::{EngineCount, History, RequestCount, Subject};
 use serde::Serialize;
 
 use crate::cluster::RequestFigures;
-use crate::findings::{Evidence, address_of};
+use crate::findings::Evidence;
+use crate::names::address_of;
 
 /// An engine, a peer or a store's node, as the page shows it.
 #[derive(Debug, Clone, Serialize)]
@@ -72,6 +73,7 @@ impl<'a> Fleet<'a> {
 
         let mut engines: Vec<_> = pooled.iter().copied().map(Component::of).collect();
         engines.extend(indexed_engines(evidence, &pooled));
+        add_unindexed_engines(evidence, &mut engines);
 
         Self {
             engines,
@@ -131,7 +133,7 @@ impl<'a> Fleet<'a> {
             .iter()
             .filter(|engine| engine.state != "draining")
         {
-            let is_up = matches!(engine.state.as_str(), "up" | "indexed");
+            let is_up = matches!(engine.state.as_str(), "up" | "indexed" | "idle");
             let models = engine.models.iter().map(|model| Subject::Model(model));
             for subject in models.chain([Subject::Fleet]) {
                 let count = counts.entry(subject).or_default();
@@ -187,6 +189,27 @@ fn indexed_engines(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Comp
         engines.entry(key).or_insert(engine);
     }
     engines.into_values().collect()
+}
+
+/// Adds the engines that only ingestors list, and that the index does not follow.
+fn add_unindexed_engines(evidence: &Evidence, engines: &mut Vec<Component>) {
+    let unindexed = evidence.coverage.unindexed.iter();
+
+    for engine in unindexed.filter(|engine| !engine.has_picker) {
+        let address = engine.address.to_string();
+        let component = Component {
+            name: engine.name.clone(),
+            models: Vec::from_iter(engine.model.clone()),
+            ..Component::new(&address, engine.state())
+        };
+
+        // The index keeps an engine for a while after its last connection, and one that routes name.
+        match engines.iter_mut().find(|known| known.address == address) {
+            Some(known) if known.state == "disconnected" => {}
+            Some(known) => *known = component,
+            None => engines.push(component),
+        }
+    }
 }
 
 /// A picker names its cluster only where addresses overlap. Otherwise its engines' hosts tell the cluster.

@@ -8,6 +8,7 @@
 mod cluster;
 mod comparison;
 mod compat;
+mod coverage;
 mod dashboard;
 mod findings;
 mod fleet;
@@ -15,6 +16,7 @@ mod history;
 mod index_history;
 mod learning;
 mod names;
+mod onsets;
 mod overview;
 mod publish;
 mod relay;
@@ -23,6 +25,7 @@ mod trust;
 
 pub use cluster::{Backlog, Identity, PoolParts, follow_remote_engines};
 pub use comparison::{Comparison, Measurement, Pair};
+pub use coverage::Coverage;
 pub use dashboard::{
     DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, Scope,
     dashboard_routes, is_dashboard_file,

@@ -24,3 +24,13 @@ pub(crate) fn publisher_name(endpoint: &EndpointInfo) -> String {
         endpoint.cluster, endpoint.address, endpoint.rank
     )
 }
+
+/// The address in `cluster/address#rank`.
+pub(crate) fn address_of(publisher: &str) -> &str {
+    let without_cluster = publisher
+        .split_once('/')
+        .map_or(publisher, |(_cluster, rest)| rest);
+    without_cluster
+        .split_once('#')
+        .map_or(without_cluster, |(address, _rank)| address)
+}

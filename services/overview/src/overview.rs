@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use common_live::Member;
 use common_server::admin::Readiness;
-use common_server::diagnosis;
+use common_server::diagnosis::{self, Diagnosis};
+use common_server::metrics::Metrics;
 use indexer_ingest::{IngestReport, Monitor};
 use parking_lot::Mutex;
 use proto_api::Failure;
 use proto_api::v1::ReplicaState;
 use router_admin::PoolListing;
 use scorer_analytics::history::SAMPLE_S;
-use scorer_server::{Scorer, index_listing, index_stats};
+use scorer_server::{Scorer, SharedTierSettings, index_listing, index_stats};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 
@@ -23,10 +24,12 @@ use crate::cluster::{
     merge_pools,
 };
 use crate::comparison::Comparison;
+use crate::coverage::{Coverage, EngineKey, MissingEnginesGauge};
 use crate::findings::{self, Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready};
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
 use crate::index_history::IndexHistory;
+use crate::onsets::Onsets;
 use crate::store_nodes::StoreNodes;
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
@@ -38,6 +41,7 @@ const JOIN_GRACE: Duration = Duration::from_secs(5);
 /// What a process consists of.
 pub struct OverviewParts {
     pub identity: Identity,
+    pub metrics: Metrics,
     pub readiness: Readiness,
     pub draining: CancellationToken,
     pub counter: Arc<HistoryCounter>,
@@ -49,6 +53,8 @@ pub struct OverviewParts {
     pub is_one_of_several_scorers: bool,
     /// Set for a scorer that follows one Redis store.
     pub shared_store: Option<SharedStoreCheck>,
+    /// Each medium is `cpu`, `disk` or `remote`.
+    pub shared_tiers: Vec<SharedTierSettings>,
     pub ingestor: Option<Monitor>,
     pub pool: Option<PoolParts>,
     pub store_nodes: Arc<StoreNodes>,
@@ -62,16 +68,26 @@ pub struct Overview {
     was_ready: AtomicBool,
     others: OtherProcesses,
     disagreements: Disagreements,
+    unreached_scorers: Onsets<String>,
+    unindexed_engines: Onsets<EngineKey>,
+    /// Set in a process with a scorer.
+    missing_engines: Option<MissingEnginesGauge>,
 }
 
 impl Overview {
     pub fn new(parts: OverviewParts) -> Arc<Self> {
+        let has_scorer = parts.scorer.is_some();
+        let missing_engines = has_scorer.then(|| MissingEnginesGauge::new(&parts.metrics));
+
         Arc::new(Self {
             parts,
             index_history: Mutex::default(),
             was_ready: AtomicBool::new(false),
             others: OtherProcesses::default(),
             disagreements: Disagreements::default(),
+            unreached_scorers: Onsets::default(),
+            unindexed_engines: Onsets::default(),
+            missing_engines,
         })
     }
 
@@ -100,11 +116,8 @@ impl Overview {
                 queries: scorer.metrics().totals(),
                 age_ms: has_index.then_some(stats.age_ms),
             }));
-        } else if let Some(member) = &self.parts.member
-            && self.parts.counter.started_at.elapsed() > JOIN_GRACE
-        {
-            found.extend(findings::reaches_no_scorer(&member.links()));
         }
+        found.extend(self.diagnose_links());
         found.extend(readiness.waiting.into_iter().map(not_ready));
         found.extend(diagnosis::current());
         if let Some(listed) = pools {
@@ -125,6 +138,24 @@ impl Overview {
             status.set_ingestor(IngestReport::of(ingestor).await);
         }
         status
+    }
+
+    /// What is wrong with this process's streams to the scorers of `epp.scorers`.
+    fn diagnose_links(&self) -> Vec<Diagnosis> {
+        let Some(member) = &self.parts.member else {
+            return Vec::new();
+        };
+        let links = member.links();
+
+        if self.parts.scorer.is_none()
+            && self.parts.counter.started_at.elapsed() > JOIN_GRACE
+            && let Some(finding) = findings::reaches_no_scorer(&links)
+        {
+            return vec![finding];
+        }
+
+        let names = member.addresses().map(|addresses| addresses.by_name());
+        findings::unreached_scorers(&names.unwrap_or_default(), &links, &self.unreached_scorers)
     }
 
     fn phase(&self, is_ready: bool) -> Phase {
@@ -218,12 +249,23 @@ impl Overview {
         let awaits_candidates =
             endpoints.is_empty() && pickers.any(|picker| picker.takes_candidates);
 
+        let mut coverage = match &index {
+            Some((indexed, _)) => Coverage::of(indexed, &ingestors, pool.as_ref()),
+            None => Coverage::default(),
+        };
+        if asking.is_none() {
+            coverage.note(&self.unindexed_engines);
+        }
+        coverage.excuse_recent(&self.unindexed_engines);
+
         Ok(Evidence {
             index,
             ingestors,
             of_processes,
             pool,
             awaits_candidates,
+            coverage,
+            shared_tiers: self.parts.shared_tiers.clone(),
             backlog,
             silent_after_s,
         })
@@ -252,6 +294,9 @@ impl Overview {
 
                     let mut history = self.index_history.lock();
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
+                }
+                if let Some(gauge) = &self.missing_engines {
+                    gauge.set(&evidence.coverage);
                 }
                 diagnosis::count_in_all(examine(&evidence).len());
             }

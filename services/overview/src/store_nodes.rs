@@ -36,10 +36,10 @@ impl StoreNodes {
 
                 // Without an answer the findings stay. The replica reports an unreachable store.
                 let status = client.best_status().await;
-                if let Some(status) = &status {
-                    findings.update(status);
-                }
                 self.note(&addresses, status.as_ref());
+                if let Some(status) = &status {
+                    findings.update(status, client.diagnose_addresses(status).await);
+                }
             }
         });
     }

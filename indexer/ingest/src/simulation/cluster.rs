@@ -338,5 +338,6 @@ fn described(engine: &Engine, ingestor: usize) -> PoolEngine {
         }],
         ranks: vec![0],
         run: engine.run,
+        condition: crate::EngineCondition::default(),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use indexer_ingest::{FindingKind, IngestSettings, PoolEngine, RankSockets};
+use indexer_ingest::{EngineCondition, FindingKind, IngestSettings, PoolEngine, RankSockets};
 use proto_model::Trust;
 use serde_json::{Value, json};
 
@@ -30,6 +30,7 @@ fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
         sockets,
         ranks: vec![0],
         run: 0,
+        condition: EngineCondition::default(),
     }
 }
 

@@ -21,6 +21,10 @@ impl Engines {
         let mut reported = Vec::new();
         loop {
             sleep(EXAMINE_INTERVAL).await;
+
+            // A key's file reports its own faults when it is read. This one is rarely needed.
+            let _ = self.shared.settings.admin_key.header();
+
             let found = self.findings();
             if found != reported {
                 diagnoses.set(found.clone());

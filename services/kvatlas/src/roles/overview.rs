@@ -7,7 +7,8 @@ use axum::Router;
 use common_live::{Member, ScorerAddresses};
 use indexer_ingest::Monitor;
 use indexer_store::Backend;
-use scorer_server::Scorer;
+use proto_model::Medium;
+use scorer_server::{Scorer, SharedTierSettings};
 use services_config::{Config, Role};
 use services_overview::{
     Comparison, DashboardSettings, Identity, Overview, OverviewParts, SharedStoreCheck, StoreNodes,
@@ -47,6 +48,7 @@ pub(super) fn join(
 
     let overview = Overview::new(OverviewParts {
         identity,
+        metrics: process.metrics.clone(),
         readiness: process.readiness.clone(),
         draining: process.draining.clone(),
         counter: Arc::clone(&process.counter),
@@ -54,6 +56,7 @@ pub(super) fn join(
         scorer: parts.scorer,
         is_one_of_several_scorers,
         shared_store: shared_store_check(config, role),
+        shared_tiers: shared_tiers(config),
         ingestor: parts.ingestor,
         pool: parts.picker.map(Picker::pool_parts),
         store_nodes: parts.store_nodes,
@@ -71,6 +74,17 @@ pub(super) fn routes(config: &Config, process: &Process, overview: &Arc<Overview
         host: host_name(),
     };
     dashboard_routes(overview, settings, process.roles.stop())
+}
+
+/// The settings may name a medium as an engine does.
+fn shared_tiers(config: &Config) -> Vec<SharedTierSettings> {
+    let mut tiers = config.scorer.shared_tiers.clone();
+    for tier in &mut tiers {
+        if let Ok(medium) = tier.medium.parse::<Medium>() {
+            tier.medium = medium.to_string();
+        }
+    }
+    tiers
 }
 
 /// Only Redis can be shared by accident. Standalones share it on purpose, and do not report to each other.

@@ -36,12 +36,14 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
 
 /// The modules of `services/overview`. Each imports only those before it.
-pub(crate) const OVERVIEW_MODULES: [&str; 15] = [
+pub(crate) const OVERVIEW_MODULES: [&str; 17] = [
     "compat",
+    "onsets",
     "names",
     "trust",
     "learning",
     "cluster",
+    "coverage",
     "findings",
     "history",
     "index_history",

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use router_admin::{EndpointListing, PoolListing};
-use tokio::time::Instant;
 
 use super::pacer::pools_pause_max;
 use super::processes::{ProcessState, Processes};
 use super::status::{EndpointLoad, PickerPool};
 use crate::names::{FIXED_POOL, some_names};
+use crate::onsets::Onsets;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that
 /// is shorter than this is not reported. The pause between the lists of a large pool is added.
@@ -258,7 +257,7 @@ fn precedence(state: &str) -> u8 {
 /// Since when pickers have disagreed about each endpoint.
 #[derive(Default)]
 pub(crate) struct Disagreements {
-    since: Mutex<BTreeMap<EndpointKey, Instant>>,
+    onsets: Onsets<EndpointKey>,
 }
 
 /// Cluster, pool and name.
@@ -271,29 +270,19 @@ fn key(endpoint: &EndpointListing) -> EndpointKey {
 
 impl Disagreements {
     pub(crate) fn note(&self, endpoints: &[EndpointListing]) {
-        let now = Instant::now();
-        let mut since = self.since.lock();
-
         let disputed = endpoints
             .iter()
             .filter(|endpoint| endpoint.disagreement.is_some());
-        *since = disputed
-            .map(key)
-            .map(|key| {
-                let began_at = since.get(&key).copied().unwrap_or(now);
-                (key, began_at)
-            })
-            .collect();
+        self.onsets.note(disputed.map(key));
     }
 
     /// Removes the disagreements that were not noted long enough ago.
     pub(crate) fn keep_lasting(&self, endpoints: &mut [EndpointListing]) {
-        let since = self.since.lock();
         let duration_min = DISAGREEMENT_MIN + pools_pause_max(endpoints.len());
-        let has_lasted = |began_at: &Instant| began_at.elapsed() >= duration_min;
 
         for endpoint in endpoints {
-            if endpoint.disagreement.is_some() && !since.get(&key(endpoint)).is_some_and(has_lasted)
+            if endpoint.disagreement.is_some()
+                && !self.onsets.has_lasted(&key(endpoint), duration_min)
             {
                 endpoint.disagreement = None;
             }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
 use crate::cluster::{AskingProcess, RequestFigures, SaturatedModel};
 use crate::comparison::ComparisonFigures;
+use crate::coverage::Coverage;
 use crate::findings::examine;
 use crate::fleet::{Component, Fleet};
 use crate::history::RECENT_S;
@@ -99,8 +100,10 @@ impl Range {
 struct OverviewAnswer {
     findings: Vec<Diagnosis>,
     engines: Vec<Component>,
-    /// A picker is known, and the engines are those of pools. Otherwise they are the index's.
+    /// A picker is known, and the engines are those of pools. Otherwise they are the index's and the ingestors'.
     has_pool: bool,
+    /// How many engines' KV events should reach the index, and do not.
+    missing_engines: usize,
     peers: Vec<Component>,
     /// The nodes of each Raft store.
     stores: Vec<Vec<Component>>,
@@ -169,6 +172,7 @@ async fn get_findings(
     if parameters.publishers == Some(false) {
         evidence.index = None;
         evidence.ingestors.clear();
+        evidence.coverage = Coverage::default();
     }
 
     Ok(Json(FindingsAnswer {
@@ -243,6 +247,7 @@ async fn get_overview(
         under_way: fleet.requests(subject),
         engines: fleet.engines,
         has_pool: evidence.pool.is_some(),
+        missing_engines: evidence.coverage.missing().count(),
         peers: fleet.peers,
         stores,
         index,

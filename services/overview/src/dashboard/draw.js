@@ -7,8 +7,8 @@ import { count, make, plain } from './table.js';
 
 /** @type {Record<string, Tone>} Any other state of an engine, a peer, a store or a process is bad. */
 const TONES = {
-  up: 'good', indexed: 'good', live: 'good', leader: 'good', follower: 'good', learner: 'good',
-  starting: 'warn', asleep: 'warn', candidate: 'warn', disconnected: 'warn', draining: 'idle', removed: 'idle',
+  up: 'good', indexed: 'good', idle: 'good', live: 'good', leader: 'good', follower: 'good', learner: 'good',
+  starting: 'warn', asleep: 'warn', candidate: 'warn', disconnected: 'warn', 'without events': 'warn', draining: 'idle', removed: 'idle',
   ready: 'good', reconnecting: 'warn', vanished: 'warn', stopping: 'idle', left: 'idle', replaced: 'idle',
 };
 

@@ -22,7 +22,7 @@ import { enginesOf } from './trouble.js';
  *   pools: string[], findings: Finding[]}} Process
  * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay
  * @typedef {{name: string, now: Figures, total: Figures}} Model
- * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, peers: Member[], stores: Member[][],
+ * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, missing_engines?: number, peers: Member[], stores: Member[][],
  *   index: {state: string, blocks: number, history?: import('./index.js').IndexSeries} | null, hint?: string | null, awaits_candidates?: boolean,
  *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[],

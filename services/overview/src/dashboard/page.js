@@ -107,7 +107,7 @@ async function showEndpoints(overview) {
   const { index, has_pool: hasPool, engines, learning } = await overview;
   const [known, pool, traffic] = await Promise.all([index ? listed() : [], hasPool ? get('v1/pools') : null, index && get('v1/decisions?limit=0')]);
   rates = byAddress(Object.entries(traffic?.requests_per_second ?? {}));
-  states = new Map(engines.map((engine) => [engine.name, engine.state]));
+  states = new Map(engines.map((engine) => [engine.address, engine.state]));
   const entries = pool?.endpoints ?? [];
   hasSeveralPools = entries.some((entry) => entry.pool !== entries[0].pool);
   // Pickers name their cluster only where addresses overlap.
@@ -118,6 +118,9 @@ async function showEndpoints(overview) {
   const heard = new Set(endpoints.map((endpoint) => endpoint.pooled));
   const silent = entries.filter((entry) => !heard.has(entry));
   endpoints.push(...silent.map((entry) => ({ cluster: entry.cluster, address: entry.address, pooled: entry })));
+  const shown = new Set(endpoints.map(addressOf));
+  const unindexed = engines.filter((engine) => !shown.has(engine.address));
+  endpoints.push(...unindexed.map(({ address, models }) => ({ address, model: models[0] })));
   largest = Math.max(1, ...endpoints.map((row) => blocksOf(row) ?? 0));
   filter();
 }

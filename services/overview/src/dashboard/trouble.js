@@ -91,7 +91,9 @@ export function showTrouble(overview) {
   const quorums = stores.map((nodes) => nodes.filter((node) => !node.state.endsWith('learner')))
     .map((voters) => ({ all: voters.length, up: voters.filter((node) => !/^(silent|foreign)$/.test(node.state)).length }));
   const lost = quorums.find((it) => it.all > 0 && 2 * it.up <= it.all);
-  const verb = overview.has_pool ? 'up' : 'in the index';
+  const indexed = overview.engines.some((it) => it.state === 'idle') ? 'in the index or idle' : 'in the index';
+  const verb = overview.has_pool ? 'up' : indexed;
+  const missing = overview.missing_engines ?? 0;
   // In an engine's view the figures are that engine's, and say nothing about the fleet.
   const failing = place().view === 'engine' ? 0 : Math.min(1, now.failed / Math.max(1, now.requests));
   const isServed = (/** @type {string} */ model) => enginesOf(overview, model).up > 0;
@@ -100,6 +102,7 @@ export function showTrouble(overview) {
   const checks = [
     [all === 0 && peers.length === 0 && !overview.awaits_candidates, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
     [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more draining` : ''}`],
+    [overview.has_pool && missing, 'warn', `The index lacks ${count(missing)} of ${counted(all, 'engine')}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],

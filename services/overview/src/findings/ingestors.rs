@@ -8,7 +8,8 @@ use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use router_admin::PoolListing;
 
-use super::publishers::{PublisherContext, address_of};
+use super::publishers::PublisherContext;
+use crate::names::address_of;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
 const EXPLAINS_TRUST: [&str; 5] = [
@@ -212,6 +213,8 @@ mod tests {
             address: address_of(followed).parse().unwrap(),
             can_publish: true,
             is_left_to_other: false,
+            model: None,
+            condition: Default::default(),
         });
         let endpoint = json!({"name": "e", "address": address_of(routed), "url": "",
             "listed_by": "operator", "drained": false, "requests": 0});

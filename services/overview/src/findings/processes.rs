@@ -1,10 +1,17 @@
 //! What the processes of the cluster find wrong with themselves, and the processes that have vanished.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use common_live::LinkState;
 use common_server::diagnosis::{Diagnosis, Level};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::names::some_names;
+use crate::onsets::Onsets;
+
+/// A scorer gets this long to start or to restart.
+const SCORER_GRACE: Duration = Duration::from_secs(20);
 
 /// A finding that several processes have is listed once, with their names.
 pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<Diagnosis> {
@@ -132,10 +139,50 @@ pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnos
     })
 }
 
+/// The entries of `epp.scorers` that have led to no scorer for a while. One address of a name is enough,
+/// because DNS may still list a pod that has ended, or an IP family on which the scorer does not listen.
+pub(crate) fn unreached_scorers(
+    names: &[(String, Vec<SocketAddr>)],
+    links: &[(String, LinkState)],
+    onsets: &Onsets<String>,
+) -> Vec<Diagnosis> {
+    let mut unreached: Vec<_> = names
+        .iter()
+        .filter_map(|(name, addresses)| Some((name, why_unreached(addresses, links)?)))
+        .collect();
+    onsets.note(unreached.iter().map(|(name, _)| String::clone(name)));
+    unreached.retain(|(name, _)| onsets.has_lasted(name, SCORER_GRACE));
+
+    let finding = |(name, reason)| Diagnosis {
+        level: Level::Warning,
+        subject: format!("scorer {name}"),
+        seen: format!("it cannot be reached: {reason}"),
+        expected: "a scorer at each entry of epp.scorers".to_owned(),
+        advice: "start the scorer, check the network to its gRPC port, or correct epp.scorers \
+                 (--scorer)"
+            .to_owned(),
+    };
+    unreached.into_iter().map(finding).collect()
+}
+
+fn why_unreached<'a>(
+    addresses: &[SocketAddr],
+    links: &'a [(String, LinkState)],
+) -> Option<&'a str> {
+    let mut reason = "its name has no address";
+    for address in addresses.iter().map(SocketAddr::to_string) {
+        let (_, state) = links.iter().find(|(scorer, _)| *scorer == address)?;
+        reason = match state {
+            LinkState::Failed(reason) => reason,
+            LinkState::Joining => "it does not answer",
+            LinkState::Joined | LinkState::Duplicate | LinkState::Older => return None,
+        };
+    }
+    Some(reason)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::cluster::{Identity, Phase, ProcessStatus, Status};
 
@@ -197,6 +244,31 @@ mod tests {
         left.gone_for = Some(Duration::from_secs(9));
         let processes = vec![of_role("scorer"), of_role("store"), left];
         assert_eq!(subjects(processes), ["ingestors"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_that_leads_to_no_scorer_is_a_finding_after_a_while() {
+        let [up, down]: [SocketAddr; 2] =
+            ["10.0.0.1:1", "10.0.0.2:1"].map(|text| text.parse().unwrap());
+        let links = [
+            (up.to_string(), LinkState::Joined),
+            (down.to_string(), LinkState::Failed("refused".to_owned())),
+        ];
+        let names = [
+            ("both", vec![down, up]),
+            ("dead", vec![down]),
+            ("typo", vec![]),
+        ];
+        let names = names.map(|(name, addresses)| (name.to_owned(), addresses));
+
+        let onsets = Onsets::default();
+        assert_eq!(unreached_scorers(&names, &links, &onsets), []);
+
+        tokio::time::advance(SCORER_GRACE).await;
+        let found = unreached_scorers(&names, &links, &onsets);
+        let subjects: Vec<_> = found.iter().map(|found| &found.subject).collect();
+        assert_eq!(subjects, ["scorer dead", "scorer typo"]);
+        assert!(found[0].seen.ends_with("refused"));
     }
 
     #[test]

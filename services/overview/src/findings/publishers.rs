@@ -8,7 +8,8 @@ use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
 use super::trust;
-use crate::names::publisher_name;
+use crate::coverage::START_WITH_EVENTS;
+use crate::names::{address_of, publisher_name};
 
 /// What is known of publishers besides the scorer's list.
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ pub(super) struct PublisherContext<'a> {
     pub(super) silent_hosts: BTreeSet<IpAddr>,
     /// The addresses of other clusters' gateways. They get requests, and have no events.
     pub(super) peers: BTreeSet<String>,
+    /// The addresses of the engines whose lack of events has a finding with its cause.
+    pub(super) missing: BTreeSet<String>,
 }
 
 impl PublisherContext<'_> {
@@ -57,16 +60,6 @@ impl PublisherContext<'_> {
                 .iter()
                 .any(|name| address_of(name) == address)
     }
-}
-
-/// The address in `cluster/address#rank`.
-pub(crate) fn address_of(publisher: &str) -> &str {
-    let without_cluster = publisher
-        .split_once('/')
-        .map_or(publisher, |(_cluster, rest)| rest);
-    without_cluster
-        .split_once('#')
-        .map_or(without_cluster, |(address, _rank)| address)
 }
 
 pub(super) fn endpoints(
@@ -110,23 +103,6 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
     })
 }
 
-/// For an index that has heard no publisher.
-pub(super) fn hint_at_events(context: &PublisherContext<'_>) -> Option<String> {
-    let mut engines = context.engines.keys();
-    let lacks_events = engines.any(|engine| !context.explains_silence(&engine.to_string()));
-
-    lacks_events.then(|| {
-        format!(
-            "No engine has sent KV events, so Score finds no cached tokens, and routing can only \
-             estimate them. To index the caches, {START_WITH_EVENTS}."
-        )
-    })
-}
-
-const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
-    true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
-    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
-
 /// Endpoints that get requests and send no events, where others do.
 fn without_events(
     heard: &[&EndpointInfo],
@@ -149,7 +125,7 @@ fn without_events(
                 .entry(host.to_owned())
                 .or_default()
                 .push(address.clone());
-        } else if !context.explains_silence(address) {
+        } else if !context.explains_silence(address) && !context.missing.contains(address) {
             found.push(Diagnosis {
                 level: Level::Warning,
                 subject: address.clone(),
@@ -319,13 +295,7 @@ mod tests {
         for context in [pool(false), idle, connected] {
             assert_eq!(endpoints(&[], 1_010, 300, &context), []);
             assert_eq!(endpoints(&mixed, 1_010, 300, &context), []);
-            assert_eq!(hint_at_events(&context), None);
         }
-        assert!(
-            hint_at_events(&pool(true))
-                .unwrap()
-                .contains("--kv-events-config")
-        );
         assert_eq!(endpoints(&mixed[1..], 1_010, 300, &pool(true)), []);
         assert_eq!(endpoints(&mixed, 1_010, 300, &pool(true)).len(), 1);
     }

@@ -14,9 +14,8 @@ use parking_lot::Mutex;
 use proto_api::v1::EndpointInfo;
 use tokio::time::Instant;
 
-use super::address_of;
 use crate::cluster::{ProcessState, Processes};
-use crate::names::some_names;
+use crate::names::{address_of, some_names};
 
 /// In a rolling update, ingestors find a new scorer only when their DNS answers have expired.
 const SHARED_FOR_MIN: Duration = Duration::from_secs(120);
@@ -141,6 +140,8 @@ mod tests {
                     address: OWN.parse().unwrap(),
                     can_publish: true,
                     is_left_to_other: false,
+                    model: None,
+                    condition: Default::default(),
                 }],
                 other_ingestors: with_lease - 1,
                 ..IngestReport::default()

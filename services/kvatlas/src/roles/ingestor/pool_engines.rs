@@ -1,28 +1,37 @@
 //! Tells the ingestor what the engines of a pool say about their events, and the scorers what they are.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{Descriptions, EngineDescription, EngineKind};
-use indexer_ingest::{Monitor, PoolEngine, RankSockets};
+use common_engine::EngineDescription;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use indexer_ingest::{
+    EngineCondition, EngineOutage, EventSocket, Monitor, PoolEngine, RankSockets,
+};
 use router_discovery::PoolControl;
-use router_monitor::MonitorSettings;
+use router_monitor::{Engine, EngineState, Engines, MonitorSettings, Roster};
 use services_config::Config;
-use services_overview::{Overview, publish_pool};
+use services_overview::{Overview, examine_pool_troubles, publish_pool};
+use tokio::time::{sleep, timeout};
 
 use crate::roles::Reloads;
 use crate::roles::picker::{Pool, reload_pool};
 
+/// How often the engines' health and the pool's troubles are looked at.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Opens the pool for an ingestor without a picker, and follows its engines.
-///
-/// One file of settings may serve all roles, so a pool that cannot be read here is only a warning.
 pub(super) async fn follow_pool(
     mut config: Config,
     monitor: Monitor,
     overview: Arc<Overview>,
     reloads: Reloads,
 ) {
-    // An ingestor needs no other clusters and no load, only restarts and ranks.
+    // An ingestor needs no other clusters, no admin key and no load, only restarts and ranks.
+    config.gateway.engine_admin_key = None;
     config.epp.peers.clear();
     config.epp.scrape = MonitorSettings {
         interval: Duration::from_secs(2),
@@ -30,14 +39,7 @@ pub(super) async fn follow_pool(
         ..MonitorSettings::default()
     };
 
-    let mut pool = match Pool::open(&config).await {
-        Ok(pool) => pool,
-        Err(error) => {
-            let error = format!("{error:#}");
-            tracing::warn!(error, "no pool: engines are not asked where they publish");
-            return;
-        }
-    };
+    let mut pool = open_pool(&config).await;
 
     // Pickers remove the endpoints that have left, so departures are only taken out of the channel.
     let departures = pool.departures.take();
@@ -47,11 +49,54 @@ pub(super) async fn follow_pool(
         }
     };
     tokio::join!(
-        follow_engines(pool.descriptions(), monitor),
+        follow_engines(Arc::clone(&pool.engines), monitor),
+        report_troubles(&pool.control),
         publish_pool(&overview, pool.descriptions()),
         follow_endpoints(&pool.control, reloads),
         discard_departures
     );
+}
+
+/// Tries until it succeeds. One file of settings may serve all roles, so a pool that cannot be read here
+/// does not end the process.
+async fn open_pool(config: &Config) -> Pool {
+    let findings = Diagnoses::default();
+
+    loop {
+        match Pool::open(config).await {
+            Ok(pool) => {
+                findings.clear();
+                return pool;
+            }
+            Err(error) => findings.set(vec![Diagnosis {
+                level: Level::Warning,
+                subject: "pool".to_owned(),
+                seen: format!("the ingestor cannot read it: {error:#}"),
+                expected: "a list of the engines whose KV events to subscribe to".to_owned(),
+                advice: "fix the reported problem, and the pool is read again. If all engines \
+                         connect to the ingestor, you can start it without the pool's settings"
+                    .to_owned(),
+            }]),
+        }
+        sleep(REOPEN_INTERVAL).await;
+    }
+}
+
+/// A host name without an address yields no engine, so no other finding names it. Never returns.
+async fn report_troubles(control: &PoolControl) {
+    let findings = Diagnoses::default();
+
+    loop {
+        sleep(CHECK_INTERVAL).await;
+
+        // A process has one finding for each subject.
+        let troubles = control.troubles().join("; ");
+        if troubles.is_empty() {
+            findings.clear();
+        } else {
+            findings.set(examine_pool_troubles(&[troubles]));
+        }
+    }
 }
 
 async fn follow_endpoints(control: &PoolControl, mut reloads: Reloads) {
@@ -63,15 +108,48 @@ async fn follow_endpoints(control: &PoolControl, mut reloads: Reloads) {
 }
 
 /// Never returns.
-pub(crate) async fn follow_engines(mut descriptions: Descriptions, monitor: Monitor) {
+pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: Monitor) {
+    let mut descriptions = engines.descriptions();
+    let mut followed = None;
+
     loop {
         let described = descriptions.borrow_and_update().clone();
-        monitor.follow(described.iter().map(|engine| pool_engine(engine)).collect());
-
-        if descriptions.changed().await.is_err() {
-            return std::future::pending().await;
+        let current = pool_engines(&described, &engines.current());
+        if followed.as_ref() != Some(&current) {
+            monitor.follow(Arc::clone(&current));
+            followed = Some(current);
         }
+
+        // A change of an engine's health changes no description.
+        let _ = timeout(CHECK_INTERVAL, descriptions.changed()).await;
     }
+}
+
+fn pool_engines(described: &[Arc<EngineDescription>], roster: &Roster) -> Arc<[PoolEngine]> {
+    let monitored: HashMap<_, _> = roster
+        .all()
+        .map(|engine| (engine.id.address, engine))
+        .collect();
+
+    let with_health = |description: &Arc<EngineDescription>| {
+        let mut pooled = pool_engine(description);
+        if let Some(engine) = monitored.get(&pooled.address) {
+            pooled.condition.is_draining = engine.state() == EngineState::Draining;
+            pooled.condition.outage = outage(engine);
+        }
+        pooled
+    };
+    described.iter().map(with_health).collect()
+}
+
+/// An engine that sleeps or fails requests still says where it publishes.
+fn outage(engine: &Engine) -> Option<EngineOutage> {
+    let cause = engine.cause().filter(|_| !engine.answers())?.explain();
+    Some(EngineOutage {
+        level: cause.level,
+        seen: cause.seen.to_owned(),
+        advice: cause.advice.to_owned(),
+    })
 }
 
 fn pool_engine(engine: &EngineDescription) -> PoolEngine {
@@ -84,13 +162,14 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
         address: engine.location.address,
         nodes: engine.nodes.clone(),
         model: base_model.map(|model| model.id.clone()),
-        can_publish: !matches!(
-            engine.revision.kind,
-            EngineKind::TensorrtLlm | EngineKind::LlamaServer | EngineKind::Ollama
-        ),
+        can_publish: engine.revision.kind.can_publish_events(),
         sockets: Vec::new(),
         ranks: engine.ranks.clone(),
         run: engine.run,
+        condition: EngineCondition {
+            name: Some(engine.name.clone()),
+            ..EngineCondition::default()
+        },
     };
 
     // Any other host is one that the engine connects to, or one that the operator has not allowed.
@@ -105,5 +184,12 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
             });
         }
     }
+
+    described.condition.event_socket = match engine.event_sources.as_deref() {
+        None => EventSocket::Unreported,
+        Some([]) => EventSocket::Absent,
+        Some(_) if described.sockets.is_empty() => EventSocket::Elsewhere,
+        Some(_) => EventSocket::Own,
+    };
     described
 }

@@ -1,0 +1,109 @@
+//! Why an engine's KV events do not arrive, and what to do about it.
+
+use std::net::SocketAddr;
+
+use common_server::diagnosis::{Diagnosis, Level};
+use indexer_ingest::{EngineOutage, EventSocket};
+
+use super::pooled::PooledEngine;
+
+pub(crate) const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
+    true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
+    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
+
+#[derive(Debug)]
+pub(super) enum MissingCause {
+    Down(EngineOutage),
+    Unsupported,
+    NoModel,
+    NoSocket,
+    Unreported,
+    OtherHost,
+    NotConnected,
+    NotFollowed,
+    Unknown,
+}
+
+impl MissingCause {
+    pub(super) fn of(engine: &PooledEngine<'_>) -> Self {
+        let Some(reported) = engine.at_ingestor else {
+            return match engine.at_picker {
+                Some(listed) if !listed.kind.can_publish_events() => Self::Unsupported,
+                _ => Self::NotFollowed,
+            };
+        };
+        if let Some(outage) = &reported.condition.outage {
+            return Self::Down(outage.clone());
+        }
+        if !reported.can_publish {
+            return Self::Unsupported;
+        }
+
+        match reported.condition.event_socket {
+            EventSocket::Unknown => Self::Unknown,
+            EventSocket::Absent => Self::NoSocket,
+            EventSocket::Elsewhere => Self::OtherHost,
+            _ if reported.model.is_none() => Self::NoModel,
+            EventSocket::Unreported => Self::Unreported,
+            EventSocket::Own => Self::NotConnected,
+        }
+    }
+
+    pub(super) fn finding(&self, name: &str, address: SocketAddr) -> Diagnosis {
+        let (seen, advice) = self.in_words();
+        let level = match self {
+            Self::Down(outage) => outage.level,
+            _ => Level::Warning,
+        };
+
+        Diagnosis {
+            level,
+            subject: format!("endpoint {name}"),
+            seen: format!("no KV events reach the index: {seen}"),
+            expected: format!("an ingestor that receives the KV events of {address}"),
+            advice: advice.to_owned(),
+        }
+    }
+
+    fn in_words(&self) -> (&str, &str) {
+        match self {
+            Self::Down(outage) => (&outage.seen, &outage.advice),
+            Self::Unsupported => (
+                "KVAtlas reads only those of vLLM and SGLang",
+                "remove the endpoint, or route to it with a gateway, which estimates its cache",
+            ),
+            Self::NoModel => (
+                "it gives the ingestor no model at /v1/models",
+                "check that this is the engine's HTTP port. If the engine has an API key, put it \
+                 into the file of epp.scrape.key_file",
+            ),
+            Self::NoSocket => (
+                "it listens on no port for them, and has not connected to an ingestor",
+                START_WITH_EVENTS,
+            ),
+            Self::Unreported => (
+                "it does not say where it publishes, and has not connected to an ingestor",
+                "for vLLM before 0.31, turn on its KV events and name their socket with --connect. \
+                 A proxy in front of the engine must forward /kv_event_sources or /server_info",
+            ),
+            Self::OtherHost => (
+                "it publishes at another IP address than the one that it is listed under",
+                "if the engine listens there, list it under that address, or set its endpoint to \
+                 tcp://*:PORT. If it connects there, check that it reaches an ingestor's --bind",
+            ),
+            Self::NotConnected => (
+                "it names a port for them, but no ingestor is connected to it",
+                "open the engine's event port to the ingestors, in firewalls and NetworkPolicies",
+            ),
+            Self::NotFollowed => (
+                "no ingestor has it in its pool, and it has not connected to one",
+                "give the ingestors the pickers' pool, such as epp.endpoints. If engines connect to \
+                 the ingestors, check this one's --kv-events-config and its network",
+            ),
+            Self::Unknown => (
+                "its ingestor is of another release, and does not say why",
+                "check that the engine runs with --kv-events-config, and that ingestors reach it",
+            ),
+        }
+    }
+}

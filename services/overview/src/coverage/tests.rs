@@ -1,0 +1,170 @@
+use serde_json::{Value, json};
+
+use super::*;
+
+const HEARD: &str = "10.0.0.1:8000";
+const OTHER: &str = "10.0.0.2:8000";
+
+fn indexed(cluster: &str, address: &str) -> EndpointInfo {
+    EndpointInfo {
+        cluster: cluster.to_owned(),
+        address: address.to_owned(),
+        model: "q".to_owned(),
+        incarnation: 1,
+        ..EndpointInfo::default()
+    }
+}
+
+fn with(mut usual: Value, changes: &Value) -> Value {
+    for (field, value) in changes.as_object().unwrap() {
+        usual[field] = value.clone();
+    }
+    usual
+}
+
+/// An ingestor whose pool has `OTHER`, by default with its events off.
+fn ingestor(of_engine: &Value, of_report: &Value) -> Arc<IngestReport> {
+    let engine = json!({"address": OTHER, "can_publish": true, "model": "q",
+        "condition": {"event_socket": "absent"}});
+    let report = json!({"findings": [], "publishers": [], "cluster": "c",
+        "engines": [with(engine, of_engine)]});
+    serde_json::from_value(with(report, of_report)).unwrap()
+}
+
+fn without_events() -> [Arc<IngestReport>; 1] {
+    [ingestor(&json!({}), &json!({}))]
+}
+
+fn down() -> Value {
+    json!({"condition": {"outage": {"level": "error", "seen": "refused", "advice": ""}}})
+}
+
+fn with_connections(connections: usize) -> Value {
+    json!({"publishers": [{"publisher": format!("c/{OTHER}#0"), "connections": connections,
+        "replaying": false, "replayable": false, "restarts": 0, "lag": 0}]})
+}
+
+fn picker(changes: &Value) -> PoolListing {
+    let endpoint = json!({"name": "e", "address": OTHER, "url": "", "listed_by": "pool",
+        "drained": false, "requests": 0, "state": "up", "base_models": ["q"]});
+    serde_json::from_value(json!({"endpoints": [with(endpoint, changes)], "troubles": []})).unwrap()
+}
+
+fn seen(coverage: &Coverage) -> String {
+    coverage.findings().map(|finding| finding.seen).collect()
+}
+
+#[test]
+fn an_index_service_names_each_cause_even_if_no_engine_is_heard() {
+    let socket = |kind: &str| json!({"condition": {"event_socket": kind}});
+
+    for (engine, cause) in [
+        (down(), "refused"),
+        (json!({"can_publish": false}), "only those of vLLM"),
+        (socket("absent"), "listens on no port"),
+        (socket("unreported"), "does not say where"),
+        (socket("elsewhere"), "another IP address"),
+        (socket("own"), "no ingestor is connected"),
+        (with(socket("own"), &json!({"model": null})), "no model"),
+        (socket("of a later release"), "another release"),
+        (json!({"condition": {}}), "another release"),
+    ] {
+        let coverage = Coverage::of(&[], &[ingestor(&engine, &json!({}))], None);
+        assert!(seen(&coverage).contains(cause), "{coverage:?}");
+        assert_eq!(coverage.hint(), None);
+    }
+}
+
+#[test]
+fn a_gateway_needs_events_only_beside_engines_that_have_them() {
+    let pool = picker(&json!({}));
+
+    let alone = Coverage::of(&[], &without_events(), Some(&pool));
+    assert_eq!(seen(&alone), "");
+    assert!(alone.hint().unwrap().starts_with("No engine has sent"));
+
+    let mixed = Coverage::of(&[indexed("c", HEARD)], &without_events(), Some(&pool));
+    assert_eq!(mixed.missing().count(), 1);
+}
+
+#[test]
+fn endpoints_that_need_no_events_are_not_missed() {
+    let missing = |changes: &Value| {
+        let pool = picker(changes);
+        seen(&Coverage::of(
+            &[indexed("c", HEARD)],
+            &[Arc::default()],
+            Some(&pool),
+        ))
+    };
+
+    for changes in [
+        json!({"state": "worker"}),
+        json!({"drained": true}),
+        json!({"peer": {"ranks": 1}}),
+        json!({"kind": "ollama"}),
+        json!({"role": "decode"}),
+        json!({"base_models": ["embedder"]}),
+    ] {
+        assert_eq!(missing(&changes), "", "{changes}");
+    }
+
+    let with_cache = json!({"base_models": ["other"], "kv_tokens": 4096});
+    assert!(missing(&with_cache).contains("no ingestor has it in its pool"));
+}
+
+#[test]
+fn an_engine_that_may_be_idle_is_named_in_a_hint() {
+    for report in [
+        with_connections(1),
+        json!({"silent_peers": ["::ffff:10.0.0.2"]}),
+        json!({"silent_peers": ["10.9.9.9"]}),
+    ] {
+        let coverage = Coverage::of(&[], &[ingestor(&json!({}), &report)], None);
+        assert_eq!(seen(&coverage), "");
+        assert!(coverage.hint().unwrap().contains(OTHER));
+    }
+}
+
+#[test]
+fn an_entry_of_the_index_counts_for_its_own_engine_until_the_connection_is_lost() {
+    let is_missing = |cluster: &str, address: &str, report: Value| {
+        let reports = [ingestor(&json!({}), &report)];
+        !seen(&Coverage::of(&[indexed(cluster, address)], &reports, None)).is_empty()
+    };
+
+    assert!(!is_missing("c", OTHER, with_connections(1)));
+    assert!(!is_missing("c", "10.0.0.2", json!({})));
+    assert!(is_missing("c", OTHER, with_connections(0)));
+    assert!(is_missing("c", "10.0.0.2:8001", json!({})));
+    assert!(is_missing("west", OTHER, json!({})));
+}
+
+#[test]
+fn the_ingestor_that_reaches_an_engine_knows_the_cause() {
+    let reports = [down(), json!({}), down()].map(|engine| ingestor(&engine, &json!({})));
+    let coverage = Coverage::of(&[], &reports, None);
+
+    assert_eq!(coverage.missing().count(), 1);
+    assert!(seen(&coverage).contains("listens on no port"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_gets_time_whenever_it_goes_missing() {
+    let onsets = Onsets::default();
+    let look = |index: &[EndpointInfo]| {
+        let mut coverage = Coverage::of(index, &without_events(), None);
+        coverage.note(&onsets);
+        coverage.excuse_recent(&onsets);
+        coverage
+    };
+
+    for _ in 0..2 {
+        assert_eq!(look(&[]).missing().count(), 0);
+        assert!(look(&[]).hint().unwrap().contains("still lacks 1"));
+
+        tokio::time::advance(INDEXING_GRACE).await;
+        assert_eq!(look(&[]).missing().count(), 1);
+        assert_eq!(look(&[indexed("c", OTHER)]).missing().count(), 0);
+    }
+}

@@ -1,0 +1,36 @@
+//! Tells lasting troubles from those that every start and every rollout has for a moment.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// When each current trouble was first noted.
+pub(crate) struct Onsets<K>(Mutex<BTreeMap<K, Instant>>);
+
+impl<K> Default for Onsets<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord> Onsets<K> {
+    /// Takes all current troubles, and forgets the others.
+    pub(crate) fn note(&self, troubles: impl Iterator<Item = K>) {
+        let now = Instant::now();
+        let mut onsets = self.0.lock();
+
+        *onsets = troubles
+            .map(|trouble| {
+                let began_at = onsets.get(&trouble).copied().unwrap_or(now);
+                (trouble, began_at)
+            })
+            .collect();
+    }
+
+    pub(crate) fn has_lasted(&self, trouble: &K, duration: Duration) -> bool {
+        let began_at = self.0.lock().get(trouble).copied();
+        began_at.is_some_and(|began_at| began_at.elapsed() >= duration)
+    }
+}
