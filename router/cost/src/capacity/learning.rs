@@ -143,7 +143,8 @@ impl CapacityLearner {
 
     /// The decode steps since the last sample, as evidence of a batch limit. All ranks have so many `running`.
     fn steps(&self, fullest: &Load, running: f64, gained: &Counters, seconds: f64) -> f64 {
-        if self.decoding.tokens <= 0.0 {
+        // An engine that uses no KV cache, as for embeddings, has no decode steps, whatever it counts.
+        if self.decoding.tokens <= 0.0 || fullest.kv_usage == 0.0 {
             return seconds / Self::ASSUMED_STEP_SECONDS;
         }
 

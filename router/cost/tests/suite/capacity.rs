@@ -147,6 +147,26 @@ fn three_slow_steps_show_the_batch_limit_unless_a_prompt_has_slowed_them() {
 }
 
 #[test]
+fn busy_engines_without_a_kv_cache_are_needed_whether_or_not_they_count_tokens() {
+    for tokens in [0.0, 1.6] {
+        let gained = Counters {
+            output_tokens: tokens,
+            output_seconds: 0.5 * tokens,
+            begun_requests: 1.6,
+            ..Counters::default()
+        };
+        let members = [4, 4, 3].map(|running| {
+            let mut engine = Engine::new();
+            (0..15).for_each(|_| engine.sample(load(4, 6, 0.0), &gained));
+            engine.sample(load(running, 0, 0.0), &gained);
+            engine.member()
+        });
+
+        assert_eq!(engines_needed(&members).ceil(), 4.0, "{tokens} tokens");
+    }
+}
+
+#[test]
 fn other_reasons_to_wait_show_no_batch_limit() {
     let for_slots = Load {
         deferred: 5,
