@@ -5,7 +5,8 @@
 //! | `target.rs` | which target of a traffic split a request is for |
 //! | `queue.rs` | how a request enters, waits and leaves, and the dispatcher's task |
 //! | `entry.rs`, `request_queue.rs` | the waiting requests, and their budget |
-//! | `dispatch.rs`, `fair_shares.rs` | which of them goes next |
+//! | `dispatch.rs`, `ready_flows.rs`, `fair_shares.rs` | which of them goes next |
+//! | `flow_lengths.rs` | how many requests of all pickers are ahead of one |
 //! | `cache_room.rs` | admission by cache |
 //! | `topic.rs`, `other_queues.rs` | the queues of other pickers |
 
@@ -13,8 +14,10 @@ mod cache_room;
 mod dispatch;
 mod entry;
 mod fair_shares;
+mod flow_lengths;
 mod other_queues;
 mod queue;
+mod ready_flows;
 mod request_queue;
 mod supply;
 mod target;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::mem::take;
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
@@ -12,7 +13,9 @@ use tokio::time::Instant;
 use super::cache_room::{CacheRoom, FoundRoom, RoomPass};
 use super::entry::{Awaited, Entry};
 use super::fair_shares::FairShares;
+use super::flow_lengths;
 use super::other_queues::{Contender, OtherQueues, OthersPass};
+use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
 use super::supply::{Capacity, Supply};
 use crate::history::tenants::{Account, Allowance, TenantPermit, Tenants};
@@ -37,8 +40,8 @@ pub(super) struct Dispatcher {
     /// The logical clock, which numbers arrivals and turns.
     clock: u64,
     others: OtherQueues,
-    /// For the other pickers: the head of the queue at the last pass, and the flows served since the last
-    /// news.
+    /// For the other pickers: the head and the lengths of the queue at the last pass, and the flows served
+    /// since the last news.
     news: v1::QueueNews,
 }
 
@@ -78,8 +81,7 @@ struct Pass {
     /// By the hash of the endpoints: requests that are admitted and not in flight yet.
     taken: HashMap<u64, usize>,
     allowances: HashMap<Account, Allowance>,
-    /// The requests of each flow before this position have to wait. `None` if all of them do.
-    cursors: HashMap<FlowId, Option<Position>>,
+    ready: ReadyFlows,
 }
 
 /// A request of this picker that has nothing to wait for.
@@ -162,33 +164,26 @@ impl Dispatcher {
             || endpoints.get(&entry.endpoints) >= Some(&entry.flow.priority)
     }
 
-    /// The requests at this picker that get capacity before one that waits for it. `None` if it waits for
-    /// something else. Other tenants of its priority are taken to get as many requests as its own.
+    /// The requests at all pickers that get capacity before one that has just begun to wait for it. `None` if
+    /// it waits for something else.
     pub(super) fn ahead_of(&self, own: FlowId, position: Position) -> Option<usize> {
         let entry = &self.queue.get(own, position)?.entry;
         if entry.awaited != Awaited::Capacity {
             return None;
         }
 
-        let competes = |(_, other): &(Position, &WaitingRequest)| {
-            other.entry.awaited == Awaited::Capacity && other.entry.endpoints == entry.endpoints
-        };
-        let (_, own_flow) = self.queue.flows().find(|(id, _)| *id == own)?;
-        let earlier = own_flow
-            .requests()
-            .take_while(|(other, _)| *other < position);
-        let in_own_flow = earlier.filter(competes).count();
+        let mut lengths = self.lengths(|flow, other| flow != own || other < position);
+        lengths.extend(self.others.lengths());
+        Some(flow_lengths::ahead_of(own, entry.endpoints, lengths))
+    }
 
-        let mut ahead = in_own_flow;
-        for (id, flow) in self.queue.flows() {
-            let competitors = flow.requests().filter(competes);
-            if id.priority > own.priority {
-                ahead += competitors.count();
-            } else if id.priority == own.priority && id != own {
-                ahead += competitors.take(in_own_flow + 1).count();
-            }
-        }
-        Some(ahead)
+    /// Counts those of the requests that wait for capacity which `counts` accepts.
+    fn lengths(&self, counts: impl Fn(FlowId, Position) -> bool) -> Vec<v1::FlowLength> {
+        flow_lengths::count(self.queue.contents().filter_map(|(position, request)| {
+            let entry = &request.entry;
+            let is_counted = entry.awaited == Awaited::Capacity && counts(entry.flow, position);
+            is_counted.then_some((entry.flow, entry.endpoints))
+        }))
     }
 
     pub(super) fn admit_at_once(&mut self, position: Position, entry: &Entry) -> TenantPermit {
@@ -226,6 +221,9 @@ impl Dispatcher {
     /// Admits every request that has nothing to wait for, in the order of the cluster.
     pub(super) fn admit_waiting(&mut self, has_scorers: bool) -> PassResult {
         let mut pass = self.begin_pass(has_scorers);
+        for flow in Vec::from_iter(self.queue.flows().map(|(id, _)| id)) {
+            self.add_if_ready(&mut pass, flow, ..);
+        }
 
         while let Some(ready) = self.first_ready(&mut pass) {
             let own = ready.contender;
@@ -248,6 +246,9 @@ impl Dispatcher {
 
                 pass.others.served(own.flow, new_turn);
                 self.admit(&ready, new_turn);
+
+                pass.ready.pop(&own, &pass.others);
+                self.add_if_ready(&mut pass, own.flow, ready.position..);
             }
         }
         self.end_pass(&pass)
@@ -266,6 +267,7 @@ impl Dispatcher {
         v1::QueueNews {
             clock: self.clock,
             waiting: self.news.waiting.clone(),
+            lengths: self.news.lengths.clone(),
             admitted: self.admitted.values().copied().collect(),
             ..v1::QueueNews::default()
         }
@@ -300,55 +302,65 @@ impl Dispatcher {
             enough: self.all_admitted().count() + waiting,
             capacities: HashMap::new(),
             taken,
-            allowances: HashMap::new(),
-            cursors: HashMap::new(),
+            allowances: HashMap::with_capacity(self.queue.flows().len()),
+            ready: ReadyFlows::default(),
         }
     }
 
     /// This picker's next request. If there is none, every entry says what it waits for.
     fn first_ready(&mut self, pass: &mut Pass) -> Option<Ready> {
-        let mut first = None;
+        loop {
+            let firsts = pass.ready.firsts(&self.shares).into_iter();
+            let still_ready: Option<Vec<Ready>> = firsts
+                .map(|(flow, position)| self.find_ready(pass, flow, position..=position))
+                .collect();
+            if let Some(ready) = still_ready {
+                let order = |ready: &Ready| pass.others.order_of(&ready.contender, &self.shares);
+                return ready.into_iter().min_by_key(order);
+            }
 
-        for (id, flow) in self.queue.flows_mut() {
-            let turn = flow.turn;
-            let Some(from) = pass
-                .cursors
-                .get(&id)
-                .copied()
-                .unwrap_or_else(|| flow.first())
-            else {
-                continue;
-            };
-
-            let ready = flow.requests_from(from).find_map(|(position, request)| {
-                let hash = request.requirements_hash;
-                let room = self
-                    .room
-                    .find(&mut pass.room, position, &mut request.entry, hash);
-                request.entry.awaited = match room {
-                    Some(_) => pass.check(request, self.supply.as_deref(), &self.tenants),
-                    None => Awaited::Room,
-                };
-
-                let room = room.filter(|_| request.entry.awaited == Awaited::Nothing)?;
-                let contender = Contender::own(self.picker, turn, position, &request.entry);
-                Some(Ready {
-                    contender,
-                    position,
-                    room,
-                })
-            });
-            pass.cursors
-                .insert(id, ready.as_ref().map(|ready| ready.position));
-
-            if let Some(ready) = ready {
-                let order = pass.others.order_of(&ready.contender, &self.shares);
-                if first.as_ref().is_none_or(|(least, _)| order < *least) {
-                    first = Some((order, ready));
-                }
+            // A capacity, a limit or the room in some caches has run out, which may stop many flows.
+            for (flow, position) in pass.ready.take_all() {
+                self.add_if_ready(pass, flow, position..);
             }
         }
-        first.map(|(_, ready)| ready)
+    }
+
+    fn add_if_ready(&mut self, pass: &mut Pass, flow: FlowId, among: impl RangeBounds<Position>) {
+        if let Some(ready) = self.find_ready(pass, flow, among) {
+            pass.ready
+                .push(&ready.contender, ready.position, &pass.others, &self.shares);
+        }
+    }
+
+    /// The first of some requests of a flow that has nothing to wait for. Those before it wait for the rest
+    /// of the pass, and their entries say for what.
+    fn find_ready(
+        &mut self,
+        pass: &mut Pass,
+        flow: FlowId,
+        among: impl RangeBounds<Position>,
+    ) -> Option<Ready> {
+        let flow = self.queue.flow_mut(flow)?;
+        let turn = flow.turn();
+
+        flow.requests_in(among).find_map(|(position, request)| {
+            let hash = request.requirements_hash;
+            let room = self
+                .room
+                .find(&mut pass.room, position, &mut request.entry, hash);
+            request.entry.awaited = match room {
+                Some(_) => pass.check(request, self.supply.as_deref(), &self.tenants),
+                None => Awaited::Room,
+            };
+
+            let room = room.filter(|_| request.entry.awaited == Awaited::Nothing)?;
+            Some(Ready {
+                contender: Contender::own(self.picker, turn, position, &request.entry),
+                position,
+                room,
+            })
+        })
     }
 
     fn admit(&mut self, ready: &Ready, new_turn: u64) {
@@ -392,14 +404,15 @@ impl Dispatcher {
 
         // A picker whose turn it is may not know yet that capacity has come free.
         let turn_due_at = self.others.end_pass(&pass.others, Instant::now());
-        let head = if self.others.is_alone() {
-            Vec::new()
+        let (head, lengths) = if self.others.is_alone() {
+            (Vec::new(), Vec::new())
         } else {
-            self.head()
+            (self.head(), self.lengths(|_, _| true))
         };
         let has_news =
             turn_due_at.is_some() || head != self.news.waiting || !self.news.served.is_empty();
         self.news.waiting = head;
+        self.news.lengths = flow_lengths::summarize(lengths);
 
         PassResult {
             has_news,
@@ -426,7 +439,7 @@ impl Dispatcher {
 
                 let contender = Contender {
                     tokens: entry.expected_tokens(&self.tenants),
-                    ..Contender::own(self.picker, flow.turn, position, entry)
+                    ..Contender::own(self.picker, flow.turn(), position, entry)
                 };
                 match round.checked_sub(allowance.in_cluster) {
                     None => ready.push((round, contender)),

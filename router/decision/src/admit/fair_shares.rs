@@ -82,7 +82,7 @@ impl FairShares {
         self.finishes.insert((flow, endpoints), finish);
     }
 
-    fn virtual_time(&self, flow: FlowId, endpoints: u64) -> u64 {
+    pub(super) fn virtual_time(&self, flow: FlowId, endpoints: u64) -> u64 {
         let known = self.virtual_times.get(&(flow.priority, endpoints));
         known.copied().unwrap_or(0)
     }

@@ -33,6 +33,8 @@ pub(super) struct OtherQueues {
 #[derive(Default)]
 struct OtherQueue {
     waiting: Vec<Contender>,
+    /// Pickers of release 39d9c9b8 send none.
+    lengths: Vec<v1::FlowLength>,
     /// The engines of each request that is admitted and not in flight yet.
     admitted: Vec<u64>,
     /// For how long capacity has been left to the picker in vain, and the arrival of the request that it was
@@ -85,6 +87,7 @@ impl OtherQueues {
 
         let queue = self.by_picker.entry(picker).or_default();
         queue.waiting = news.waiting.iter().map(contender).collect();
+        queue.lengths.clone_from(&news.lengths);
         queue.admitted.clone_from(&news.admitted);
 
         // A request whose client has left passes the time on to the next one.
@@ -114,6 +117,14 @@ impl OtherQueues {
     pub(super) fn admitted(&self) -> impl Iterator<Item = u64> {
         let queues = self.by_picker.values();
         queues.flat_map(|queue| queue.admitted.iter().copied())
+    }
+
+    /// The flows that wait for capacity at the pickers that are not passed over.
+    pub(super) fn lengths(&self) -> impl Iterator<Item = &v1::FlowLength> {
+        let queues = self.by_picker.values();
+        queues
+            .filter(|queue| queue.unused < TURN_TIMEOUT)
+            .flat_map(|queue| &queue.lengths)
     }
 
     /// The turn of a flow that waits elsewhere.
@@ -155,7 +166,18 @@ impl OtherQueues {
     }
 }
 
+impl Order {
+    /// The lead, and the order that the request has without a lead.
+    pub(super) fn split_lead(mut self) -> (u64, Self) {
+        (std::mem::take(&mut self.lead_tokens), self)
+    }
+}
+
 impl OthersPass {
+    pub(super) fn has_flow(&self, flow: FlowId) -> bool {
+        self.turns.contains_key(&flow)
+    }
+
     pub(super) fn order_of(&self, request: &Contender, shares: &FairShares) -> Order {
         let Contender {
             flow, endpoints, ..

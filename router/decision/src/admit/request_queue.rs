@@ -1,12 +1,14 @@
 //! The waiting requests by flow, and the budget that they share.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::ops::RangeBounds;
 
 use tokio::time::Instant;
 
 pub(super) struct RequestQueue<T> {
     flows: BTreeMap<FlowId, Flow<T>>,
+    ranks: DisplacementRanks,
     requests: usize,
     bytes: usize,
     requests_max: usize,
@@ -31,10 +33,20 @@ pub(super) struct Position {
 
 pub(super) struct Flow<T> {
     /// The logical time at which the flow began to wait, or was last served.
-    pub(super) turn: u64,
+    turn: u64,
     bytes: usize,
     /// Each with the size of its body. Never empty.
     requests: BTreeMap<Position, (usize, Box<T>)>,
+}
+
+/// A flow's priority, size and turn. In a full queue, the greatest gives way first.
+type DisplacementRank = (Reverse<i32>, usize, u64, FlowId);
+
+/// All flows by either measure of their size, so that an arrival at a full queue need not visit them.
+#[derive(Default)]
+struct DisplacementRanks {
+    by_requests: BTreeSet<DisplacementRank>,
+    by_bytes: BTreeSet<DisplacementRank>,
 }
 
 /// A request that is to be displaced.
@@ -49,6 +61,7 @@ impl<T> RequestQueue<T> {
     pub(super) fn new(requests_max: usize, bytes_max: usize) -> Self {
         Self {
             flows: BTreeMap::new(),
+            ranks: DisplacementRanks::default(),
             requests: 0,
             bytes: 0,
             requests_max,
@@ -70,8 +83,8 @@ impl<T> RequestQueue<T> {
         self.flows.iter().map(|(id, flow)| (*id, flow))
     }
 
-    pub(super) fn flows_mut(&mut self) -> impl Iterator<Item = (FlowId, &mut Flow<T>)> {
-        self.flows.iter_mut().map(|(id, flow)| (*id, flow))
+    pub(super) fn flow_mut(&mut self, id: FlowId) -> Option<&mut Flow<T>> {
+        self.flows.get_mut(&id)
     }
 
     pub(super) fn contents(&self) -> impl Iterator<Item = (Position, &T)> {
@@ -100,23 +113,34 @@ impl<T> RequestQueue<T> {
             bytes: 0,
             requests: BTreeMap::new(),
         });
+        self.ranks.remove(id, flow);
         flow.bytes += bytes;
         flow.requests.insert(position, (bytes, Box::new(request)));
+        self.ranks.insert(id, flow);
     }
 
     /// The flow has been served, here or at another picker.
     pub(super) fn move_back(&mut self, id: FlowId, turn: u64) {
         if let Some(flow) = self.flows.get_mut(&id) {
+            self.ranks.remove(id, flow);
             flow.turn = flow.turn.max(turn);
+            self.ranks.insert(id, flow);
         }
     }
 
     pub(super) fn remove(&mut self, id: FlowId, position: Position) -> Option<T> {
         let flow = self.flows.get_mut(&id)?;
+        if !flow.requests.contains_key(&position) {
+            return None;
+        }
+
+        self.ranks.remove(id, flow);
         let (bytes, request) = flow.requests.remove(&position)?;
         flow.bytes -= bytes;
         if flow.requests.is_empty() {
             self.flows.remove(&id);
+        } else {
+            self.ranks.insert(id, flow);
         }
 
         self.requests -= 1;
@@ -161,23 +185,25 @@ impl<T> RequestQueue<T> {
             |requests: usize, bytes: usize| if missing_bytes > 0 { bytes } else { requests };
         let missing = size_of(1, missing_bytes);
 
-        // Each flow with its size, and its last victim. Among equals the new request's flow gives way.
-        let mut own_size = size_of(1, bytes);
-        let mut largest = BinaryHeap::new();
-        for (id, flow) in self.flows() {
-            let size = size_of(flow.requests.len(), flow.bytes);
-            if id == own {
-                own_size += size;
-            } else {
-                largest.push((Reverse(id.priority), size, flow.turn, id, None));
-            }
-        }
-        largest.push((Reverse(own.priority), own_size, u64::MAX, own, None));
+        let ranks = if missing_bytes > 0 {
+            &self.ranks.by_bytes
+        } else {
+            &self.ranks.by_requests
+        };
+        let mut untouched = ranks.iter().rev().filter(|(.., id)| *id != own);
+
+        // Flows with their remaining sizes and their last victims. Among equals the new request's flow gives way.
+        let own_flow = self.flows.get(&own);
+        let own_size =
+            size_of(1, bytes) + own_flow.map_or(0, |flow| size_of(flow.requests.len(), flow.bytes));
+        let mut largest =
+            BinaryHeap::from([((Reverse(own.priority), own_size, u64::MAX, own), None)]);
 
         let mut victims = Vec::new();
         let mut freed = 0;
         while freed < missing {
-            let (priority, flow_size, turn, flow, last) = largest.pop()?;
+            largest.extend(untouched.next().map(|rank| (*rank, None)));
+            let ((priority, flow_size, turn, flow), last) = largest.pop()?;
             let newest = self.flows.get(&flow)?.newest_before(last);
             if flow == own && newest.is_none_or(|(position, _)| position < own_position) {
                 return None;
@@ -191,16 +217,32 @@ impl<T> RequestQueue<T> {
                     position,
                     size,
                 });
-                largest.push((priority, flow_size - size, turn, flow, Some(position)));
+                largest.push(((priority, flow_size - size, turn, flow), Some(position)));
             }
         }
         Some((victims, freed - missing))
     }
 }
 
+impl DisplacementRanks {
+    fn insert<T>(&mut self, id: FlowId, flow: &Flow<T>) {
+        self.by_requests.insert(flow.rank(id, flow.requests.len()));
+        self.by_bytes.insert(flow.rank(id, flow.bytes));
+    }
+
+    fn remove<T>(&mut self, id: FlowId, flow: &Flow<T>) {
+        self.by_requests.remove(&flow.rank(id, flow.requests.len()));
+        self.by_bytes.remove(&flow.rank(id, flow.bytes));
+    }
+}
+
 impl<T> Flow<T> {
-    pub(super) fn first(&self) -> Option<Position> {
-        self.requests.keys().next().copied()
+    pub(super) fn turn(&self) -> u64 {
+        self.turn
+    }
+
+    fn rank(&self, id: FlowId, size: usize) -> DisplacementRank {
+        (Reverse(id.priority), size, self.turn, id)
     }
 
     pub(super) fn requests(&self) -> impl ExactSizeIterator<Item = (Position, &T)> {
@@ -208,11 +250,11 @@ impl<T> Flow<T> {
         requests.map(|(position, (_, request))| (*position, &**request))
     }
 
-    pub(super) fn requests_from(
+    pub(super) fn requests_in(
         &mut self,
-        first: Position,
+        range: impl RangeBounds<Position>,
     ) -> impl Iterator<Item = (Position, &mut T)> {
-        let requests = self.requests.range_mut(first..);
+        let requests = self.requests.range_mut(range);
         requests.map(|(position, (_, request))| (*position, &mut **request))
     }
 
@@ -246,10 +288,12 @@ mod tests {
         let mut stayed = Vec::from_iter(queue.contents().map(|(position, flow)| (position, *flow)));
         stayed.sort_unstable();
         for &(position, flow) in &stayed {
+            queue.move_back(flow, 100 + position.number);
             assert!(queue.remove(flow, position).is_some());
             assert!(queue.remove(flow, position).is_none());
         }
         assert_eq!((queue.requests, queue.bytes, queue.flows.len()), (0, 0, 0));
+        assert!(queue.ranks.by_requests.is_empty() && queue.ranks.by_bytes.is_empty());
         stayed.iter().map(|(position, _)| position.number).collect()
     }
 

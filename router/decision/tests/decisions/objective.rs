@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use common_live::Hub;
 use futures::future::join_all;
 use router_cost::Load;
 use router_decision::{End, KnownClient, PickerSettings, RequestEvent, RouteRequest};
@@ -11,6 +12,7 @@ use router_monitor::EngineLoad;
 use router_openai::{Headers, RefusedKind};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::live_view::{hear_each_other, joined};
 use crate::pool::{Picker, pool, post};
 
 const ENGINE: &str = "10.0.0.1:8000";
@@ -141,6 +143,47 @@ async fn the_queue_refuses_at_once_where_it_can_predict_and_otherwise_at_the_obj
     }));
     assert_eq!(refusal(&picker, prompt(10, true)).await, LATE);
     assert_eq!(began.elapsed().as_secs(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_predicted_wait_is_the_same_at_every_picker() {
+    let hub = Hub::new(drop);
+    let mut settings = PickerSettings::default();
+    settings.flow_control.enabled = true;
+    let pickers =
+        [(); 2].map(|()| joined(&hub, pool(Strategy::LoadOnly, &[ENGINE]), settings.clone()));
+    hear_each_other(&pickers).await;
+    for picker in &pickers {
+        picker.sampled(&EngineLoad::of(Load {
+            running: 8,
+            kv_usage: 0.95,
+            ..Load::default()
+        }));
+    }
+
+    let second = Duration::from_secs(1);
+    let request = |ttft_objective| RouteRequest {
+        client: Some(KnownClient {
+            ttft_objective,
+            ..KnownClient::default()
+        }),
+        ..prompt(10, true)
+    };
+    let mut queued = join_all((0..100).map(|_| pickers[0].route(request(None))));
+    assert!(timeout(second, &mut queued).await.is_err());
+
+    let mut messages = Vec::new();
+    for picker in &pickers {
+        let refused = picker.route(request(Some(6 * second))).await.err().unwrap();
+        messages.push(refused.message);
+    }
+    assert!(messages[0].contains("predicted"), "{messages:?}");
+    assert_eq!(messages[0], messages[1]);
+
+    drop(queued);
+    sleep(second).await;
+    let alone = pickers[1].route(request(Some(6 * second)));
+    assert!(timeout(second, alone).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,157 @@
+//! The flows that have a request to admit, sorted once in a pass so that an admission need not visit them all.
+//!
+//! Each admission moves a virtual time, and with it the leads of the flows that share that time. These flows
+//! form a group, within which the order changes only when a lead reaches zero.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use super::fair_shares::FairShares;
+use super::other_queues::{Contender, Order, OthersPass};
+use super::request_queue::{FlowId, Position};
+
+/// A flow, and its first request that had nothing to wait for.
+pub(super) type FlowHead = (FlowId, Position);
+
+#[derive(Default)]
+pub(super) struct ReadyFlows(BTreeMap<GroupId, Group>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupId {
+    priority: i32,
+    endpoints: u64,
+    /// A flow that also waits at another picker is a group of its own, because admissions there move it.
+    tenant: Option<u64>,
+}
+
+/// The orders are without their leads.
+#[derive(Default)]
+struct Group {
+    without_lead: BinaryHeap<Reverse<(Order, FlowHead)>>,
+    /// By the virtual time at which the lead ends.
+    with_lead: BinaryHeap<Reverse<(u64, Order, FlowHead)>>,
+}
+
+impl ReadyFlows {
+    pub(super) fn push(
+        &mut self,
+        request: &Contender,
+        position: Position,
+        others: &OthersPass,
+        shares: &FairShares,
+    ) {
+        let group = self.0.entry(GroupId::of(request, others)).or_default();
+        let head = (request.flow, position);
+        let (lead, order) = others.order_of(request, shares).split_lead();
+
+        if lead == 0 {
+            group.without_lead.push(Reverse((order, head)));
+        } else {
+            let virtual_time = shares.virtual_time(request.flow, request.endpoints);
+            let lead_ends = virtual_time.saturating_add(lead);
+            group.with_lead.push(Reverse((lead_ends, order, head)));
+        }
+    }
+
+    /// The first flow of each group.
+    pub(super) fn firsts(&mut self, shares: &FairShares) -> Vec<FlowHead> {
+        let groups = self.0.iter_mut();
+        groups
+            .filter_map(|(id, group)| group.first(id.endpoints, shares))
+            .collect()
+    }
+
+    /// Removes the flow of a request that the last call of [`Self::firsts`] has returned.
+    pub(super) fn pop(&mut self, request: &Contender, others: &OthersPass) {
+        if let Some(group) = self.0.get_mut(&GroupId::of(request, others))
+            && group.without_lead.pop().is_none()
+        {
+            group.with_lead.pop();
+        }
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<FlowHead> {
+        let mut heads = Vec::new();
+        for group in std::mem::take(&mut self.0).into_values() {
+            heads.extend(group.without_lead.iter().map(|Reverse((_, head))| *head));
+            heads.extend(group.with_lead.iter().map(|Reverse((.., head))| *head));
+        }
+        heads
+    }
+}
+
+impl GroupId {
+    fn of(request: &Contender, others: &OthersPass) -> Self {
+        Self {
+            priority: request.flow.priority,
+            endpoints: request.endpoints,
+            tenant: others.has_flow(request.flow).then_some(request.flow.tenant),
+        }
+    }
+}
+
+impl Group {
+    fn first(&mut self, endpoints: u64, shares: &FairShares) -> Option<FlowHead> {
+        while let Some(&Reverse((lead_ends, order, head))) = self.with_lead.peek()
+            && lead_ends <= shares.virtual_time(head.0, endpoints)
+        {
+            self.with_lead.pop();
+            self.without_lead.push(Reverse((order, head)));
+        }
+
+        match self.without_lead.peek() {
+            Some(Reverse((_, head))) => Some(*head),
+            None => self.with_lead.peek().map(|Reverse((.., head))| *head),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::history::tenants::Account;
+
+    #[test]
+    fn one_flow_of_each_group_gives_the_order_of_a_search_through_all() {
+        let others = OthersPass::default();
+        let mut shares = FairShares::new();
+        let mut ready = ReadyFlows::default();
+        let position = Position {
+            since: Instant::now(),
+            number: 0,
+        };
+
+        let mut requests = Vec::from_iter((0..60).map(|tenant| Contender {
+            flow: FlowId {
+                priority: 0,
+                tenant,
+            },
+            turn: tenant * 7 % 60,
+            arrival: tenant,
+            picker: 0,
+            endpoints: tenant % 2,
+            account: Account::Tenant(tenant),
+            tokens: 0,
+        }));
+        for request in &requests {
+            ready.push(request, position, &others, &shares);
+        }
+
+        for turn in 100..1_000 {
+            let order = |request: &&Contender| others.order_of(request, &shares);
+            let mut next = *requests.iter().min_by_key(order).unwrap();
+            let firsts = ready.firsts(&shares);
+            assert_eq!(firsts.len(), 2);
+            assert!(firsts.contains(&(next.flow, position)), "turn {turn}");
+
+            ready.pop(&next, &others);
+            shares.charge(next.flow, next.endpoints, turn * turn % 997, 4);
+            next.turn = turn;
+            ready.push(&next, position, &others, &shares);
+            requests[next.flow.tenant as usize] = next;
+        }
+        assert_eq!(ready.take_all().len(), requests.len());
+    }
+}
