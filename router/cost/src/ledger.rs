@@ -114,6 +114,7 @@ struct Records<E> {
 struct Entry<E> {
     at_engine: (Placement<E>, SentId),
     at_rank: Option<(Placement<E>, SentId)>,
+    uncached_tokens: u32,
     prefill: Option<PrefillEnd>,
 }
 
@@ -270,6 +271,7 @@ impl<E: Copy + Eq + Hash> Records<E> {
         let mut entry = Entry {
             at_engine: (whole, self.add(whole, state)),
             at_rank: None,
+            uncached_tokens: request.prompt_tokens.saturating_sub(request.cached_tokens),
             prefill: None,
         };
         if placement != whole {

@@ -110,6 +110,10 @@ pub struct PickerSettings {
     /// index.
     #[serde(with = "human_duration")]
     pub departure_grace: Duration,
+    /// How long a response may be without output while its engine shows no work. A stream gets a
+    /// quarter of this time if its engine is [lost](../concepts/routing.md#lost-engines).
+    #[serde(with = "human_duration")]
+    pub response_patience: Duration,
     /// The minimum number of uncached tokens for which a request uses [disaggregated
     /// prefill](../guides/engines/disaggregated-prefill.md), if the pool has prefill engines. `0`
     /// means never.
@@ -225,6 +229,7 @@ impl Default for PickerSettings {
             hedge_share: 0.1,
             speculation: Duration::from_secs(5),
             departure_grace: Duration::from_secs(30),
+            response_patience: MonitorSettings::default().response_patience,
             prefill_threshold: 512,
             always_prefill: false,
             transfers_kv: false,
@@ -408,6 +413,7 @@ impl PickerSettings {
         mistakes.nonzero_durations(&[
             ("scorer_timeout", self.scorer_timeout),
             ("scorer_age_max", self.scorer_age_max),
+            ("response_patience", self.response_patience),
         ]);
         if let Err(error) = self.scrape.validate() {
             mistakes.push("scrape", error, "times that go together");
@@ -440,6 +446,7 @@ impl PickerSettings {
             metrics_key: scrape_key.or(gateway_key).unwrap_or_default(),
             kind: self.engine_kind,
             region: self.region.clone(),
+            response_patience: self.response_patience,
             ..self.scrape.clone()
         }
     }

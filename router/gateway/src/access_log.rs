@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_openai::{ApiPath, End, ResponseFault, Usage, truncated};
+use router_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::admit::api_keys::{KeyOwner, UsedKey};
+use crate::respond::early::EarlyHead;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -82,6 +83,7 @@ pub(crate) struct AccessLine {
     /// `None` if the client left before the response.
     status: Option<StatusCode>,
     time_to_head: Option<Duration>,
+    pub(crate) early_head: EarlyHead,
     pub(crate) bytes: u64,
     pub(crate) end: End,
     /// Another router's query about this cluster. It is logged and counted only if it fails.
@@ -99,6 +101,7 @@ impl AccessLine {
         method: &Method,
         path: &str,
         request_id: &HeaderValue,
+        early_head: EarlyHead,
         stats: &Arc<GatewayStats>,
     ) -> Self {
         stats.open.inc();
@@ -114,6 +117,7 @@ impl AccessLine {
             engine: None,
             status: None,
             time_to_head: None,
+            early_head,
             bytes: 0,
             end: End::Cancelled,
             is_poll: false,
@@ -154,6 +158,20 @@ impl AccessLine {
         self.owner.as_ref()?.stats.as_deref()
     }
 
+    /// A client that has got an early head has got status 200, however the tries have ended.
+    fn note_early_head(&mut self) {
+        let Some(sent_at) = self.early_head.sent_at() else {
+            return;
+        };
+
+        self.status = Some(StatusCode::OK);
+        self.time_to_head = Some(sent_at - self.began);
+        self.engine = self.engine.or_else(|| self.early_head.engine());
+        if self.end == End::refused(RefusedKind::EngineFailed) {
+            self.end = End::Failed(ResponseFault::BrokenOff);
+        }
+    }
+
     fn count(&self) {
         let status = self
             .status
@@ -190,6 +208,7 @@ impl Drop for AccessLine {
             return;
         }
 
+        self.note_early_head();
         self.count();
 
         let status = self.status.map(|status| status.as_u16());

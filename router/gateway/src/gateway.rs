@@ -32,6 +32,7 @@ use crate::own_answers::cluster::SamplePermits;
 use crate::own_answers::{self, refusal};
 use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
+use crate::respond::early::{EarlyHead, error_event};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
 use crate::send::peers::{CLUSTER_HEADER, REACHED_HEADER, allowed_clusters, take_passed_models};
 use crate::send::request::EngineRequest;
@@ -76,6 +77,7 @@ struct ClientRequest<'a> {
     route: &'a Route,
     /// The protocol to which the client wants to switch.
     upgrade_to: Option<HeaderValue>,
+    early_head: EarlyHead,
 }
 
 impl Gateway {
@@ -120,15 +122,32 @@ impl Gateway {
         Arc::clone(&self.stats)
     }
 
-    /// Dropping the future ends the request at the engine too.
-    pub(crate) async fn answer(
-        &self,
+    /// Dropping the future or its response ends the request at the engine too.
+    pub(crate) fn respond(
+        self: Arc<Self>,
         client: SocketAddr,
         request: Request<Incoming>,
+    ) -> impl Future<Output = Response<ResponseBody>> {
+        let comment_interval = self.settings.keep_alive_interval;
+        let early_head = EarlyHead::default();
+
+        // hyper reserves a future's size for as long as the connection lasts. The memory of a boxed
+        // future is free while the answer streams.
+        let answering = Box::pin(self.answer(client, request, early_head.clone()));
+        early_head.respond(answering, comment_interval)
+    }
+
+    async fn answer(
+        self: Arc<Self>,
+        client: SocketAddr,
+        request: Request<Incoming>,
+        early_head: EarlyHead,
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
         let mut reached = 0;
-        let mut response = self.answer_anyone(client, request, &mut reached).await;
+        let mut response = self
+            .answer_anyone(client, request, early_head, &mut reached)
+            .await;
 
         if is_from_peer && let Ok(name) = HeaderValue::from_str(&self.settings.cluster) {
             response.headers_mut().insert(CLUSTER_HEADER, name);
@@ -144,6 +163,7 @@ impl Gateway {
         &self,
         client: SocketAddr,
         mut request: Request<Incoming>,
+        early_head: EarlyHead,
         reached: &mut usize,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
@@ -156,7 +176,13 @@ impl Gateway {
             Route::of(&head.method, path.path())
         });
 
-        let mut line = self.begin_line(client, &mut head, path.path(), route.as_ref().ok());
+        let mut line = self.begin_line(
+            client,
+            &mut head,
+            path.path(),
+            route.as_ref().ok(),
+            early_head,
+        );
         let origin = Origins::of(&head.headers);
         let id_tap = self.stored.tap(&head.method, path.path(), &head.headers);
 
@@ -168,6 +194,7 @@ impl Gateway {
                     path: &path,
                     route: &route,
                     upgrade_to: upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
+                    early_head: line.early_head.clone(),
                 };
                 let span = line.span.clone();
                 self.serve(request, client, &mut line, reached)
@@ -196,7 +223,13 @@ impl Gateway {
                 return PassingBody::response(answer, *routed, id_tap, line, permit, settings);
             }
             Ok(Responder::Own(response)) => (response, End::Complete),
-            Err(refused) => (refusal(&refused, path.path()), End::refused(refused.kind)),
+            Err(refused) => {
+                let mut response = refusal(&refused, path.path());
+                if line.early_head.is_sent() {
+                    *response.body_mut() = error_event(&refused, line.api());
+                }
+                (response, End::refused(refused.kind))
+            }
         };
 
         if let Some(origin) = &origin {
@@ -219,9 +252,10 @@ impl Gateway {
         head: &mut Parts,
         path: &str,
         route: Option<&Route>,
+        early_head: EarlyHead,
     ) -> AccessLine {
         let id = request_id(&mut head.headers);
-        let mut line = AccessLine::new(client, &head.method, path, id, &self.stats);
+        let mut line = AccessLine::new(client, &head.method, path, id, early_head, &self.stats);
         line.is_poll = route.is_some_and(Route::describes_cluster);
 
         if route != Some(&Route::Health) && !line.is_poll {
@@ -273,6 +307,7 @@ impl Gateway {
             path,
             route,
             upgrade_to,
+            early_head,
         } = request;
         let passed_models = take_passed_models(&mut head.headers);
         let key_models = key.and_then(|key| key.models.as_ref());
@@ -303,7 +338,7 @@ impl Gateway {
         let has_listed = self.list_models_with_clients_key(&head.headers).await;
         let body = self.bodies.read(body).await?;
 
-        let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        let mut request = EngineRequest::new(head, path, body.bytes.clone(), early_head);
         if !self.may_administer(key) {
             self.refuse_unloading(&request).await?;
         }

@@ -63,6 +63,10 @@ pub(crate) fn finish(
 fn unhealthy(reason: &'static str) -> Response<Bytes> {
     let mut response = typed(reason.into(), "text/plain");
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+
+    // An empty chain still tells the caller that this endpoint is a gateway.
+    let no_chain = HeaderValue::from_static("");
+    response.headers_mut().insert(GATEWAYS_HEADER, no_chain);
     response
 }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod body;
 pub(crate) mod browsers;
+pub(crate) mod early;
 mod silence;
 pub(crate) mod upgrade;

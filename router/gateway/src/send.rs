@@ -20,7 +20,7 @@ use router_decision::{
     RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, Transfers, model_away, no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
-use router_openai::{Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -100,7 +100,7 @@ impl Gateway {
         let result = self.send_routed(request, subset, routed, reached).await;
         let has_tries = request.reached_elsewhere().saturating_add(*reached) < REACHED_MAX;
         let Some(model) = fallback_model.filter(|_| has_tries && has_lost_model(&result)) else {
-            return result;
+            return behind_early_head(result?, request);
         };
 
         // The first decision must give up its tenant's permit, which the second may need.
@@ -115,7 +115,8 @@ impl Gateway {
         route.arrived = arrived;
         route.headers.set(REWRITE_HEADER, model);
         let routed = self.decide.decide(route).await?;
-        Box::pin(self.send_routed(request, subset, routed, reached)).await
+        let sent = Box::pin(self.send_routed(request, subset, routed, reached)).await?;
+        behind_early_head(sent, request)
     }
 
     /// Tries the engines of one decision, and adds those that have received the request to `reached`.
@@ -444,6 +445,27 @@ fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
         }
         Ok(_) => {}
     }
+}
+
+/// Refuses an answer that cannot follow the head that the client has got from an earlier try.
+fn behind_early_head(
+    (answer, mut routed): (EngineAnswer, Routed),
+    request: &EngineRequest,
+) -> Result<(EngineAnswer, Routed), Refused> {
+    if !request.early_head.is_sent() || answer.is_plain_stream() {
+        return Ok((answer, routed));
+    }
+
+    let status = answer.status;
+    let kind = match status {
+        400.. => ResponseFault::Error(status).kind(),
+        _ => RefusedKind::EngineFailed,
+    };
+    let message = format!(
+        "an engine failed before the first event, and another responded with status {status} \
+         instead of a stream: send the request again"
+    );
+    Err(reported(Refused::new(kind, message), &mut routed))
 }
 
 /// Tells the request's observer of a refusal.

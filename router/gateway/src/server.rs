@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use common_server::listener::{BoundPort, ListenerSettings};
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -135,10 +135,8 @@ impl Server {
         connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) {
         let service = service_fn(|request| {
-            let gateway = Arc::clone(&self.gateway);
-            // hyper reserves a future's size for as long as the connection lasts. The memory of a
-            // boxed future is free while the answer streams.
-            Box::pin(async move { Ok::<_, Infallible>(gateway.answer(client, request).await) })
+            let response = Arc::clone(&self.gateway).respond(client, request);
+            response.map(Ok::<_, Infallible>)
         });
         let stream = TokioIo::new(connection);
         let http = http_builder(self.gateway.requests.get());

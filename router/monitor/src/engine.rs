@@ -60,6 +60,8 @@ pub struct Engine {
     pub(crate) has_worked: AtomicBool,
     pub(crate) p2p_ports: P2pPorts,
     pub(crate) is_removed: AtomicBool,
+    /// The endpoint is no peer, and its health check has shown that it is another gateway.
+    pub(crate) is_gateway: AtomicBool,
     /// Begins the next check at once.
     pub(crate) check_now: Notify,
     /// Has the engine asked whether it can generate.
@@ -147,6 +149,7 @@ impl Engine {
             drain: Mutex::default(),
             named_prefill: Mutex::default(),
             p2p_ports: P2pPorts::default(),
+            is_gateway: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
             check_generation: Notify::new(),

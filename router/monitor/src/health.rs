@@ -13,6 +13,7 @@
 //!
 //! **Stalled.** Metrics also stand still during a long prompt. So an engine gets [`STALLED_AFTER`], plus
 //! the time for its longest waiting prompt at a quarter of its measured rate, or of another engine's.
+//! The prompts of other pickers count too.
 //! One that reports waiting requests and none running gets no time for prompts. If it reports running
 //! requests and fewer than three of ours wait, it gets [`STALLED_BY_ONE_AFTER`]. The time does not
 //! run while an unstreamed reply may be generated that no metric shows. No metric shows that media are
@@ -142,6 +143,11 @@ pub(crate) struct Health {
     pub(crate) rate: Option<f64>,
     /// The last sign of work.
     pub(crate) worked_at: Option<Instant>,
+    /// When the metrics last showed no running request.
+    idle_at: Option<Instant>,
+    /// The tokens of the longest prompt that waits for another picker, while the engine
+    /// [stands still](Self::stands_still).
+    pub(crate) longest_prompt_elsewhere: u32,
     /// When the newest request was sent whose KV cache SGLang has transferred.
     pub(crate) newest_transferred: Option<Instant>,
     /// How many prompts of each length wait at this prefill engine of SGLang.
@@ -232,10 +238,22 @@ impl Health {
         self.port_closed_at.get_or_insert(now);
     }
 
+    /// A gateway has refused a connection. Its host is there, and would have closed the open connections
+    /// if the process had ended. So its silence begins anew, and its last health check means no fault.
+    pub(crate) fn gateway_drains(&mut self, now: Instant) {
+        self.unreachable();
+        self.port_closed_at = Some(now);
+        self.unanswered_since = None;
+        self.is_unhealthy = false;
+    }
+
     /// `activity` has a new sample. `is_own`: the engine has answered this picker.
     pub(crate) fn sampled(&mut self, has_worked: bool, is_own: bool, now: Instant) {
         if has_worked && !self.generation.may_cause_work(now) {
             self.progressed(now);
+        }
+        if self.activity.is_some_and(|activity| activity.running == 0) {
+            self.idle_at = Some(now);
         }
         if is_own {
             self.heard(now);
@@ -260,6 +278,7 @@ impl Health {
     /// The engine works, whether or not this picker reaches it.
     pub(crate) fn progressed(&mut self, now: Instant) {
         self.worked_at = Some(now);
+        self.longest_prompt_elsewhere = 0;
         self.waited = Duration::ZERO;
         self.waited_at = Some(now);
         self.abandoned = Abandoned::default();
@@ -475,13 +494,28 @@ impl Health {
     /// Whether the engine has long been silent, or says that it is unhealthy and shows no work.
     pub(crate) fn is_lost(&self, pool: &PoolEvidence, now: Instant) -> bool {
         self.unanswered_for(now) >= GIVEN_UP_AFTER
-            || (self.is_unhealthy && self.lacks_work_for(GIVEN_UP_AFTER, pool, now))
+            || (self.is_unhealthy && self.is_past(self.worked_at, GIVEN_UP_AFTER, pool, now))
     }
 
     /// Whether metrics that count tokens have stood still for `time` with running requests.
     pub(crate) fn has_hung_for(&self, time: Duration, pool: &PoolEvidence, now: Instant) -> bool {
-        let should_count = |activity: Activity| activity.counts_tokens && activity.running > 0;
-        self.activity.is_some_and(should_count) && self.lacks_work_for(time, pool, now)
+        let since = self.worked_at.max(self.idle_at);
+        self.should_count_tokens() && self.is_past(since, time, pool, now)
+    }
+
+    /// Whether work is expected of the engine, and it has shown none for `time`.
+    pub(crate) fn stands_still(&self, time: Duration, now: Instant) -> bool {
+        let expects_work =
+            !self.waited.is_zero() || self.should_count_tokens() || self.is_unhealthy;
+        expects_work
+            && self
+                .worked_at
+                .is_none_or(|worked_at| now - worked_at >= time)
+    }
+
+    fn should_count_tokens(&self) -> bool {
+        self.activity
+            .is_some_and(|activity| activity.counts_tokens && activity.running > 0)
     }
 
     /// For how long all queries have failed, and no token has come.
@@ -494,12 +528,22 @@ impl Health {
         since.map_or(Duration::ZERO, |since| now - since)
     }
 
-    /// `time` runs beyond what the longest waiting prompt may take.
-    fn lacks_work_for(&self, time: Duration, pool: &PoolEvidence, now: Instant) -> bool {
-        let longest_prompt = self.waiting.last().map_or(0, |request| request.tokens);
-        let granted = time + self.time_for(longest_prompt, pool);
-        self.worked_at
-            .is_none_or(|worked_at| now - worked_at >= granted)
+    /// Whether `time` has passed `since` then, beyond what the longest waiting prompt may take.
+    fn is_past(
+        &self,
+        since: Option<Instant>,
+        time: Duration,
+        pool: &PoolEvidence,
+        now: Instant,
+    ) -> bool {
+        let granted = time.saturating_add(self.time_for(self.longest_prompt(), pool));
+        since.is_none_or(|since| now - since >= granted)
+    }
+
+    /// The tokens of the longest waiting prompt of any picker.
+    fn longest_prompt(&self) -> u32 {
+        let own = self.waiting.last().map_or(0, |request| request.tokens);
+        own.max(self.longest_prompt_elsewhere)
     }
 
     /// Whether the engine should be asked now if it can generate.
@@ -642,8 +686,9 @@ impl Health {
             .activity
             .is_none_or(|activity| activity.running > 0 || activity.waiting == 0);
         let mut granted = if may_compute {
-            let longest_waiting = self.waiting.last().map_or(0, |request| request.tokens);
-            let tokens = longest_waiting.max(self.abandoned.longest_prompt_tokens);
+            let tokens = self
+                .longest_prompt()
+                .max(self.abandoned.longest_prompt_tokens);
             self.time_for(tokens, pool)
         } else {
             Duration::ZERO

@@ -143,6 +143,7 @@ impl Engine {
             self.keep_checking(),
             self.check_generation_when_asked(),
             self.keep_adapters_loaded(),
+            self.watch_prompts_elsewhere(),
             self.watch_p2p_ports(),
             self.watch_connector()
         );
@@ -166,13 +167,16 @@ impl Engine {
 
         match &answer {
             Err(CallError::Connect(error)) => {
+                let is_refused = error.kind() == ErrorKind::ConnectionRefused;
                 let mut process = self.process.lock();
-                process.was_refused |= error.kind() == ErrorKind::ConnectionRefused;
+                process.was_refused |= is_refused;
                 process.identified_at = None;
                 drop(process);
 
-                // A peer that has closed its port still finishes its requests.
-                if self.peer().is_none() && REMOTE_ERRORS.contains(&error.kind()) {
+                // A gateway or a peer that has closed its port still finishes its requests.
+                if is_refused && self.is_gateway.load(Relaxed) {
+                    self.observe(Health::gateway_drains);
+                } else if self.peer().is_none() && REMOTE_ERRORS.contains(&error.kind()) {
                     self.observe(Health::port_closed);
                 } else {
                     self.observe(|health, _| health.unreachable());

@@ -40,6 +40,9 @@ pub struct MonitorSettings {
     /// `epp.region`.
     #[serde(skip)]
     pub region: Option<String>,
+    /// `epp.response_patience`.
+    #[serde(skip)]
+    pub response_patience: Duration,
 }
 
 impl Default for MonitorSettings {
@@ -54,6 +57,7 @@ impl Default for MonitorSettings {
             admin_key: EngineKey::None,
             kind: None,
             region: None,
+            response_patience: Duration::from_secs(60),
         }
     }
 }

@@ -32,7 +32,7 @@ pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steerin
 pub use response::end::{End, ResponseFault};
 pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
-pub use response::sse::Progress;
+pub use response::sse::{Progress, has_only_comments};
 pub use response::tap::ResponseTap;
 pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};

@@ -81,6 +81,21 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         self.others.values().map(|part| part.in_flight.len()).sum()
     }
 
+    /// The uncached tokens of the longest prompt at an engine whose end no other picker has seen. Visits all
+    /// their requests.
+    pub fn longest_prompt_of_others(&self, engine: E) -> u32 {
+        let entries = self
+            .others
+            .values()
+            .flat_map(|part| part.in_flight.values());
+        let pending =
+            entries.filter(|entry| entry.prefill.is_none() && entry.at_engine.0.engine == engine);
+        pending
+            .map(|entry| entry.uncached_tokens)
+            .max()
+            .unwrap_or(0)
+    }
+
     /// The picker is gone, and its requests have ended with it. Engines keep the contexts that they have
     /// computed, so its conversations go on counting.
     pub fn end_part(&mut self, picker: u64, now: Instant) {

@@ -83,6 +83,10 @@ impl KnownRequests for InFlightTracker {
         let mut ledger = self.ledger.lock();
         ledger.in_flight(placement, Some(sampled_at.into_std()), now)
     }
+
+    fn longest_prompt_elsewhere(&self, engine: EngineId) -> u32 {
+        self.ledger.lock().longest_prompt_of_others(engine)
+    }
 }
 
 impl LockedRecords<'_> {

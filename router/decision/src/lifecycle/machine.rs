@@ -112,6 +112,8 @@ pub(super) struct Machine {
     engine: EngineId,
     /// The request names a rank, and the engine has not yet shown that it takes the rank.
     names_rank: bool,
+    /// See [`RequestEvent::StreamOpened`].
+    is_stream_open: bool,
 }
 
 impl Machine {
@@ -126,6 +128,7 @@ impl Machine {
             state,
             engine,
             names_rank,
+            is_stream_open: false,
         }
     }
 
@@ -164,8 +167,12 @@ impl Machine {
             RequestEvent::TransferDropped => emit(Effect::ForgetTransfer),
             RequestEvent::PrefilledUnannounced(engine) => emit(Effect::ExpectTransferFrom(engine)),
 
+            RequestEvent::StreamOpened => self.is_stream_open = true,
             RequestEvent::Responded(status) => self.responded(status, emit),
             RequestEvent::Progressed => self.progressed(emit),
+            RequestEvent::Failed(kind) if self.has_only_head() => {
+                self.finished_behind_head(End::refused(kind), emit);
+            }
             RequestEvent::Failed(kind) => emit(Effect::NoteFailure(kind)),
 
             RequestEvent::ModelDoubted => emit(Effect::CheckEngine),
@@ -184,6 +191,9 @@ impl Machine {
             }
 
             RequestEvent::Finished(end, usage) => self.finished(end, usage, emit),
+            RequestEvent::Abandoned if self.has_only_head() => {
+                self.finished_behind_head(End::Cancelled, emit);
+            }
             RequestEvent::Abandoned => {
                 emit(Effect::EndAttempt(Outcome::Abandoned));
                 emit(Effect::Report(self.end(End::Cancelled, None)));
@@ -302,6 +312,15 @@ impl Machine {
         let ending = self.end(end, usage);
         emit(Effect::Count(ending));
         emit(Effect::Report(ending));
+    }
+
+    fn has_only_head(&self) -> bool {
+        self.is_stream_open && self.state.status().is_none()
+    }
+
+    fn finished_behind_head<'a>(&mut self, end: End, emit: &mut impl FnMut(Effect<'a>)) {
+        self.state = State::AwaitingToken(200);
+        self.finished(end, None, emit);
     }
 
     fn end(&mut self, end: End, usage: Option<Usage>) -> Ending {

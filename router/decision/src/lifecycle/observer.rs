@@ -72,6 +72,9 @@ pub enum RequestEvent<'a> {
 
     /// The response has begun with this status, or its stream has had an error with this status.
     Responded(u16),
+    /// The client has a stream's head with status 200, although the request may still go to another
+    /// engine. A refusal, or the client's leaving, then ends a response with that status.
+    StreamOpened,
     /// A part of the response's body has passed. The first part marks the first token.
     Progressed,
     /// The front end answers with an error of its own.

@@ -17,6 +17,7 @@ use router_openai::{
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
+use super::early::EarlyBody;
 use super::silence::SilenceWatch;
 use crate::access_log::AccessLine;
 use crate::send::connection::{EngineConnection, EngineError};
@@ -26,13 +27,14 @@ use crate::settings::GatewaySettings;
 use crate::subset::stored::IdTap;
 
 /// A cut discards what has not been written yet, so it follows the last data after this time.
-const CUT_DELAY: Duration = Duration::from_millis(100);
+pub(super) const CUT_DELAY: Duration = Duration::from_millis(100);
 
-type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
+pub(super) type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
 
 pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
     Engine(Box<PassingBody>),
+    Early(Box<EarlyBody>),
 }
 
 pub(crate) struct PassingBody {
@@ -289,6 +291,7 @@ impl Body for ResponseBody {
                 .poll_frame(cx)
                 .map_err(|never| match never {}),
             Self::Engine(body) => body.poll_answer(cx),
+            Self::Early(body) => body.poll_frame(cx),
         }
     }
 
@@ -301,6 +304,7 @@ impl Body for ResponseBody {
                 let is_holding = restorer.is_some_and(ModelNameRestorer::is_holding);
                 body.incoming.is_end_stream() && body.opening.is_empty() && !is_holding
             }
+            Self::Early(_) => false,
         }
     }
 
@@ -315,6 +319,7 @@ impl Body for ResponseBody {
                 SizeHint::default()
             }
             Self::Engine(body) => body.incoming.size_hint(),
+            Self::Early(_) => SizeHint::default(),
         }
     }
 }

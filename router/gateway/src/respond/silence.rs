@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use crate::send::connection::{EngineConnection, EngineError};
 use crate::settings::GatewaySettings;
 
-const COMMENT: &[u8] = b": still there\n\n";
+pub(super) const COMMENT: &[u8] = b": still there\n\n";
 
 /// `vllm bench serve` 0.32 strips the blank line from the end of a chunk, so a comment would swallow
 /// all later events. This empty comment brings a blank line that is not at an end.
-const AFTER_COMMENT: &[u8] = b":\n\n";
+pub(super) const AFTER_COMMENT: &[u8] = b":\n\n";
 
 pub(super) struct SilenceWatch {
     timeout: Duration,

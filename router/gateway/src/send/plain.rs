@@ -1,5 +1,6 @@
 //! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -7,15 +8,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use common_engine::EngineKind;
 use http::Request;
+use http::header::CONTENT_LENGTH;
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
+use router_openai::{Progress, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
-use super::upstream::EngineAnswer;
+use super::request::remove_hop_by_hop_headers;
+use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
 use super::{Answered, EngineTry, Sender};
+use crate::access_log::REQUEST_ID;
 
 /// How often a waiting request asks whether it has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,10 +31,8 @@ const HEAD_HELD_MAX: Duration = Duration::from_secs(15);
 /// An engine that has shown no work for this long may be about to be called stalled.
 const STANDS_STILL_AFTER: Duration = Duration::from_secs(2);
 
-/// The silence that a request outlasts if it has nowhere else to go: before it is sent to a peer, and
-/// while a peer or an engine has it.
+/// The silence of a peer that an unsent request outlasts if it has nowhere else to go.
 const SILENCE_BEFORE_SENDING_MAX: Duration = Duration::from_secs(15);
-const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How often a request that waits for a silent peer looks whether the peer is heard.
 const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +50,15 @@ impl Sender<'_> {
         if engine.peer().is_some() && sendings.into_inner() > 1 {
             self.tries.count_lost_copy();
         }
-        answered
+
+        let answer = answered?;
+        if !self.can_wait_behind_head(&answer) {
+            return Ok(answer);
+        }
+
+        self.offer_head(engine, &answer);
+        self.unless_given_up(engine, self.until_first_event(engine, answer))
+            .await
     }
 
     pub(super) fn report_sending(&mut self, current: &EngineTry) {
@@ -61,7 +72,7 @@ impl Sender<'_> {
         let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
-        let awaits_first_event = self.awaits_first_event(current);
+        let holds_head = self.holds_head(current);
 
         let upstream = self.gateway.upstreams.of(engine);
         let request = || self.plain_request(current, sendings.fetch_add(1, Relaxed));
@@ -71,7 +82,7 @@ impl Sender<'_> {
             Box::pin(upstream.send_once(request(), settings)).await?
         };
 
-        if awaits_first_event
+        if holds_head
             && answer.status == 200
             && let Some(error_status) = self.hold_head(engine, &mut answer).await?
         {
@@ -121,8 +132,70 @@ impl Sender<'_> {
         }
     }
 
-    /// Whether the client's answer waits for a stream's first event, which may be a refusal.
-    fn awaits_first_event(&self, current: &EngineTry) -> bool {
+    /// Passes a stream's comments on behind its early head, until anything else comes.
+    async fn until_first_event(&self, engine: &Arc<Engine>, mut answer: EngineAnswer) -> Answered {
+        let early_head = &self.request.early_head;
+        let silence_timeout = self.gateway.settings.silence_timeout;
+        let check_interval = Engine::SILENCE_CHECK_INTERVAL.min(silence_timeout);
+        let began = Instant::now();
+
+        while has_no_event(&answer.opening) {
+            if !answer.opening.is_empty() {
+                early_head.pass_comments(take(&mut answer.opening));
+            }
+
+            if let Ok(has_piece) = timeout(check_interval, answer.read_piece()).await
+                && !has_piece?
+            {
+                answer.status = STATUS_WITHOUT_TOKEN;
+                return Ok(answer);
+            }
+
+            // A stream that gets no further try ends like one that has had events.
+            let waited = began.elapsed();
+            let is_lost =
+                waited >= Engine::SILENCE_CHECKED_AFTER && engine.has_lost_response(waited);
+            if is_lost && has_no_event(&answer.opening) && self.can_leave(engine) {
+                return Err(EngineError::TimedOut);
+            }
+            if is_lost || answer.connection.silent_since().elapsed() >= silence_timeout {
+                break;
+            }
+        }
+
+        let unsent = early_head.take_comments();
+        if !unsent.is_empty() {
+            answer.opening = [unsent, take(&mut answer.opening)].concat().into();
+        }
+        if let Progress::Error(status) = Progress::of_opening(&answer.opening) {
+            answer.status = status;
+        }
+        Ok(answer)
+    }
+
+    fn can_wait_behind_head(&self, answer: &EngineAnswer) -> bool {
+        // The head tells a peer how many engines its request has reached, so no try may follow it.
+        !self.request.clusters.has_crossed
+            && answer.status == 200
+            && answer.is_plain_stream()
+            && !answer.response.headers().contains_key(CONTENT_LENGTH)
+            && has_no_event(&answer.opening)
+    }
+
+    fn offer_head(&mut self, engine: &Engine, answer: &EngineAnswer) {
+        let mut headers = answer.response.headers().clone();
+        remove_hop_by_hop_headers(&mut headers);
+        if let Some(id) = self.request.headers.get(REQUEST_ID) {
+            headers.entry(REQUEST_ID).or_insert_with(|| id.clone());
+        }
+
+        self.request.early_head.offer(engine.id.address, headers);
+        self.routed.observer.on(RequestEvent::StreamOpened);
+    }
+
+    /// Whether a stream's head waits for the first token, so that the client gets the status and the opening
+    /// events of a later try.
+    fn holds_head(&self, current: &EngineTry) -> bool {
         let engine = &current.path.engine;
 
         // SGLang sends its head with the first event, and a peer that has sent this request waits for it.
@@ -182,7 +255,7 @@ impl Sender<'_> {
                 sleep(TIMEOUT_CHECK_INTERVAL).await;
 
                 let silence = engine.unanswered_for().min(began.elapsed());
-                let is_lost_for_good = silence >= SILENCE_MAX;
+                let is_lost_for_good = silence >= engine.response_patience();
                 let is_overdue = engine.is_lost_peer() || self.routed.observer.has_timed_out();
                 if is_lost_for_good || (is_overdue && self.can_leave(engine)) {
                     return;
@@ -218,4 +291,8 @@ impl Sender<'_> {
             sleep(HEARD_CHECK_INTERVAL).await;
         }
     }
+}
+
+fn has_no_event(opening: &[u8]) -> bool {
+    opening.is_empty() || has_only_comments(opening)
 }

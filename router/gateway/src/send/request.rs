@@ -19,6 +19,7 @@ use router_openai::Headers;
 use tokio::time::Instant;
 
 use crate::access_log::REQUEST_ID;
+use crate::respond::early::EarlyHead;
 
 /// These headers name the engines that help with the prompt.
 const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, SOURCE_HEADER];
@@ -36,6 +37,7 @@ pub(crate) struct EngineRequest {
     pub(crate) may_list_models: bool,
     /// Set if it has waited for its model to start, before its decision.
     pub(crate) awaited_model_since: Option<Instant>,
+    pub(crate) early_head: EarlyHead,
 }
 
 /// What a decision changes in a request.
@@ -59,7 +61,12 @@ impl Changes {
 }
 
 impl EngineRequest {
-    pub(crate) fn new(head: Parts, path: &PathAndQuery, body: Bytes) -> Self {
+    pub(crate) fn new(
+        head: Parts,
+        path: &PathAndQuery,
+        body: Bytes,
+        early_head: EarlyHead,
+    ) -> Self {
         let mut headers = head.headers;
         clean_request_headers(&mut headers);
         Self {
@@ -72,6 +79,7 @@ impl EngineRequest {
             models: None,
             may_list_models: true,
             awaited_model_since: None,
+            early_head,
         }
     }
 
@@ -194,7 +202,7 @@ mod tests {
         };
         let (head, ()) = Request::new(()).into_parts();
         let path = PathAndQuery::from_static("/");
-        let request = EngineRequest::new(head, &path, Bytes::new());
+        let request = EngineRequest::new(head, &path, Bytes::new(), EarlyHead::default());
         for (is_first, names_rank, from) in [(true, true, 0), (true, false, 2), (false, false, 3)] {
             let built = request.build(&changes, is_first, names_rank);
             assert_eq!(Vec::from_iter(built.headers().keys()), names[from..]);

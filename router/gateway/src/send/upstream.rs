@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use common_engine::{IdleConnections, send_or_reconnect};
 use hashbrown::HashMap;
-use http::header::{CONTENT_TYPE, HOST};
-use http::{HeaderValue, Request, Response};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -28,6 +28,9 @@ const IDLE_CONNECTIONS_MAX: usize = 1_024;
 
 /// The most that is read of a stream before its first token.
 const OPENING_BYTES_MAX: usize = 256 << 10;
+
+/// A stream that ends without a token has failed, although no event says so.
+pub(super) const STATUS_WITHOUT_TOKEN: u16 = 500;
 
 #[derive(Default)]
 pub(crate) struct Upstreams(Mutex<HashMap<EngineId, Arc<Upstream>>>);
@@ -57,23 +60,41 @@ impl EngineAnswer {
         self.status < 300
     }
 
+    fn is_event_stream(&self) -> bool {
+        let content_type = self.response.headers().get(CONTENT_TYPE);
+        content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"))
+    }
+
+    /// Whether the body could follow the head of another such answer.
+    pub(super) fn is_plain_stream(&self) -> bool {
+        self.response.status() == StatusCode::OK
+            && self.is_event_stream()
+            && !self.response.headers().contains_key(CONTENT_ENCODING)
+    }
+
+    /// Adds the body's next piece to the opening. Returns false at the end of the body.
+    pub(super) async fn read_piece(&mut self) -> Result<bool, EngineError> {
+        let body = self.response.body_mut();
+        let Some(frame) = poll_fn(|cx| self.connection.poll_frame(body, cx)).await else {
+            return Ok(false);
+        };
+
+        let mut opening = BytesMut::from(std::mem::take(&mut self.opening));
+        opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        self.opening = opening.freeze();
+        Ok(true)
+    }
+
     /// Reads an event stream up to its first token. Returns the status of an error that comes instead.
     pub(crate) async fn read_opening(&mut self) -> Result<Option<u16>, EngineError> {
-        let content_type = self.response.headers().get(CONTENT_TYPE);
-        if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream")) {
+        if !self.is_event_stream() {
             return Ok(None);
         }
 
         while self.opening.len() < OPENING_BYTES_MAX {
-            let body = self.response.body_mut();
-            let Some(frame) = poll_fn(|cx| self.connection.poll_frame(body, cx)).await else {
-                // A stream that ends without a token has failed, although no event says so.
-                return Ok(Some(500));
-            };
-
-            let mut opening = BytesMut::from(std::mem::take(&mut self.opening));
-            opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
-            self.opening = opening.freeze();
+            if !self.read_piece().await? {
+                return Ok(Some(STATUS_WITHOUT_TOKEN));
+            }
 
             match Progress::of_opening(&self.opening) {
                 Progress::None => {}

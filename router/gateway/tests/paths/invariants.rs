@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::client::ClientResult;
+use crate::client::{Api, ClientResult};
 use crate::faults::{Fault, FaultKind, Part};
 use crate::fleet::{EngineSpec, Fleet, HOME, Role, Setup};
 use crate::scenario::Scenario;
@@ -30,7 +30,7 @@ pub(crate) fn violation(scenario: &Scenario, trace: &Trace) -> Option<String> {
     }
 }
 
-/// I11: before its first byte, a request neither fails nor hangs while a healthy path exists, unless
+/// I11: before its first event, a request neither fails nor hangs while a healthy path exists, unless
 /// three paths without a common part have failed it.
 ///
 /// - The three paths must differ, and no part may be on all of them. Two may share a part, because
@@ -61,12 +61,12 @@ fn may_fail(scenario: &Scenario, trace: &Trace) -> bool {
 
 /// Whether I11 promises nothing for this request, however long it waits.
 pub(crate) fn is_exempt(scenario: &Scenario, trace: &Trace) -> bool {
-    healthy_paths(scenario, trace).is_empty() || is_past_first_byte(trace)
+    healthy_paths(scenario, trace).is_empty() || is_past_first_event(trace)
 }
 
-/// A plain vLLM of the home cluster sends the head of a stream at once, and the gateway may pass it
-/// on. For SGLang, peers and KV transfers, the first byte is the first token.
-fn is_past_first_byte(trace: &Trace) -> bool {
+/// A plain vLLM of the home cluster sends `response.created` at once, and the gateway may pass it on.
+/// For chats, SGLang, peers and KV transfers, the first event comes with the first token.
+fn is_past_first_event(trace: &Trace) -> bool {
     let has_head = matches!(
         trace.result,
         ClientResult::FailsAfterHead | ClientResult::HangsAfterHead
@@ -74,7 +74,8 @@ fn is_past_first_byte(trace: &Trace) -> bool {
     let is_plain_vllm = |visit: &Visit| {
         visit.engine.cluster == HOME && !visit.engine.setup.is_sglang() && visit.helper.is_none()
     };
-    has_head && trace.request.is_streamed && trace.visits.last().is_some_and(is_plain_vllm)
+    let has_event = has_head && trace.request.is_streamed && trace.request.api == Api::Responses;
+    has_event && trace.visits.last().is_some_and(is_plain_vllm)
 }
 
 /// I12: a request reaches at most three engines, in all clusters together.

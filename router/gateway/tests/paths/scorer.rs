@@ -1,8 +1,10 @@
 //! A scorer for which the P2P sources hold most of every prompt, and other engines nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_live::Hub;
 use proto_api::{Failure, v1};
 use router_decision::{ScorerApi, ScorerRequest};
 
@@ -12,7 +14,10 @@ use crate::recordings::PROMPT_TOKENS;
 pub(crate) const HELD_TOKENS: u32 = 800;
 const BLOCK_TOKENS: u32 = 16;
 
-pub(crate) struct FixedScorer(v1::ScoreResponse);
+pub(crate) struct FixedScorer {
+    answer: v1::ScoreResponse,
+    pub(crate) hub: Option<Arc<Hub>>,
+}
 
 impl FixedScorer {
     pub(crate) fn new(fleet: &Fleet, cluster: usize) -> Self {
@@ -31,19 +36,24 @@ impl FixedScorer {
             ..Default::default()
         });
 
-        Self(v1::ScoreResponse {
+        let answer = v1::ScoreResponse {
             prompt_tokens: PROMPT_TOKENS,
             endpoints: rows.collect(),
             unlisted_blocks: Some(0),
             ..Default::default()
-        })
+        };
+        Self { answer, hub: None }
     }
 }
 
 #[async_trait]
 impl ScorerApi for FixedScorer {
     async fn score(&self, _: &ScorerRequest, _: Duration) -> Result<v1::ScoreResponse, Failure> {
-        Ok(self.0.clone())
+        Ok(self.answer.clone())
+    }
+
+    fn hub(&self) -> Option<Arc<Hub>> {
+        self.hub.clone()
     }
 
     async fn is_serving(&self) -> bool {

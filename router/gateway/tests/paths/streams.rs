@@ -1,9 +1,10 @@
-//! The ends of responses, and engines that are lost in the middle of one.
+//! The ends of responses, and engines that are lost before or in the middle of one.
 
 use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_live::Hub;
 use loadtest_scripted_engine::ProcessState::{Frozen, Killed, PortClosed, Running, Terminated};
 use loadtest_scripted_engine::wire::{self, STREAM_END};
 use loadtest_scripted_engine::{Asked, TestEngine};
@@ -24,6 +25,7 @@ use crate::recordings::{Readings, metrics_page};
 use crate::scorer::FixedScorer;
 
 const SECOND: Duration = Duration::from_secs(1);
+const ADDRESSES: [([u8; 4], u16); 2] = [([127, 0, 0, 1], 1), ([127, 0, 0, 1], 2)];
 const CHAT: &str = "chat/completions";
 const TOKEN: &str = r#"{"choices":[{"delta":{"content":"a"}}]}"#;
 
@@ -189,16 +191,174 @@ async fn a_blank_line_follows_comments_within_a_chunk_and_comments_can_be_turned
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_queued_stream_has_its_head_at_once_and_outlives_its_engine() {
+    for state in [Killed, Frozen, Terminated] {
+        let site = Site::start(GatewaySettings::default()).await;
+        let mut client = site.send(CHAT, "queued").await;
+        let head = read_now(&mut client).await;
+        assert!(head.starts_with("HTTP/1.1 200") && head.contains("x-request-id"));
+
+        site.list(1);
+        sleep(20 * SECOND).await;
+        site.engines[0].set_state(state);
+
+        let body = read_to_end(client, 60).await;
+        assert_eq!(body.matches(TOKEN).count(), 1, "{state:?}: {body}");
+        assert!(body.ends_with(STREAM_END));
+        site.assert_counts(1, 0, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engines_comments_pass_and_an_error_after_them_is_tried_elsewhere() {
+    let site = Site::start(GatewaySettings::default()).await;
+    let mut client = site.send(CHAT, "shed at the first").await;
+    assert!(read_now(&mut client).await.contains(": queued"));
+
+    site.list(1);
+    let body = read_to_end(client, 10).await;
+    assert!(body.contains(TOKEN) && !body.contains("error"), "{body}");
+    site.assert_counts(1, 0, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queued_stream_that_no_engine_serves_ends_with_an_error_event() {
+    for (state, listed, sign) in [
+        (Killed, 0, "engine_failed"),
+        (Frozen, 0, "engine_silent"),
+        (Killed, 1, "with status 500"),
+    ] {
+        let site = Site::start(GatewaySettings::default()).await;
+        let client = site.send(CHAT, "queued, and failed at the second").await;
+        site.list(listed);
+        site.engines[0].set_state(state);
+
+        let answer = read_to_end(client, 19).await;
+        assert!(answer.contains("\ndata: {\"error\":{"), "{answer}");
+        assert!(
+            answer.contains(sign) && !answer.ends_with(STREAM_END),
+            "{answer}"
+        );
+        site.assert_counts(0, 1, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_leaves_a_queued_stream_ends_its_request() {
+    let site = Site::start(GatewaySettings::default()).await;
+    drop(site.send(CHAT, "queued").await);
+
+    sleep(SECOND).await;
+    assert_eq!(site.decider.stats().in_flight.get(), 0);
+    site.assert_counts(0, 0, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_is_a_gateway_keeps_its_requests_while_it_drains() {
+    let inner_gateway = |mut asked: Asked| async move {
+        match asked.path() {
+            "/health" => {
+                asked
+                    .answer(503, "connection: close\r\nx-kvatlas-gateways: \r\n", "")
+                    .await
+            }
+            "/v1/chat/completions" => play(asked).await,
+            _ => asked.answer(404, "connection: close\r\n", "").await,
+        }
+    };
+
+    for (state, script, is_whole) in [
+        (PortClosed, "thinks", true),
+        (PortClosed, "unstreamed, and thinks", true),
+        (Frozen, "thinks", false),
+    ] {
+        let engines =
+            ADDRESSES.map(|address| TestEngine::in_memory(address.into(), "", inner_gateway));
+        let site = Site::before(engines, Options::default()).await;
+        let client = site.send(CHAT, script).await;
+
+        site.engines[0].set_state(state);
+        read_to_end(client, 130).await;
+        site.assert_counts(is_whole.into(), (!is_whole).into(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_longer_patience_outlasts_a_longer_freeze() {
+    let mut options = Options::default();
+    options.picker.response_patience = 600 * SECOND;
+    let site = Site::before(engines(), options).await;
+    let clients = [
+        site.send(CHAT, "steady").await,
+        site.send(CHAT, "unstreamed").await,
+    ];
+
+    site.engines[0].set_state(Frozen);
+    sleep(100 * SECOND).await;
+    site.engines[0].set_state(Running);
+
+    for client in clients {
+        read_to_end(client, 60).await;
+    }
+    site.assert_counts(2, 0, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_prompt_of_another_gateway_excuses_an_engine_that_stands_still() {
+    let hub = Hub::new(drop);
+    let joined = || Options {
+        hub: Some(Arc::clone(&hub)),
+        ..Options::default()
+    };
+    let site = Site::before(engines(), joined()).await;
+    let other = Site::before(site.engines.clone(), joined()).await;
+
+    let readings = Readings {
+        running: 2,
+        ..Readings::default()
+    };
+    site.engines[0].route("/metrics", 200, &metrics_page(Setup::Vllm, readings));
+    let client = site.send(CHAT, "comments").await;
+    let long_prompt = other.send(CHAT, "long prompt").await;
+
+    sleep(80 * SECOND).await;
+    assert_eq!(site.decider.stats().in_flight.get(), 1);
+
+    drop(long_prompt);
+    assert!(read_to_end(client, 5).await.contains("engine_silent"));
+}
+
+fn engines() -> [TestEngine; 2] {
+    ADDRESSES.map(|address| {
+        let engine = TestEngine::in_memory(address.into(), "q", play);
+        engine.route("", 404, "");
+        engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
+        engine
+    })
+}
+
 async fn play(mut asked: Asked) {
     let script = asked.header("x-script").unwrap_or_default().to_owned();
-    if script == "unstreamed" {
-        sleep(20 * SECOND).await;
+    let is_first_engine = asked.header("host") == Some("127.0.0.1:1");
+    if script.starts_with("unstreamed") {
+        let seconds = if script.ends_with("thinks") { 120 } else { 20 };
+        sleep(seconds * SECOND).await;
         return asked.answer_json("{}").await;
+    }
+    if script.ends_with("failed at the second") && !is_first_engine {
+        return asked.answer(500, "", "{}").await;
     }
 
     asked.stream().await;
-    if script == "queued" {
+    if script.starts_with("queued") {
         sleep(40 * SECOND).await;
+    } else if script == "long prompt" {
+        return asked.closed().await;
+    } else if script == "shed at the first" && is_first_engine {
+        asked.chunk(": queued\n\n").await;
+        sleep(5 * SECOND).await;
+        return asked.event(r#"{"error":{"code":503}}"#).await;
     }
     asked.event(TOKEN).await;
 
@@ -213,6 +373,7 @@ async fn play(mut asked: Asked) {
             sleep(SECOND).await;
             asked.chunk(": keep-alive\n\n").await;
         },
+        "thinks" => sleep(120 * SECOND).await,
         "error" => asked.event(r#"{"error":{"code":500}}"#).await,
         _ => {}
     }
@@ -235,28 +396,41 @@ struct Site {
     _monitoring: AbortOnDropHandle<()>,
 }
 
+#[derive(Default)]
+struct Options {
+    gateway: GatewaySettings,
+    picker: PickerSettings,
+    hub: Option<Arc<Hub>>,
+}
+
 impl Site {
-    async fn start(settings: GatewaySettings) -> Self {
-        let engines =
-            [1, 2].map(|port| TestEngine::in_memory(([127, 0, 0, 1], port).into(), "q", play));
-        for engine in &engines {
-            engine.route("", 404, "");
-            engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
-        }
+    async fn start(gateway: GatewaySettings) -> Self {
+        Self::before(
+            engines(),
+            Options {
+                gateway,
+                ..Options::default()
+            },
+        )
+        .await
+    }
+
+    async fn before(engines: [TestEngine; 2], options: Options) -> Self {
         let by_port = engines.clone();
         common_engine::connect_in_memory(move |address| {
             Box::pin(ready(by_port[usize::from(address.port()) - 1].connect()))
         });
 
         let (pool, views) = watch::channel(Arc::default());
+        let picker = options.picker;
         let polling = MonitorSettings {
             interval: SCRAPE_INTERVAL,
-            ..MonitorSettings::default()
+            ..picker.monitor(None)
         };
         let monitor = Arc::new(Engines::new(polling, views).unwrap());
-        let picker = PickerSettings::default();
-        let scorer = Arc::new(FixedScorer::new(&Fleet::default(), HOME));
-        let scorers = Arc::new(Scorers::in_process(scorer, &picker));
+        let mut scorer = FixedScorer::new(&Fleet::default(), HOME);
+        scorer.hub = options.hub;
+        let scorers = Arc::new(Scorers::in_process(Arc::new(scorer), &picker));
         let decider = Arc::new(Decider::new(Arc::clone(&monitor), scorers, picker));
 
         let key_file = tempfile::NamedTempFile::new().unwrap();
@@ -267,7 +441,7 @@ impl Site {
             Arc::clone(&monitor),
             Arc::clone(&keys),
             || true,
-            settings,
+            options.gateway,
         );
 
         let site = Self {
@@ -296,7 +470,12 @@ impl Site {
 
     /// Returns once the engine has begun to play `script`.
     async fn send(&self, api: &str, script: &str) -> DuplexStream {
-        let body = json!({"model": "q", "stream": script != "unstreamed"}).to_string();
+        let mut body = json!({"model": "q", "stream": !script.starts_with("unstreamed")});
+        if script == "long prompt" {
+            body["messages"] = json!([{"role": "user", "content": "the ".repeat(1_000)}]);
+        }
+
+        let body = body.to_string();
         let request = format!(
             "POST /v1/{api} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-api-key: sk-1\r\n\
              x-script: {script}\r\ncontent-length: {}\r\n\r\n{body}",
@@ -329,6 +508,12 @@ impl Site {
         let (_, of_key) = self.keys.stats().into_iter().next().unwrap();
         assert_eq!(of_key.errors.get(), failed);
     }
+}
+
+/// What has come so far.
+async fn read_now(client: &mut DuplexStream) -> String {
+    let piece = timeout(Duration::ZERO, wire::read(client)).await;
+    piece.expect("data").expect("an open connection")
 }
 
 async fn read_to_end(mut client: DuplexStream, seconds: u32) -> String {

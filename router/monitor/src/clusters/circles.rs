@@ -5,11 +5,12 @@
 //! circle without engines cannot keep itself healthy.
 
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_server::diagnosis::{Diagnosis, Level};
 use hashbrown::HashMap;
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -40,7 +41,7 @@ pub enum CircleError {
 
 #[derive(Default)]
 pub(crate) struct CircleEvidence {
-    /// Has only the endpoints that are healthy gateways.
+    /// Has only the endpoints that are gateways.
     chains: Mutex<HashMap<EngineId, GatewayChain>>,
     last_refusal: Mutex<Option<(CircleError, Instant)>>,
 }
@@ -129,9 +130,15 @@ impl Engines {
 }
 
 impl Engine {
-    /// Takes the headers of the endpoint's answer to a health check.
-    pub(crate) fn note_chain(&self, headers: &HeaderMap) {
+    /// Takes the endpoint's answer to a health check.
+    pub(crate) fn note_chain(&self, status: StatusCode, headers: &HeaderMap) {
         let value = headers.get(GATEWAYS_HEADER);
+
+        // A proxy's error lacks the header, and so does that of a gateway of release 39d9c9b8.
+        if value.is_some() || status.is_success() {
+            self.is_gateway.store(value.is_some(), Relaxed);
+        }
+
         let mut chains = self.shared.circles.chains.lock();
         match value.and_then(|value| value.to_str().ok()) {
             Some(text) => chains.insert(self.id, GatewayChain::read(text)),

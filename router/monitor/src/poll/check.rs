@@ -155,7 +155,7 @@ impl Engine {
     async fn query_health(&self, kind: EngineKind) -> Option<StatusCode> {
         let path = kind.traits().health?;
         let answer = self.query(&self.client, path, CHECK_TIMEOUT).await.ok()?;
-        self.note_chain(&answer.headers);
+        self.note_chain(answer.status, &answer.headers);
         Some(answer.status)
     }
 

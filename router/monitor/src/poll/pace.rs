@@ -27,10 +27,15 @@ const KV_USAGE_MARGIN: f64 = 0.1;
 /// The requests of all pickers.
 pub trait KnownRequests: Send + Sync {
     fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlight;
+
+    /// The uncached tokens of the longest prompt that another picker awaits from the engine.
+    fn longest_prompt_elsewhere(&self, _engine: EngineId) -> u32 {
+        0
+    }
 }
 
 pub(crate) struct ScrapePace {
-    requests: Arc<dyn KnownRequests>,
+    pub(crate) requests: Arc<dyn KnownRequests>,
     kv_usage_max: f64,
     unsampled_max: u32,
 }
@@ -46,7 +51,8 @@ impl ScrapePace {
 }
 
 impl Engines {
-    /// Lets steady engines be scraped less often. Only the first call counts.
+    /// Lets steady engines be scraped less often, and has other pickers' prompts excuse an engine's silence.
+    /// Only the first call counts.
     pub fn pace_scrapes(&self, requests: Arc<dyn KnownRequests>, policy: &Policy) {
         self.shared
             .pace

@@ -280,3 +280,33 @@ fn an_engine_that_streams_with_a_closed_port_is_neither_up_nor_lost() {
     engine.after(10);
     assert!(engine.health.is_lost(&engine.evidence, engine.now));
 }
+
+#[test]
+fn requests_behind_the_long_prompt_of_another_picker_are_no_stall() {
+    let mut engine = Watched::up(Some(1));
+    engine.health.longest_prompt_elsewhere = 4_000;
+    for _ in 0..3 {
+        engine.health.wait(prompt(20, true), engine.now);
+    }
+
+    assert_eq!(engine.after(160), (None, HealthTier::Healthy));
+    assert_eq!(engine.after(10).0, Some(Cause::NoProgress));
+}
+
+#[test]
+fn the_idle_time_before_a_prompt_is_no_hang() {
+    let minute = Duration::from_secs(60);
+    let mut engine = Watched::up(Some(0));
+    engine.after(3_600);
+    engine.health.sampled(false, true, engine.now);
+
+    engine.health.wait(prompt(1_000, true), engine.now);
+    engine.health.activity.as_mut().unwrap().running = 1;
+    for (seconds, expected) in [(99, false), (1, true)] {
+        engine.after(seconds);
+        let has_hung = engine
+            .health
+            .has_hung_for(minute, &engine.evidence, engine.now);
+        assert_eq!(has_hung, expected);
+    }
+}

@@ -51,7 +51,8 @@ impl Progress {
 }
 
 /// `piece` begins between two events.
-pub(super) fn has_only_comments(piece: &[u8]) -> bool {
+#[must_use]
+pub fn has_only_comments(piece: &[u8]) -> bool {
     let mut lines = piece.split(|byte| matches!(byte, b'\n' | b'\r'));
     piece.starts_with(b":")
         && piece.ends_with(b"\n")

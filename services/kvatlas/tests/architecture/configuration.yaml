@@ -176,6 +176,7 @@ epp:
   hedge_share: 0.1
   speculation: 5s
   departure_grace: 30s
+  response_patience: 1m
   prefill_threshold: 512
   always_prefill: false
   trust_clients: false

@@ -1,0 +1,193 @@
+//! Sends a stream's head to the client while its request may still go to another engine.
+//!
+//! vLLM sends the head before it queues a request, and clients have timeouts for the head. So the head
+//! passes at once, and the response's body goes on driving the request's tries. The body then continues
+//! with the stream of the engine that has the first event.
+
+use std::future::poll_fn;
+use std::mem::take;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderMap, Response};
+use hyper::body::{Body, Frame};
+use parking_lot::Mutex;
+use router_openai::{ApiPath, Refused, ResponseTap};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::body::{CUT_DELAY, PolledFrame, ResponseBody};
+use super::silence::{AFTER_COMMENT, COMMENT};
+use crate::send::connection::EngineError;
+
+/// Handles a request until its tries are over.
+type Answering = BoxFuture<'static, Response<ResponseBody>>;
+
+/// What a request's tries have for the client before they are over. It needs no waker, because its reader
+/// is the task that polls the tries.
+#[derive(Clone, Default)]
+pub(crate) struct EarlyHead(Arc<Mutex<Offer>>);
+
+#[derive(Default)]
+struct Offer {
+    headers: Option<HeaderMap>,
+    /// The engine of the last head.
+    engine: Option<SocketAddr>,
+    /// The engine's newest keep-alive comments.
+    comments: Bytes,
+    sent_at: Option<Instant>,
+}
+
+/// The body behind an early head.
+pub(crate) struct EarlyBody {
+    stage: Stage,
+    head: EarlyHead,
+    /// Zero turns the gateway's own comments off.
+    comment_interval: Duration,
+    /// For the next comment, and later for the cut.
+    timer: Pin<Box<Sleep>>,
+    ends_with_comment: bool,
+}
+
+enum Stage {
+    Trying(Answering),
+    Passing(ResponseBody),
+    /// The body is an error event, and a cut follows it.
+    Failing(ResponseBody),
+}
+
+impl EarlyHead {
+    /// The response of `answering`, or an earlier one if `answering` offers a head and then has to wait.
+    pub(crate) async fn respond(
+        self,
+        mut answering: Answering,
+        comment_interval: Duration,
+    ) -> Response<ResponseBody> {
+        let began = Instant::now();
+        let finished = poll_fn(|cx| match answering.as_mut().poll(cx) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending if self.0.lock().headers.is_some() => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        });
+        if let Some(response) = finished.await {
+            return response;
+        }
+
+        let headers = self.take_for_sending();
+        let mut response = Response::new(ResponseBody::Early(Box::new(EarlyBody {
+            stage: Stage::Trying(answering),
+            head: self,
+            comment_interval,
+            timer: Box::pin(sleep_until(began + comment_interval)),
+            ends_with_comment: false,
+        })));
+        *response.headers_mut() = headers;
+        response
+    }
+
+    /// Offers the head of an event stream with status 200. The client gets only one head.
+    pub(crate) fn offer(&self, engine: SocketAddr, headers: HeaderMap) {
+        let mut offer = self.0.lock();
+        offer.engine = Some(engine);
+        offer.headers = offer.sent_at.is_none().then_some(headers);
+    }
+
+    pub(crate) fn pass_comments(&self, comments: Bytes) {
+        self.0.lock().comments = comments;
+    }
+
+    /// The comments that the client has not got.
+    pub(crate) fn take_comments(&self) -> Bytes {
+        take(&mut self.0.lock().comments)
+    }
+
+    pub(crate) fn is_sent(&self) -> bool {
+        self.sent_at().is_some()
+    }
+
+    pub(crate) fn sent_at(&self) -> Option<Instant> {
+        self.0.lock().sent_at
+    }
+
+    pub(crate) fn engine(&self) -> Option<SocketAddr> {
+        self.0.lock().engine
+    }
+
+    fn take_for_sending(&self) -> HeaderMap {
+        let mut offer = self.0.lock();
+        offer.sent_at = Some(Instant::now());
+        offer.headers.take().unwrap_or_default()
+    }
+}
+
+impl EarlyBody {
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        match &mut self.stage {
+            Stage::Trying(answering) => {
+                let Poll::Ready(response) = answering.as_mut().poll(cx) else {
+                    let comment = ready!(self.poll_comment(cx));
+                    return Poll::Ready(Some(Ok(Frame::data(comment))));
+                };
+
+                self.continue_with(response);
+                self.poll_frame(cx)
+            }
+            Stage::Passing(body) => {
+                let frame = ready!(Pin::new(body).poll_frame(cx));
+                Poll::Ready(frame.map(|frame| Ok(self.resumed(frame?))))
+            }
+            Stage::Failing(body) => {
+                if let Some(event) = ready!(Pin::new(body).poll_frame(cx)) {
+                    return Poll::Ready(Some(event.map(|event| self.resumed(event))));
+                }
+
+                ready!(self.timer.as_mut().poll(cx));
+                Poll::Ready(Some(Err(EngineError::Unfinished)))
+            }
+        }
+    }
+
+    fn continue_with(&mut self, response: Response<ResponseBody>) {
+        self.stage = if response.status().is_success() {
+            Stage::Passing(response.into_body())
+        } else {
+            self.timer.as_mut().reset(Instant::now() + CUT_DELAY);
+            Stage::Failing(response.into_body())
+        };
+    }
+
+    fn poll_comment(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
+        let mut comment = self.head.take_comments();
+        if comment.is_empty() {
+            if self.comment_interval.is_zero() {
+                return Poll::Pending;
+            }
+            ready!(self.timer.as_mut().poll(cx));
+            comment = Bytes::from_static(COMMENT);
+            self.ends_with_comment = true;
+        }
+
+        let next_at = Instant::now() + self.comment_interval;
+        self.timer.as_mut().reset(next_at);
+        Poll::Ready(comment)
+    }
+
+    fn resumed(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
+        if take(&mut self.ends_with_comment) {
+            frame.map_data(|piece| [AFTER_COMMENT, &piece[..]].concat().into())
+        } else {
+            frame
+        }
+    }
+}
+
+/// A refusal as the only event of a stream.
+pub(crate) fn error_event(refused: &Refused, api: ApiPath) -> Bytes {
+    let header = |name: &str| (name == "content-type").then_some("text/event-stream");
+    let event = ResponseTap::for_response(header).error_event(refused, Some(api));
+    event.unwrap_or_default().into()
+}
