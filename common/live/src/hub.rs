@@ -263,6 +263,9 @@ impl Hub {
         recipients.dedup();
         envelope.from = from;
 
+        // An outbox counts only the content, and a slice would keep its whole message.
+        envelope.content = Bytes::copy_from_slice(&envelope.content);
+
         let bytes = envelope.content.len() as u64;
         self.bytes_received.fetch_add(bytes, Relaxed);
 

@@ -321,3 +321,26 @@ async fn the_pickers_of_one_group_relay_through_all_scorers() {
     }
     panic!("one scorer has relayed everything");
 }
+
+#[tokio::test]
+async fn a_waiting_envelope_does_not_hold_its_message() {
+    let buffer = Bytes::from(vec![0; 1 << 20]);
+    let envelope = v1::Envelope {
+        to: vec![0],
+        content: buffer.slice(..10),
+        ..v1::Envelope::default()
+    };
+    let message = v1::ProcessMessage {
+        identity: Some(v1::ProcessIdentity::default()),
+        group: Some(GROUP),
+        envelopes: vec![envelope],
+        ..v1::ProcessMessage::default()
+    };
+
+    let hub = Hub::new(drop);
+    let messages = stream::iter([Ok(message)]).chain(stream::pending());
+    let _unread = hub.join(messages, &CancellationToken::new());
+
+    eventually("envelope", || hub.traffic().bytes_sent == 10).await;
+    assert!(buffer.is_unique());
+}

@@ -89,7 +89,9 @@ impl PromptText {
 
     /// The memory of the text and its ids.
     pub fn bytes(&self) -> usize {
-        self.text.capacity() + self.ids.capacity() * size_of::<u32>()
+        self.text.capacity()
+            + self.ids.capacity() * size_of::<u32>()
+            + self.cuts.capacity() * size_of::<usize>()
     }
 
     pub fn into_ids(self) -> Vec<u32> {

@@ -51,7 +51,7 @@ impl ReadingRelay {
         let shared = SharedReadings {
             picker: request.picker,
             age_us: 0,
-            readings: request.readings.into(),
+            readings: request.readings.into_boxed_slice().into(),
         };
 
         let mut batches = self.0.lock();

@@ -319,6 +319,6 @@ impl EngineTokens {
     /// About the memory that the tokens take in the cache.
     pub(super) fn bytes(&self) -> u64 {
         let items = self.items.iter().map(|item| item.identifier.len() + 64);
-        (size_of_val(&*self.ids) + items.sum::<usize>() + 128) as u64
+        (self.ids.capacity() * size_of::<u32>() + items.sum::<usize>() + 128) as u64
     }
 }

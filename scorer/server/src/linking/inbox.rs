@@ -74,7 +74,7 @@ impl SeenPrompt {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Read(read) => prepared_bytes(&read.prepared),
+            Self::Read(read) => prepared_bytes(&read.prepared) + lora_bytes(read.lora.as_ref()),
             Self::Unread(unread) => unread.bytes(),
         }
     }
@@ -95,7 +95,8 @@ impl UnreadPrompt {
         let input = match &self.query.input {
             Input::Tokens(ids) => ids.capacity() * size_of::<u32>(),
             Input::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
-            text => text.text_bytes().unwrap_or(0),
+            Input::Text(text) => text.capacity(),
+            body => body.text_bytes().unwrap_or(0),
         };
         input + extras_bytes(&self.query.extras)
     }
@@ -111,8 +112,12 @@ pub(super) fn prepared_bytes(prepared: &Prepared) -> usize {
 fn extras_bytes(PromptExtras { lora, items, salt }: &PromptExtras) -> usize {
     let of_item = |item: &MediaItem| size_of::<MediaItem>() + item.identifier.len();
     items.iter().map(of_item).sum::<usize>()
-        + lora.as_ref().map_or(0, |lora| lora.name.len())
+        + lora_bytes(lora.as_ref())
         + salt.as_ref().map_or(0, |salt| salt.expose().len())
+}
+
+fn lora_bytes(lora: Option<&Lora>) -> usize {
+    lora.map_or(0, |lora| lora.name.capacity())
 }
 
 /// Whether a question will need the prompts.
@@ -242,6 +247,17 @@ mod tests {
         let kept = SeenPrompt::unread(&query, None, Input::Chat(message.slice(..10)));
         assert_eq!(kept.bytes(), 10);
         assert!(message.is_unique());
+    }
+
+    /// A field that comes twice in a protobuf message keeps the memory of its longer value.
+    #[test]
+    fn a_kept_text_counts_with_its_spare_capacity() {
+        let mut text = " ".repeat(1 << 20);
+        text.truncate(10);
+        let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
+
+        let kept = SeenPrompt::unread(&query, None, Input::Text(text));
+        assert_eq!(kept.bytes(), 1 << 20);
     }
 
     #[tokio::test(start_paused = true)]
