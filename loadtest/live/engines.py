@@ -41,6 +41,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
         sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
+        with_published_tokenizer(installation),
         *with_vision(installation),
         *warm(installation),
         *apart(installation),
@@ -48,6 +49,13 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),
     ]
     return {engine.name: engine for engine in engines}
+
+
+def with_published_tokenizer(installation: Installation) -> Server:
+    home = hub_home(installation, "published", template_with_tools(), published_class=True)
+    server = vllm(installation, "vllm-published", 8000, FREE_PORTS, "--enable-scale-out")
+    server.environment = {**server.environment, "HF_HOME": str(home)}
+    return server
 
 
 def with_vision(installation: Installation) -> list[Server]:

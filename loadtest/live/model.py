@@ -14,6 +14,8 @@ ALIAS = "second-name"
 ADAPTER = "adapter"
 VISION_MODEL = "vision"
 COMMIT = "0" * 40
+# With this class engines follow tokenizer.json, as they do for Qwen3 and Llama 3. With the published one they do not.
+PLAIN_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast"}
 
 VISION_TEMPLATE = """
 {%- for message in messages %}<|im_start|>{{ message.role }}{{ '\\n' }}
@@ -40,7 +42,7 @@ def template_with_tools() -> str:
     return str(config["chat_template"])
 
 
-def hub_home(installation: Installation, name: str, template: str) -> Path:
+def hub_home(installation: Installation, name: str, template: str, *, published_class: bool = False) -> Path:
     """Returns a value for HF_HOME under which MODEL has this chat template."""
     home = installation.root / "homes" / name
     repository = home / "hub" / f"models--{MODEL.replace('/', '--')}"
@@ -51,6 +53,8 @@ def hub_home(installation: Installation, name: str, template: str) -> Path:
     for file in MODEL_FILES:
         if file == "tokenizer_config.json":
             config = json.loads((installation.weights / file).read_text())
+            if not published_class:
+                config |= PLAIN_TOKENIZER
             (snapshot / file).write_text(json.dumps(config | {"chat_template": template}))
         elif not (snapshot / file).exists():
             (snapshot / file).hardlink_to(installation.weights / file)
@@ -78,8 +82,7 @@ def narrow_model(installation: Installation, name: str, config: Mapping[str, obj
             **config,
         },
         "generation_config.json": {"temperature": 0},
-        # With this class vLLM follows tokenizer.json, as it does for Qwen3 and Llama 3.
-        "tokenizer_config.json": {"tokenizer_class": "PreTrainedTokenizerFast", "chat_template": template_with_tools()},
+        "tokenizer_config.json": {**PLAIN_TOKENIZER, "chat_template": template_with_tools()},
     }
     for file, changed in changes.items():
         (folder / file).write_text(json.dumps(json.loads((installation.weights / file).read_text()) | changed))

@@ -11,6 +11,7 @@ import causes
 import full_batch
 import litellm_proxy
 import pictures
+import real_text
 import rolling_update
 import scenarios
 import sglang_apart
@@ -37,6 +38,7 @@ SCENARIOS = {
     **streams.SCENARIOS,
     **two_kinds.SCENARIOS,
     **pictures.SCENARIOS,
+    **real_text.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,

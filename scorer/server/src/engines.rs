@@ -6,7 +6,7 @@
 //! | which engine a caller's name stands for | `aliases` |
 //! | how large an engine's caches are | `cache_sizes` |
 //! | which template an engine has | `probing`, `probe_round`, `probes`, `template` |
-//! | the tokens of a prompt that the scorer cannot make | `asking`, `budget`, `selection`, `publishers`, `render`, `clients`, `call` |
+//! | the tokens of a prompt that the scorer cannot make | `asking`, `budget`, `latency`, `selection`, `publishers`, `render`, `clients`, `call` |
 //! | whether the tokens are right | `agreement`, `answers`, `hits`, `comparisons` |
 
 mod adapters;
@@ -21,6 +21,7 @@ mod clients;
 mod comparisons;
 mod follow;
 mod hits;
+mod latency;
 mod model_engine;
 mod probe_round;
 mod probes;

@@ -1,8 +1,10 @@
 //! Whether engines agree with the scorer about each model's prompts, by rendering and API.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
+use tokio::time::Instant;
 
 use super::RenderingId;
 use super::answers::EngineAnswers;
@@ -17,6 +19,10 @@ const DIFFERENT_MIN: usize = 5;
 
 /// These words tell a finding about cache hits from one about token ids.
 pub const OTHER_HITS: &str = "were not as predicted";
+
+/// How long a sampled request with other tokens is a finding and lowers trust. An equal request does
+/// not end that, because only some requests may differ.
+pub(super) const DIFFERENCE_TTL: Duration = Duration::from_secs(3600);
 
 const MODELS_MAX: usize = 4096;
 
@@ -40,6 +46,8 @@ struct RenderingAgreement {
     answers: EngineAnswers,
     /// In the order of [`APIS`].
     hits: [Hits; APIS.len()],
+    /// When a sampled request of each API last had other tokens at an engine.
+    sample_differed_at: BTreeMap<&'static str, Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -72,10 +80,10 @@ impl RenderingAgreement {
         self.hits.iter().filter_map(|hits| hits.finding.as_ref())
     }
 
-    /// Requests that agree outweigh a probe, since they may lack what the probe has. They do not if
-    /// their tokens may have come from engines.
-    fn outweighs_probes(&self, input: &str) -> bool {
-        !self.answers.has_answered && self.hits_of(input).is_some_and(Hits::agree)
+    fn has_differing_sample(&self, input: &str) -> bool {
+        let api = if input == "text" { "completion" } else { input };
+        let differed_at = self.sample_differed_at.get(api);
+        differed_at.is_some_and(|at| at.elapsed() < DIFFERENCE_TTL)
     }
 }
 
@@ -110,9 +118,21 @@ impl Agreement {
         {
             return true;
         }
-        probe_differs
-            && !has_engine_tokens(&rendering.answers)
-            && !rendering.outweighs_probes(input)
+
+        // Hits that agree clear neither doubt: the next prompt may have the text that differs.
+        if probe_differs {
+            return !has_engine_tokens(&rendering.answers);
+        }
+        rendering.has_differing_sample(input)
+    }
+
+    /// Notes that an engine has made other tokens of a client's request than the scorer.
+    pub(super) fn note_differing_sample(&self, model: &str, id: RenderingId, api: &'static str) {
+        let mut models = self.0.write();
+        let rendering = entry(&mut models, model, BTreeMap::new)
+            .entry(id)
+            .or_default();
+        rendering.sample_differed_at.insert(api, Instant::now());
     }
 
     /// How the hits of the model's renderings differ.
@@ -213,6 +233,17 @@ impl Agreement {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engines::Probe;
+
+    #[test]
+    fn hits_that_agree_do_not_clear_a_probe_that_differs() {
+        let mut id = RenderingId::default();
+        id.template.add(&Probe::all("m")[0], Some(&[1]), &[2]);
+
+        let agreement = Agreement::default();
+        (0..WINDOW).for_each(|_| agreement.count("m", id, 0, None));
+        assert!(agreement.doubts_own_tokens("m", id, "chat"));
+    }
 
     #[test]
     fn the_models_that_are_remembered_are_bounded() {

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::TokenizeError;
 use super::clients::TokenClient;
+use super::latency::TokenLatency;
 
 /// Engines that have given tokens before are reported after this many requests in a row without any.
 const MISSES_MIN: u32 = 3;
@@ -65,6 +66,7 @@ impl NoAnswer {
 #[derive(Debug, Default)]
 pub(super) struct EngineAnswers {
     pub(super) has_answered: bool,
+    pub(super) latency: TokenLatency,
     /// Ends with the next answer.
     failure: Option<NoAnswer>,
     misses: u32,

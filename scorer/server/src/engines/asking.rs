@@ -4,28 +4,31 @@
 //!  need ─ select engines ─ permit ─ read the body ─ cache, or engines ─┬─ in time: the query
 //!                                                                      └─ late: the healing
 //! ```
+//! A prompt whose tokens are expected late is not sent, unless a cache is being learned.
 
 use std::hash::RandomState;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MappedRwLockWriteGuard;
 use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
-use proto_model::{CacheSalt, Lora, PromptExtras};
+use proto_model::{CacheSalt, LearningPhase, Lora, PromptExtras};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::NoAnswer;
+use super::answers::{EngineAnswers, NoAnswer};
 use super::clients::TokenClient;
+use super::latency::PromptClass;
 use super::render::{EngineTokens, RenderRequest};
 use super::selection::EngineSelection;
 use super::{EngineBudget, Engines, Rendering, RenderingId, TokenizeError};
 use crate::linking::{ReadPrompt, SeenPrompt};
 use crate::metrics::Counters;
-use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body};
+use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body, serves};
 use crate::tokenize::Prepared;
 
 /// The answer cache's memory limit and its initial number of entries.
@@ -100,7 +103,7 @@ impl Asking {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "kvatlas_scorer_engine_prompts",
-            "Prompts for whose token ids a query waited for an engine, by result",
+            "Prompts whose token ids a query needed from an engine, by result",
             self.results.clone(),
         );
     }
@@ -130,6 +133,13 @@ pub(super) struct EnginePrompt {
     lora: Option<Lora>,
     salt: Option<CacheSalt>,
     hash: u128,
+    class: PromptClass,
+}
+
+enum NoTokens {
+    Failed,
+    /// No engine was asked, because the tokens would have come too late.
+    Skipped,
 }
 
 impl EngineQuery {
@@ -202,40 +212,49 @@ impl EngineQuery {
         let this = Arc::clone(&self);
         tokio::spawn(async move {
             let _permits = permits;
-            if let Some(prompt) = this.fetch(input, deadline).await
-                && let Err(late) = sender.send(prompt)
-            {
+            let fetched = this.fetch(input, deadline).await;
+            if let Err(Ok(late)) = sender.send(fetched) {
                 this.scoring.inbox().push(SeenPrompt::Read(late));
             }
         });
 
-        let answer = timeout_at(deadline, receiver).await;
+        let Ok(received) = timeout_at(deadline, receiver).await else {
+            asking.count("late");
+            return None;
+        };
+        let answer = received.unwrap_or(Err(NoTokens::Failed));
         asking.count(match &answer {
-            Ok(Ok(_)) => "answered",
-            Ok(Err(_)) => "failed",
-            Err(_) => "late",
+            Ok(_) => "answered",
+            Err(NoTokens::Failed) => "failed",
+            Err(NoTokens::Skipped) => "skipped",
         });
-        answer.ok()?.ok()
+        answer.ok()
     }
 
     fn note_busy(&self) {
-        let engines = self.scoring.engines();
-        engines.asking.count("busy");
+        self.scoring.engines().asking.count("busy");
 
-        let mut answers = engines.agreement.answers(&self.model, self.rendering_id);
-        answers.note(&self.model, Err(NoAnswer::of_query(&TokenizeError::Busy)));
+        let failure = NoAnswer::of_query(&TokenizeError::Busy);
+        self.answers().note(&self.model, Err(failure));
     }
 
     /// Concurrent calls for the same prompt share one request to an engine.
-    async fn fetch(self: &Arc<Self>, input: Input, deadline: Instant) -> Option<ReadPrompt> {
-        let prompt = self.read(input).await?;
+    async fn fetch(
+        self: &Arc<Self>,
+        input: Input,
+        deadline: Instant,
+    ) -> Result<ReadPrompt, NoTokens> {
+        let prompt = self.read(input).await.ok_or(NoTokens::Failed)?;
 
         let ask = async {
+            self.admit(&prompt, deadline)?;
             let answer = self.ask(&prompt, deadline).await;
-            answer.map(|(_, tokens)| Arc::new(tokens)).ok_or(())
+            answer
+                .map(|(_, tokens)| Arc::new(tokens))
+                .ok_or(NoTokens::Failed)
         };
         let cache = &self.scoring.engines().asking.cache;
-        let tokens = cache.get_or_insert_async(&prompt.hash, ask).await.ok()?;
+        let tokens = cache.get_or_insert_async(&prompt.hash, ask).await?;
 
         let extras = PromptExtras {
             lora: prompt.lora.clone(),
@@ -244,11 +263,58 @@ impl EngineQuery {
         };
         let prepared =
             Prepared::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
-        Some(ReadPrompt {
+        Ok(ReadPrompt {
             model: self.model.clone(),
             lora: prompt.lora,
-            prepared: prepared.ok()?,
+            prepared: prepared.map_err(|_| NoTokens::Failed)?,
         })
+    }
+
+    /// Spares the engines a prompt whose tokens nobody would use.
+    fn admit(&self, prompt: &EnginePrompt, deadline: Instant) -> Result<(), NoTokens> {
+        let admitted = self.answers().latency.admit(prompt.class, deadline);
+        let Err(expected) = admitted else {
+            return Ok(());
+        };
+        if self.may_link_blocks() {
+            return Ok(());
+        }
+
+        self.note(Err(NoAnswer::of_query(&TokenizeError::ExpectedLate(
+            expected,
+        ))));
+        Err(NoTokens::Skipped)
+    }
+
+    /// Whether an engine of the model has missed events and open questions, which late tokens answer too.
+    fn may_link_blocks(&self) -> bool {
+        self.scoring.replicas().iter().any(|replica| {
+            let content = replica.content();
+            let directory = content.directory();
+
+            directory.publishers().any(|known| {
+                known
+                    .learning
+                    .is_some_and(|learning| learning.phase != LearningPhase::Done)
+                    && serves(known, &self.model)
+                    && content.questions().count_of(known.slot) > 0
+            })
+        })
+    }
+
+    fn note(&self, answer: Result<(), NoAnswer>) {
+        // Only answers in the scorer's place show that a model is left to its engines.
+        if self.need == TokenNeed::Prompt {
+            self.answers().note(&self.model, answer);
+        } else if let Err(failure) = answer {
+            self.answers().log(&self.model, &failure);
+        }
+    }
+
+    /// Holds the lock of all models.
+    fn answers(&self) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
+        let agreement = &self.scoring.engines().agreement;
+        agreement.answers(&self.model, self.rendering_id)
     }
 
     /// `None` for a prompt that engines are not asked about.
@@ -263,6 +329,7 @@ impl EngineQuery {
         let engines = self.scoring.engines();
         let prompts = self.scoring.prompts();
         let api = input.kind();
+        let bytes = input.text_bytes().unwrap_or(0);
         let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
 
         let selects_adapter = !matches!(input, Input::Responses(_));
@@ -307,6 +374,7 @@ impl EngineQuery {
         );
         let hash = request.hash(scope, &engines.asking.seeds);
         Some(EnginePrompt {
+            class: PromptClass::new(bytes, request.has_media),
             request,
             lora,
             salt,
@@ -320,17 +388,6 @@ impl EngineQuery {
         prompt: &EnginePrompt,
         deadline: Instant,
     ) -> Option<(Arc<TokenClient>, EngineTokens)> {
-        let agreement = &self.scoring.engines().agreement;
-        let note = |answer: Result<(), NoAnswer>| {
-            let mut answers = agreement.answers(&self.model, self.rendering_id);
-            // Only answers in the scorer's place show that a model is left to its engines.
-            if self.need == TokenNeed::Prompt {
-                answers.note(&self.model, answer);
-            } else if let Err(failure) = answer {
-                answers.log(&self.model, &failure);
-            }
-        };
-
         // An engine that hangs keeps its request in flight, and so gets no more while others are free.
         let mut clients = self.clients.clone();
         clients.retain(|client| !client.is_paused());
@@ -340,19 +397,22 @@ impl EngineQuery {
             let began = Instant::now();
             let answer = client.ask(&prompt.request).await;
             let is_late = Instant::now() > deadline;
+            if answer.is_ok() {
+                self.answers().latency.record(prompt.class, began.elapsed());
+            }
 
             match answer {
                 Ok(tokens) if is_late => {
                     let error = TokenizeError::Late(began.elapsed());
-                    note(Err(NoAnswer::of_engine(&client, &error, began)));
+                    self.note(Err(NoAnswer::of_engine(&client, &error, began)));
                     return Some((client, tokens));
                 }
                 Ok(tokens) => {
-                    note(Ok(()));
+                    self.note(Ok(()));
                     return Some((client, tokens));
                 }
                 Err(error) => {
-                    note(Err(NoAnswer::of_engine(&client, &error, began)));
+                    self.note(Err(NoAnswer::of_engine(&client, &error, began)));
                     // Other engines would refuse the request too.
                     if is_late || error.is_refusal() {
                         break;

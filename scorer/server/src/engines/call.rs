@@ -43,6 +43,12 @@ pub enum TokenizeError {
     )]
     Late(Duration),
     #[error(
+        "the engines give the tokens of such prompts after {} ms, too late for the query, so most \
+         are not sent; raise epp.scorer_timeout_per_mib, or the timeout of the call to Score",
+        .0.as_millis()
+    )]
+    ExpectedLate(Duration),
+    #[error(
         "more prompts wait for the engines' tokens than a scorer allows; add scorers or engines"
     )]
     Busy,

@@ -15,16 +15,13 @@ use scorer_prompt::{Engine, LoadedModel};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::agreement::DIFFERENCE_TTL;
 use super::{EngineQuery, Engines, Rendering, TokenNeed};
 use crate::metrics::Counters;
 use crate::scoring::{Outcome, Scoring};
 
 /// How long a comparison goes on to further engines.
 const TRY_TIME: Duration = Duration::from_secs(15);
-
-/// How long a difference stays a finding. An equal request does not end it, because only some
-/// requests may differ.
-const DIFFERENCE_SHOWN: Duration = Duration::from_secs(3600);
 
 impl Engines {
     /// Compares the token ids of an answered request with an engine's, in the background.
@@ -45,7 +42,8 @@ impl Engines {
         else {
             return scoring.engines().comparisons.count("unanswered");
         };
-        let rendered_as = scoring.rules_for(&model, rendering);
+        let rendered_as = scoring.rendering_for(&model, rendering);
+        let api = input.kind();
         let extent = outcome.answer.prompt_extent();
         let scoring = Arc::clone(scoring);
 
@@ -63,7 +61,7 @@ impl Engines {
                 return comparisons.count("unanswered");
             };
             let version = client.version().await.unwrap_or_default();
-            if version.has_version() && !rendered_as.has_version() {
+            if version.has_version() && !rendered_as.rules.has_version() {
                 // The scorer is about to switch to this version's rendering rules.
                 return;
             }
@@ -76,7 +74,11 @@ impl Engines {
             let template = template_of(&scoring, &model, &loaded);
             match Difference::first(&ours, &theirs.ids, identified, template) {
                 None => comparisons.count("same"),
-                Some(difference) => comparisons.record_difference(&model, difference),
+                Some(difference) => {
+                    let agreement = &scoring.engines().agreement;
+                    agreement.note_differing_sample(&model, rendered_as, api);
+                    comparisons.record_difference(&model, difference);
+                }
             }
         });
     }
@@ -166,7 +168,7 @@ struct SeenDifference {
 
 impl SeenDifference {
     fn if_recent(&self) -> Option<&Difference> {
-        (self.seen_at.elapsed() < DIFFERENCE_SHOWN).then_some(&self.difference)
+        (self.seen_at.elapsed() < DIFFERENCE_TTL).then_some(&self.difference)
     }
 }
 
@@ -272,11 +274,11 @@ mod tests {
         for _ in 0..2 {
             let difference = Difference::first(&[1], &[2], identified, String::new()).unwrap();
             comparisons.record_difference("m", difference);
-            tokio::time::advance(DIFFERENCE_SHOWN / 2).await;
+            tokio::time::advance(DIFFERENCE_TTL / 2).await;
             assert!(comparisons.difference("m").is_some());
         }
 
-        tokio::time::advance(DIFFERENCE_SHOWN / 2).await;
+        tokio::time::advance(DIFFERENCE_TTL / 2).await;
         assert_eq!(comparisons.difference("m"), None);
     }
 

@@ -9,6 +9,23 @@ use serde_json::{Value, json};
 use super::call::{self, TokenizeError};
 use super::render::{TOKENIZE, render_route};
 
+/// Text on which normalizers and pre-tokenizers disagree. A model's `tokenizer_class` can make
+/// `transformers` replace those of `tokenizer.json`, which plain sentences do not show.
+const MIXED_TEXT: &str = concat!(
+    // A leading blank, contractions, and case within words.
+    " It's late, and WE'RE sure they'll ship 'The iPhone' -- DON'T wait...\n\n\n",
+    // Blanks before digits, and groups of digits.
+    "a\n 2\n     9\tx86_64  1000000 3.14159 2020-12-10 1,250 10th\n",
+    // Indentation, runs of punctuation, and line ends.
+    "def getHTTPResponse(self):\r\n        return {\"id\": [a->b]};\n// see https://a.org/b\n\t\t}  \n\n",
+    // Decomposed and composed accents, compatibility forms, and other spaces.
+    "cafe\u{301} \u{c9}t\u{e9} \u{fb01}n m\u{b2} \u{ff21}\u{ff11} \u{201c}it\u{2019}s\u{201d}\u{2026}\u{a0}a\u{3000}b\n",
+    // Chinese, Japanese, Korean and Russian.
+    "\u{4e2d}\u{6587}abc\u{ff0c}\u{3067}\u{3059}\u{3002}\u{d55c}\u{ad6d} \u{41c}\u{438}\u{440} ",
+    // Hindi and Thai with their marks, a joined emoji, and trailing blanks.
+    "\u{939}\u{93f}\u{902}\u{926}\u{940} \u{e17}\u{e35}\u{e48} \u{1f469}\u{200d}\u{1f4bb} end  ",
+);
+
 #[derive(Debug, Clone)]
 pub struct Probe {
     pub name: &'static str,
@@ -20,8 +37,8 @@ pub struct Probe {
 impl Probe {
     /// The chats and completions, which `/tokenize` takes too.
     ///
-    /// They cover roles, blanks, line ends, text beyond ASCII, text that looks like a special
-    /// token, content parts, tools and thinking.
+    /// They cover roles, prose, code, several scripts, text that looks like a special token,
+    /// content parts, tools and thinking.
     pub fn all(model: &str) -> Vec<Self> {
         let probe = |name, body: Value| match body.get("messages") {
             Some(_) => Self::new(name, "chat", model, body),
@@ -83,6 +100,14 @@ impl Probe {
             probe(
                 "completion",
                 json!({"prompt": "Once upon a time,\n\tthere was"}),
+            ),
+            probe(
+                "chat, prose and code",
+                json!({"messages": [user(MIXED_TEXT)]}),
+            ),
+            probe(
+                "completion, prose and code",
+                json!({ "prompt": MIXED_TEXT }),
             ),
         ]
     }

@@ -18,6 +18,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Json, Router};
 use parking_lot::Mutex;
+use proto_api::v1::TrustReason;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{ExtraKey, Medium};
 use scorer_prompt::ModelLocation;
@@ -373,6 +374,13 @@ async fn an_engine_that_makes_other_tokens_is_told_of() {
     for part in ["token 0 ", "testdata/vllm/model", "vllm 0.35.0", "and 1 at"] {
         assert!(difference.contains(part), "{difference}");
     }
+
+    let query = ScoreQuery {
+        include_unmatched: true,
+        ..chat("hi")
+    };
+    let answer = world.score(query).await.unwrap();
+    assert_eq!(answer.endpoints[0].trust_reason(), TrustReason::OtherTokens);
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use proto_model::{
     Batch, Change, Command, EngineHash, KeySpace, LocalHash, Lora, Medium, Publisher, StoredBlock,
 };
 use scorer_server::{
-    AdapterPaths, ModelSettings, ModelsSettings, Routes, Scorer, ScorerSettings, index_listing,
-    link_blocks,
+    AdapterPaths, ModelSettings, ModelsSettings, Routes, Rpc, Scorer, ScorerSettings,
+    index_listing, link_blocks,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -470,4 +470,30 @@ async fn tokens_from_an_engine_link_blocks_even_if_they_come_too_late_for_their_
         sleep(Duration::from_secs(1)).await;
         assert_eq!(engine.predicted(&prompt).await, 28);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn engines_whose_tokens_always_come_late_are_asked_while_a_question_is_open() {
+    let pool = start_fleet::<1>().await;
+    pool[0].state().delay = Duration::from_millis(400);
+    let world = linking(World::new().await);
+    world.scorer.scoring().describe(&descriptions(&pool));
+
+    let address = pool[0].address.to_string();
+    let mut engine = WarmEngine::join(&world, &address, HashScheme::VLLM_DEFAULT).await;
+    engine.compute(&chat(1), 5).await;
+
+    for number in 0..8 {
+        let query = ScoreQuery::new("m", Input::Text(format!("prompt number {number}")));
+        let timeout = Some(Duration::from_millis(200));
+        assert!(
+            world
+                .scorer
+                .score(Rpc::Score, Ok(query), timeout)
+                .await
+                .is_err()
+        );
+        sleep(Duration::from_millis(500)).await;
+    }
+    assert_eq!(pool[0].requests_with("prompt number"), 8);
 }

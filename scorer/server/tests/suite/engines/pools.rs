@@ -1,5 +1,6 @@
 //! Without a setting, the engines of a pool give the tokens that the scorer cannot make.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use scorer_server::{EngineSettings, Rpc, index_listing};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::fleet::{RenderingEngine, descriptions, start_fleet, world_with_tokenizer};
 use crate::common::{World, publisher, space, stored, tokens};
@@ -414,4 +415,68 @@ async fn a_change_without_a_restart_has_all_engines_of_the_template_probed() {
     sleep(Duration::from_secs(601)).await;
     assert_eq!(engines.map(|engine| engine.requests_with(PROBE)), [2; 6]);
     assert_eq!(model_info(&world).renderings, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_find_a_tokenizer_that_differs_only_on_some_text() {
+    let engines = start_fleet::<1>().await;
+    let [engine] = &engines;
+    let world = world(true, EngineSettings::default()).await;
+
+    // As written in JSON: blanks before a digit, a leading blank, an accent, a ligature, a line end.
+    for text in [r"\n 2", "\" It", "e\u{301}", "\u{fb01}", r"\r\n"] {
+        engine.state().extra_token = Some((text, 7));
+        engine.state().run += 1;
+        deploy(&world, &engines).await;
+
+        let prompt = " It is\n 2 e\u{301} \u{fb01}\r\n";
+        for input in [super::chat(prompt).input, Input::Text(prompt.to_owned())] {
+            let answer = world.score(ScoreQuery { input, ..chat(0) }).await.unwrap();
+            assert_eq!(answer.token_ids[0], 7, "{text}");
+        }
+    }
+}
+
+/// Scores long chats as a picker does, two a second. Returns how many got tokens.
+async fn score_long_chats(world: &World, numbers: Range<usize>, timeout_ms: u64) -> usize {
+    let timeout = Some(Duration::from_millis(timeout_ms));
+    let mut with_tokens = 0;
+
+    for number in numbers {
+        let next_at = Instant::now() + Duration::from_millis(500);
+        let query = of_picker(super::chat(format!("{SECRET} {number:03} ").repeat(700)));
+        let outcome = world.scorer.score(Rpc::Score, Ok(query), timeout).await;
+
+        let answer = outcome.unwrap().into_response(String::new());
+        with_tokens += usize::from(answer.no_tokens.is_none());
+        sleep_until(next_at).await;
+    }
+    with_tokens
+}
+
+#[tokio::test(start_paused = true)]
+async fn prompts_whose_tokens_come_late_are_sent_only_now_and_then() {
+    let engines = start_fleet::<1>().await;
+    let [engine] = &engines;
+    let world = left_to(&engines).await;
+    engine.state().delay = Duration::from_millis(400);
+
+    // Three late answers, and a trial in each 10 s.
+    assert_eq!(score_long_chats(&world, 0..30, 200).await, 0);
+    assert_eq!(engine.requests_with(SECRET), 3 + 2);
+    assert!(model_info(&world).engine_error.contains("too late"));
+
+    // Late tokens are cached, and a patient caller gets its own.
+    assert_eq!(score_long_chats(&world, 0..1, 200).await, 1);
+    assert_eq!(score_long_chats(&world, 30..32, 2000).await, 2);
+
+    engine.state().delay = Duration::ZERO;
+    let timeout = Some(Duration::from_millis(200));
+    let short = world.scorer.score(Rpc::Score, Ok(chat(0)), timeout).await;
+    assert!(short.is_ok());
+    assert_eq!(score_long_chats(&world, 32..33, 200).await, 0);
+
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(score_long_chats(&world, 40..45, 200).await, 5);
+    assert_eq!(model_info(&world).engine_error, "");
 }
