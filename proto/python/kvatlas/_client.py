@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Real
@@ -57,6 +58,7 @@ class Client:
             raise invalid("url", f"{url!r} has no address; expected http://HOST:8090")
 
         self._reporters: dict[Server, Reporter] = {}
+        self._departed_reporters: list[weakref.ref[Reporter]] = []
         self._scorers = ScorerOrder()
         self._timeout = timeout
 
@@ -84,7 +86,7 @@ class Client:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""
         body = encode({"model": model, **request})
         deadline = self._deadline(timeout)
-        return with_failover(self._resolve(deadline), deadline, partial(self._pick, body))
+        return with_failover(self._resolve(deadline), deadline, partial(self._pick, body), may_queue=True)
 
     def pick_batch(
         self,
@@ -102,7 +104,8 @@ class Client:
         deadline, picks = self._deadline(timeout), Picks()
         try:
             for body in _batches(model, requests, samples, candidates):
-                picks += with_failover(self._resolve(deadline), deadline, partial(self._pick_batch, body))
+                servers = self._resolve(deadline)
+                picks += with_failover(servers, deadline, partial(self._pick_batch, body), may_queue=True)
         except BaseException:
             picks.cancel()
             raise
@@ -137,7 +140,8 @@ class Client:
 
     def flush(self) -> None:
         """Waits until the reports of picks have been sent."""
-        for reporter in list(self._reporters.values()):
+        departed = [reporter for each in self._departed_reporters if (reporter := each())]
+        for reporter in [*self._reporters.values(), *departed]:
             reporter.flush()
 
     def close(self) -> None:
@@ -164,9 +168,12 @@ class Client:
         if reporter := self._reporters.get(server):
             return reporter
 
-        # The open picks of a server that has left its name keep their reporter.
+        # The reporter of a server that has left its name lives as long as its picks and reports.
+        self._departed_reporters = [each for each in self._departed_reporters if each()]
         for departed in set(self._reporters) - set(self._servers):
-            self._reporters.pop(departed, None)
+            if reporter := self._reporters.pop(departed, None):
+                self._departed_reporters.append(weakref.ref(reporter))
+
         return self._reporters.setdefault(server, Reporter(server, self._timeout))
 
     def _deadline(self, timeout: float | None) -> float:

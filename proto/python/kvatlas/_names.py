@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import math
 import socket
 import threading
@@ -23,12 +24,16 @@ class NamedServers:
     def __init__(self, by_name: Server) -> None:
         self.servers = [by_name]
         self._by_name = by_name
+        self._is_ip_address = _is_ip_address(by_name.host)
         self._lookup: threading.Thread | None = None
         self._began_at = -math.inf
         self._awaited_until = -math.inf
 
     def refresh(self, deadline: float) -> None:
         """Begins a lookup if one is due. Threads may begin two, which does no harm."""
+        if self._is_ip_address:
+            return
+
         now = time.monotonic()
         age = now - self._began_at
         if age >= _LOOKUP_INTERVAL_SECONDS and not (self._lookup and self._lookup.is_alive()):
@@ -63,6 +68,14 @@ class NamedServers:
         for server in before:
             if server not in self.servers:
                 server.close()
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def _addresses(host: str) -> list[tuple[str, ...]]:

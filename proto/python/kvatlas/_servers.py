@@ -57,7 +57,8 @@ class Server:
                 raise invalid("ca", f"{ca} cannot be read: {error}; expected certificates in PEM") from error
 
         self._prefix = parts.path.rstrip("/").removesuffix("/v1")
-        self.name = f"{parts.scheme}://{self.host}:{self._port}"
+        self.origin = f"{parts.scheme}://{self.host}:{self._port}"
+        self.name = self.origin
         host = parts.netloc.rpartition("@")[2] if self.host.isascii() else self.host.encode("idna").decode()
         self._headers = f"host: {host}\r\ncontent-type: application/json\r\n"
         self._token = token
@@ -149,7 +150,10 @@ class Server:
         for address in self.addresses[:-1]:
             with suppress(OSError):
                 return self._connect_to(address, _left(deadline) / 2)
-        return self._connect_to(self.addresses[-1], _left(deadline))
+
+        # A host that is down must leave time for the other addresses of its name.
+        share = 1 if self.addresses == (self.host,) else 0.5
+        return self._connect_to(self.addresses[-1], _left(deadline) * share)
 
     def _connect_to(self, address: str, timeout: float) -> socket.socket:
         stream = socket.create_connection((address, self._port), timeout)
@@ -182,15 +186,20 @@ class Server:
         raise http.client.HTTPException(f"an answer of more than {_ANSWER_BYTES} bytes")
 
 
-def with_failover(servers: Sequence[Server], deadline: float, ask: Callable[[Server, float], T]) -> T:
+def with_failover(
+    servers: Sequence[Server], deadline: float, ask: Callable[[Server, float], T], *, may_queue: bool = False
+) -> T:
     """Asks the servers in their order.
 
     A server that has just failed comes last. Each but the last gets half of the time that is left.
+    A call that `may_queue` is slow at healthy servers too, so it saves no time for other addresses of the same name.
     """
     now = time.monotonic()
     errors: list[Error] = []
-    for server in sorted(servers, key=lambda server: max(server.demoted_until, now)):
-        is_last = len(errors) == len(servers) - 1
+    untried = sorted(servers, key=lambda server: max(server.demoted_until, now))
+    while untried:
+        server = untried.pop(0)
+        is_last = all(other.origin == server.origin for other in untried) if may_queue else not untried
         try:
             answer = ask(server, deadline if is_last else (time.monotonic() + deadline) / 2)
         except Error as error:
@@ -198,6 +207,8 @@ def with_failover(servers: Sequence[Server], deadline: float, ask: Callable[[Ser
                 raise
             server.demoted_until = time.monotonic() + _DEMOTION_SECONDS
             errors.append(error)
+            if time.monotonic() >= deadline:
+                break
         else:
             server.demoted_until = 0
             return answer

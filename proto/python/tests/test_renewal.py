@@ -15,6 +15,8 @@ from unittest import mock
 
 import kvatlas
 from kvatlas import _names
+from kvatlas._picks import Reporter
+from kvatlas._servers import Server
 
 ANSWER = {"endpoints": [], "revision": 1, "age_ms": 0, "state": "live"}
 NAME = "scorers.test"
@@ -116,6 +118,30 @@ class Renewal(unittest.TestCase):
         moved_to = {scorer for number, scorer in enumerate(after) if scorer != before[number]}
         self.assertEqual(moved_to, {HOSTS[2]})
         self.assertEqual(set(self.scorers_a_minute_later(HOSTS[2:])), {HOSTS[2]})
+
+    def test_a_pick_has_its_whole_timeout_and_the_next_one_goes_elsewhere(self) -> None:
+        self.addresses = HOSTS
+        waits = []
+
+        def time_out(server: Server, path: str, body: bytes, deadline: float, read: object) -> None:
+            waits.append((server.addresses[0], deadline - self.seconds))
+            self.seconds = deadline
+            raise kvatlas.Error("deadline_exceeded", "no answer")
+
+        with mock.patch.object(Server, "call", time_out):
+            self.assertRaises(kvatlas.Error, self.client.pick, text="Hi")
+            self.assertRaises(kvatlas.Error, self.client.pick_batch, "m", [{"text": "Hi"}])
+        self.assertEqual(waits, [(HOSTS[0], 200), (HOSTS[1], 200)])
+
+    def test_a_flush_includes_the_picks_of_a_departed_server(self) -> None:
+        reporters = []
+        for addresses in (HOSTS[:1], HOSTS[1:]):
+            self.scorers_a_minute_later(addresses)
+            reporters.append(self.client._reporter(self.client._servers[0]))
+
+        with mock.patch.object(Reporter, "flush", autospec=True) as flush:
+            self.client.flush()
+        self.assertCountEqual([call.args[0] for call in flush.call_args_list], reporters)
 
     def test_addresses_without_a_scorer_cost_no_call(self) -> None:
         for closed in ("::1", CLOSED_HOST):
