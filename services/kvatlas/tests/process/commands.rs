@@ -149,17 +149,23 @@ fn doctor_compares_tokens_with_a_running_engine() {
         assert!(!printed.contains("s3cret"), "{printed}");
         printed
     };
+
+    let probes = scorer_server::Probe::all(MODEL).len();
     std::thread::scope(|scope| {
         let tokens = |body: &Value| json!({ "tokens": ours(body) });
-        let same = EngineDouble::start(scope, 8, Some("s3cret"), tokens);
+        let same = EngineDouble::start(scope, 1 + probes, Some("s3cret"), tokens);
         let said = examine(&same, &[]);
         assert!(said.contains("--engine-key-file"), "{said}");
         let said = examine(&same, &key);
         assert!(!said.contains("/tokenize"), "{said}");
         assert!(!said.contains("the engine's"), "{said}");
-        let other = EngineDouble::start(scope, 7, None, |_| json!({ "tokens": [1, 2, 3] }));
+        let other = EngineDouble::start(scope, probes, None, |_| json!({ "tokens": [1, 2, 3] }));
         let said = examine(&other, &[]);
-        assert_eq!(said.matches("the engine's 3 tokens").count(), 7, "{said}");
+        assert_eq!(
+            said.matches("the engine's 3 tokens").count(),
+            probes,
+            "{said}"
+        );
     });
 }
 

@@ -14,6 +14,7 @@ mod gateway;
 mod guard;
 mod hybrid;
 mod layouts;
+mod log;
 mod metrics;
 mod openapi;
 mod peers;

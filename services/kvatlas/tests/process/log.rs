@@ -1,0 +1,40 @@
+//! A process whose standard error is not read.
+
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command};
+
+use crate::replicated::role::{curl, free_port};
+use crate::running::{kvatlas, wait_for};
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_process_whose_log_is_blocked_starts_serves_and_stops() {
+    let (_unread, mut full) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(b"\n").is_ok() {}
+    full.set_nonblocking(false).unwrap();
+
+    let http = format!("127.0.0.1:{}", free_port());
+    let mut command = kvatlas(&["standalone", "--http", &http]);
+    command.args(["--grpc=127.0.0.1:0", "--bind=tcp://127.0.0.1:0"]);
+    let mut process = KillOnDrop(command.stderr(OwnedFd::from(full)).spawn().unwrap());
+
+    wait_for("readiness", || {
+        let (status, _) = curl(&format!("http://{http}/readyz"), &["--max-time", "5"]);
+        (status == 200).then_some(())
+    });
+
+    let pid = process.0.id().to_string();
+    assert!(Command::new("kill").arg(pid).status().unwrap().success());
+    assert!(wait_for("the end", || process.0.try_wait().unwrap()).success());
+}
