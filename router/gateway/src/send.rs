@@ -127,6 +127,10 @@ impl Gateway {
         mut routed: Routed,
         reached: &mut usize,
     ) -> Result<(EngineAnswer, Routed), Refused> {
+        if request.early_head.is_sent() {
+            routed.observer.on(RequestEvent::StreamOpened);
+        }
+
         // The decision may have decompressed the body.
         let added_bytes = routed.body_bytes().saturating_sub(request.body.len());
         let _memory = match self.bodies.take(added_bytes) {
@@ -461,9 +465,13 @@ fn behind_early_head(
         400.. => ResponseFault::Error(status).kind(),
         _ => RefusedKind::EngineFailed,
     };
+    let advice = match kind {
+        RefusedKind::BadRequest => "send the request without streaming to see the reason",
+        _ => "send the request again",
+    };
     let message = format!(
         "an engine failed before the first event, and another responded with status {status} \
-         instead of a stream: send the request again"
+         instead of a stream: {advice}"
     );
     Err(reported(Refused::new(kind, message), &mut routed))
 }

@@ -143,7 +143,7 @@ pub(crate) struct Health {
     pub(crate) rate: Option<f64>,
     /// The last sign of work.
     pub(crate) worked_at: Option<Instant>,
-    /// When the metrics last showed no running request.
+    /// When the metrics last showed no running request, or else when they were first read.
     idle_at: Option<Instant>,
     /// The tokens of the longest prompt that waits for another picker, while the engine
     /// [stands still](Self::stands_still).
@@ -252,7 +252,7 @@ impl Health {
         if has_worked && !self.generation.may_cause_work(now) {
             self.progressed(now);
         }
-        if self.activity.is_some_and(|activity| activity.running == 0) {
+        if self.idle_at.is_none() || self.activity.is_some_and(|activity| activity.running == 0) {
             self.idle_at = Some(now);
         }
         if is_own {

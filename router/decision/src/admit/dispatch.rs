@@ -172,16 +172,20 @@ impl Dispatcher {
             return None;
         }
 
-        let mut lengths = self.lengths(|flow, other| flow != own || other < position);
+        let mut lengths = self.lengths(|other, other_position| {
+            other.endpoints == entry.endpoints
+                && other.flow.priority >= own.priority
+                && (other.flow != own || other_position < position)
+        });
         lengths.extend(self.others.lengths());
         Some(flow_lengths::ahead_of(own, entry.endpoints, lengths))
     }
 
     /// Counts those of the requests that wait for capacity which `counts` accepts.
-    fn lengths(&self, counts: impl Fn(FlowId, Position) -> bool) -> Vec<v1::FlowLength> {
+    fn lengths(&self, counts: impl Fn(&Entry, Position) -> bool) -> Vec<v1::FlowLength> {
         flow_lengths::count(self.queue.contents().filter_map(|(position, request)| {
             let entry = &request.entry;
-            let is_counted = entry.awaited == Awaited::Capacity && counts(entry.flow, position);
+            let is_counted = entry.awaited == Awaited::Capacity && counts(entry, position);
             is_counted.then_some((entry.flow, entry.endpoints))
         }))
     }

@@ -98,7 +98,7 @@ impl PassingBody {
             joiner,
             tap,
             model_name,
-            silence: SilenceWatch::new(settings, &answer.connection),
+            silence: SilenceWatch::new(settings, answer.sent_at),
             id_tap,
             incoming,
             connection: Some(answer.connection),

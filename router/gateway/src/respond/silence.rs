@@ -29,7 +29,7 @@ pub(super) struct SilenceWatch {
 }
 
 impl SilenceWatch {
-    pub(super) fn new(settings: &GatewaySettings, connection: &EngineConnection) -> Self {
+    pub(super) fn new(settings: &GatewaySettings, sent_at: Instant) -> Self {
         let comment_interval = match settings.keep_alive_interval {
             Duration::ZERO => Duration::MAX,
             interval => interval,
@@ -40,7 +40,7 @@ impl SilenceWatch {
             comment_interval,
             comment_after: comment_interval,
             check_after: Engine::SILENCE_CHECKED_AFTER,
-            output_at: connection.silent_since(),
+            output_at: sent_at,
             ends_with_comment: false,
         }
     }

@@ -48,6 +48,8 @@ pub(crate) struct EngineAnswer {
     pub(super) status: u16,
     /// The beginning of the body, if it was read already.
     pub(crate) opening: Bytes,
+    /// When the request was sent. Comments in the opening do not end its wait for output.
+    pub(crate) sent_at: Instant,
     /// What a prefill engine adds to this answer.
     pub(crate) prefill_half: Option<Box<PrefillHalf>>,
     pub(crate) connection: Box<EngineConnection>,
@@ -196,6 +198,7 @@ impl Upstream {
             status: response.status().as_u16(),
             response,
             opening: Bytes::new(),
+            sent_at: connection.silent_since(),
             prefill_half: None,
             connection,
             upstream: Arc::clone(self),

@@ -354,7 +354,7 @@ async fn play(mut asked: Asked) {
     if script.starts_with("queued") {
         sleep(40 * SECOND).await;
     } else if script == "long prompt" {
-        return asked.closed().await;
+        pending::<()>().await;
     } else if script == "shed at the first" && is_first_engine {
         asked.chunk(": queued\n\n").await;
         sleep(5 * SECOND).await;
