@@ -8,12 +8,12 @@ mod pooled;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::Diagnosis;
+use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use proto_api::v1::EndpointInfo;
 use router_admin::PoolListing;
@@ -59,7 +59,10 @@ enum Absence {
 }
 
 /// An engine's cluster, if it is known, and its address.
-pub(crate) type EngineKey = (Option<String>, SocketAddr);
+type EngineKey = (Option<String>, SocketAddr);
+
+/// With whether the engine is expected in the index, so that an idle one that restarts gets its grace.
+pub(crate) type AbsenceKey = (EngineKey, bool);
 
 impl Coverage {
     /// Empty without `reports`, because only an ingestor can tell an idle engine from a missing one.
@@ -73,7 +76,7 @@ impl Coverage {
         }
 
         let engines = pooled_engines(reports, pool);
-        let heard = HeardEngines::of(index, reports, &engines);
+        let heard = HeardEngines::of(index, reports);
         let unindexed = engines.iter().filter_map(|engine| {
             Some(UnindexedEngine {
                 absence: heard.absence_of(engine)?,
@@ -85,21 +88,23 @@ impl Coverage {
                 is_recent: false,
             })
         });
+        let mut unindexed: Vec<_> = unindexed.collect();
+        mark_idle(&mut unindexed, reports, &engines);
 
         Self {
-            unindexed: unindexed.collect(),
+            unindexed,
             has_events: !heard.models.is_empty(),
         }
     }
 
     /// Must be called regularly.
-    pub(crate) fn note(&self, onsets: &Onsets<EngineKey>) {
-        onsets.note(self.unindexed.iter().map(UnindexedEngine::key));
+    pub(crate) fn note(&self, onsets: &Onsets<AbsenceKey>) {
+        onsets.note(self.unindexed.iter().map(UnindexedEngine::absence_key));
     }
 
-    pub(crate) fn excuse_recent(&mut self, onsets: &Onsets<EngineKey>) {
+    pub(crate) fn excuse_recent(&mut self, onsets: &Onsets<AbsenceKey>) {
         for engine in &mut self.unindexed {
-            engine.is_recent = !onsets.has_lasted(&engine.key(), INDEXING_GRACE);
+            engine.is_recent = !onsets.has_lasted(&engine.absence_key(), INDEXING_GRACE);
         }
     }
 
@@ -173,6 +178,14 @@ impl UnindexedEngine {
         (self.cluster.clone(), self.address)
     }
 
+    fn absence_key(&self) -> AbsenceKey {
+        (self.key(), self.is_expected())
+    }
+
+    fn is_expected(&self) -> bool {
+        matches!(self.absence, Absence::Missing(_))
+    }
+
     fn fault(&self) -> Option<&MissingCause> {
         match &self.absence {
             Absence::Missing(cause) if !self.is_recent => Some(cause),
@@ -196,18 +209,10 @@ struct HeardEngines<'a> {
     connected: EndpointSet<'a>,
     /// An ingestor has lost its connection to these. Another may have one.
     disconnected: EndpointSet<'a>,
-    /// The hosts of the connections that have not said yet whose they are.
-    silent_hosts: BTreeSet<IpAddr>,
-    /// One of these is no engine's host. Behind a proxy or NAT, the connection may be any engine's.
-    has_unknown_silent_host: bool,
 }
 
 impl<'a> HeardEngines<'a> {
-    fn of(
-        index: &'a [EndpointInfo],
-        reports: &'a [Arc<IngestReport>],
-        engines: &[PooledEngine<'_>],
-    ) -> Self {
+    fn of(index: &'a [EndpointInfo], reports: &'a [Arc<IngestReport>]) -> Self {
         let mut heard = Self::default();
 
         for endpoint in index {
@@ -226,11 +231,6 @@ impl<'a> HeardEngines<'a> {
                 heard.disconnected.insert_publisher(&reported.publisher);
             }
         }
-
-        let silent_hosts = reports.iter().flat_map(|report| &report.silent_hosts);
-        let engine_hosts = engines.iter().map(|engine| engine.address.ip()).collect();
-        heard.silent_hosts = silent_hosts.map(IpAddr::to_canonical).collect();
-        heard.has_unknown_silent_host = !heard.silent_hosts.is_subset(&engine_hosts);
         heard
     }
 
@@ -242,12 +242,7 @@ impl<'a> HeardEngines<'a> {
         }
 
         let cause = MissingCause::of(engine);
-        let may_be_connected = match cause {
-            MissingCause::Down(_) | MissingCause::Unsupported => false,
-            _ => self.has_unknown_silent_host || self.silent_hosts.contains(&engine.address.ip()),
-        };
-
-        Some(if is_connected || may_be_connected {
+        Some(if is_connected {
             Absence::Idle
         } else if self.expects_events(engine, &cause) {
             Absence::Missing(cause)
@@ -263,16 +258,64 @@ impl<'a> HeardEngines<'a> {
         };
 
         match cause {
-            MissingCause::Unsupported => false,
-            MissingCause::NotConnected => true,
-            _ if self.models.is_empty() => false,
-            _ if self.routed.contains(engine) => true,
-            // Such an engine may run without a prefix cache.
-            _ if matches!(listed.role.as_deref(), Some("decode" | "encode")) => false,
-            // The engines of an embedding model may have no KV cache.
-            _ => {
-                let is_indexed = |model| self.models.contains(model);
-                listed.kv_tokens.is_some() || engine.model().is_none_or(is_indexed)
+            MissingCause::Unsupported => return false,
+            MissingCause::NotConnected => return true,
+            // The engine is loading its model, and the picker's finding says so.
+            MissingCause::Down(outage)
+                if outage.level == Level::Warning && listed.cause.is_some() =>
+            {
+                return false;
+            }
+            _ => {}
+        }
+        if self.models.is_empty() {
+            return false;
+        }
+
+        // The engines of an embedding model may have no KV cache, and these roles no prefix cache.
+        let is_indexed = |model| self.models.contains(model);
+        let has_kv_cache = listed.kv_tokens.is_some() || engine.model().is_none_or(is_indexed);
+        let computes_prompts = !matches!(listed.role.as_deref(), Some("decode" | "encode"));
+        self.routed.contains(engine) || (has_kv_cache && computes_prompts)
+    }
+}
+
+/// A connection does not say whose it is before its first event. So engines count as idle if their host
+/// has such a connection for each of them. One from no engine's host may have passed a proxy or NAT.
+fn mark_idle(
+    unindexed: &mut [UnindexedEngine],
+    reports: &[Arc<IngestReport>],
+    engines: &[PooledEngine<'_>],
+) {
+    let engine_hosts: BTreeSet<_> = engines.iter().map(|engine| engine.address.ip()).collect();
+    let mut connections: BTreeMap<Option<IpAddr>, usize> = BTreeMap::new();
+    for host in reports.iter().flat_map(|report| &report.silent_hosts) {
+        let origin = engine_hosts.get(&host.to_canonical()).copied();
+        *connections.entry(origin).or_default() += 1;
+    }
+
+    let mut by_origin: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for engine in unindexed {
+        let (Absence::Missing(cause) | Absence::Estimated(cause)) = &engine.absence else {
+            continue;
+        };
+        let host = Some(engine.address.ip());
+        let origin = match cause {
+            MissingCause::Down(_) | MissingCause::Unsupported => continue,
+            MissingCause::NotConnected => host,
+            _ => host.filter(|_| connections.contains_key(&host)),
+        };
+        by_origin.entry(origin).or_default().push(engine);
+    }
+
+    for (origin, unheard) in by_origin {
+        let expected = unheard.iter().filter(|engine| engine.is_expected()).count();
+        if connections
+            .get(&origin)
+            .is_some_and(|count| *count >= expected)
+        {
+            for engine in unheard {
+                engine.absence = Absence::Idle;
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::cluster::{
     merge_pools,
 };
 use crate::comparison::Comparison;
-use crate::coverage::{Coverage, EngineKey, MissingEnginesGauge};
+use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
 use crate::findings::{self, Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready};
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
@@ -69,7 +69,7 @@ pub struct Overview {
     others: OtherProcesses,
     disagreements: Disagreements,
     unreached_scorers: Onsets<String>,
-    unindexed_engines: Onsets<EngineKey>,
+    unindexed_engines: Onsets<AbsenceKey>,
     /// Set in a process with a scorer.
     missing_engines: Option<MissingEnginesGauge>,
 }
@@ -295,7 +295,11 @@ impl Overview {
                     let mut history = self.index_history.lock();
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
                 }
-                if let Some(gauge) = &self.missing_engines {
+
+                // The loss of all ingestors mends no engine.
+                if let Some(gauge) = &self.missing_engines
+                    && !evidence.ingestors.is_empty()
+                {
                     gauge.set(&evidence.coverage);
                 }
                 diagnosis::count_in_all(examine(&evidence).len());

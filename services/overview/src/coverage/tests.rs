@@ -127,6 +127,32 @@ fn an_engine_that_may_be_idle_is_named_in_a_hint() {
 }
 
 #[test]
+fn one_silent_connection_does_not_excuse_two_engines() {
+    for host in ["10.0.0.2", "10.9.9.9"] {
+        let reports = [
+            ingestor(&json!({}), &json!({"silent_peers": [host]})),
+            ingestor(&json!({"address": "10.0.0.2:8001"}), &json!({})),
+        ];
+        assert_eq!(Coverage::of(&[], &reports, None).missing().count(), 2);
+    }
+}
+
+#[test]
+fn an_engine_that_loads_its_model_is_left_to_the_pickers_finding() {
+    let loading = json!({"level": "warning", "seen": "loading", "advice": ""});
+    let reports = [ingestor(
+        &json!({"condition": {"outage": loading}}),
+        &json!({}),
+    )];
+    let pool = picker(&json!({"cause": loading}));
+
+    assert_eq!(
+        seen(&Coverage::of(&[indexed("c", HEARD)], &reports, Some(&pool))),
+        ""
+    );
+}
+
+#[test]
 fn an_entry_of_the_index_counts_for_its_own_engine_until_the_connection_is_lost() {
     let is_missing = |cluster: &str, address: &str, report: Value| {
         let reports = [ingestor(&json!({}), &report)];
@@ -158,6 +184,10 @@ async fn an_engine_gets_time_whenever_it_goes_missing() {
         coverage.excuse_recent(&onsets);
         coverage
     };
+
+    let idle = [ingestor(&json!({}), &with_connections(1))];
+    Coverage::of(&[], &idle, None).note(&onsets);
+    tokio::time::advance(INDEXING_GRACE).await;
 
     for _ in 0..2 {
         assert_eq!(look(&[]).missing().count(), 0);

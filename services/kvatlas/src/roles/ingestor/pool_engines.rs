@@ -73,8 +73,9 @@ async fn open_pool(config: &Config) -> Pool {
                 subject: "pool".to_owned(),
                 seen: format!("the ingestor cannot read it: {error:#}"),
                 expected: "a list of the engines whose KV events to subscribe to".to_owned(),
-                advice: "fix the reported problem, and the pool is read again. If all engines \
-                         connect to the ingestor, you can start it without the pool's settings"
+                advice: "fix the reported problem, and the pool is read again; changed settings \
+                         need a restart. If all engines connect to the ingestor, you can start it \
+                         without the pool's settings"
                     .to_owned(),
             }]),
         }

@@ -92,7 +92,7 @@ fn an_index_service_names_the_engines_and_scorers_that_it_lacks() {
     let lacks = "\n  seen:     no KV events reach the index: it";
     for finding in [
         format!("error: endpoint {dead}{lacks} accepts no connections"),
-        format!("warning: endpoint {mute}{lacks} does not say where"),
+        format!("warning: endpoint {mute}{lacks} listens on no port"),
         format!("warning: scorer {absent_scorer}"),
     ] {
         await_finding(&url, &finding, true);
