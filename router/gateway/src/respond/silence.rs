@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use crate::send::connection::{EngineConnection, EngineError};
 use crate::settings::GatewaySettings;
 
-const COMMENT: &[u8] = b": still there\n\n";
+pub(super) const COMMENT: &[u8] = b": still there\n\n";
 
 /// `vllm bench serve` 0.32 strips the blank line from the end of a chunk, so a comment would swallow
 /// all later events. This empty comment brings a blank line that is not at an end.
-const AFTER_COMMENT: &[u8] = b":\n\n";
+pub(super) const AFTER_COMMENT: &[u8] = b":\n\n";
 
 pub(super) struct SilenceWatch {
     timeout: Duration,
@@ -29,7 +29,7 @@ pub(super) struct SilenceWatch {
 }
 
 impl SilenceWatch {
-    pub(super) fn new(settings: &GatewaySettings, connection: &EngineConnection) -> Self {
+    pub(super) fn new(settings: &GatewaySettings, sent_at: Instant) -> Self {
         let comment_interval = match settings.keep_alive_interval {
             Duration::ZERO => Duration::MAX,
             interval => interval,
@@ -40,7 +40,7 @@ impl SilenceWatch {
             comment_interval,
             comment_after: comment_interval,
             check_after: Engine::SILENCE_CHECKED_AFTER,
-            output_at: connection.silent_since(),
+            output_at: sent_at,
             ends_with_comment: false,
         }
     }
