@@ -229,7 +229,7 @@ mod tests {
             (one_away, true),
             (whole, false),
         ] {
-            found.update(&status(Some(1), reasons));
+            found.update(&status(Some(1), reasons), Vec::new());
             let mut current = common_server::diagnosis::current().into_iter();
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);

@@ -79,6 +79,7 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
     }
 
     assert_eq!(by_rank, [4; 4]);
+    drop(in_flight);
 }
 
 #[tokio::test]

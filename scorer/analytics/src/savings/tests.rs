@@ -895,7 +895,7 @@ fn learning(engine: u32, phase: LearningPhase) -> Delta {
         learning: Some(Learning {
             phase,
             has_proven_hashes: true,
-            sweeping: proto_model::MediumSet::EMPTY,
+            sweeping: MediumSet::EMPTY,
         }),
     }
 }
