@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
@@ -55,6 +55,8 @@ pub struct Content {
     revision: AtomicU64,
     observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
+    /// The media from which an engine has evicted since the last status, with which a command's deltas end.
+    evicted: AtomicU8,
     /// Notified when a publisher may list more than fits.
     pub(crate) outgrown: Notify,
 }
@@ -70,6 +72,7 @@ impl Content {
             revision: AtomicU64::new(0),
             observer: Mutex::default(),
             replaced: CancellationToken::new(),
+            evicted: AtomicU8::new(0),
             outgrown: Notify::new(),
         }
     }
@@ -162,17 +165,17 @@ impl Content {
 
     /// Applies changes in order. Only one caller at a time.
     pub(crate) fn apply(&self, deltas: &[Delta]) {
-        // A command's deltas end with its status.
-        for command in deltas.split_inclusive(|delta| matches!(delta, Delta::Status(_))) {
-            self.apply_command(command);
-        }
-    }
-
-    fn apply_command(&self, deltas: &[Delta]) {
         for delta in deltas {
             match delta {
-                // Block deltas are frequent, and do not need the directory's lock.
-                Delta::Stored { .. } | Delta::Removed { .. } => self.index.apply(delta),
+                // Block deltas are frequent, and do not change the directory.
+                Delta::Stored { .. } => self.index.apply(delta),
+                Delta::Removed { holder, medium, .. } => {
+                    if let Some((_, Source::Confirmed)) = self.directory().holder(*holder) {
+                        let media = MediumSet::EMPTY.with(*medium);
+                        self.evicted.fetch_or(media.bits(), Ordering::Relaxed);
+                    }
+                    self.index.apply(delta);
+                }
                 // The directory gains a holder before the index does, and loses it after. So a
                 // holder from a lookup that the directory lacks has ended since.
                 Delta::HolderBegan {
@@ -188,8 +191,8 @@ impl Content {
                     self.index.apply(delta);
                     self.directory.write().apply(delta);
                 }
-                Delta::Status(status) => self.apply_progress(delta, &status.publisher, deltas),
-                Delta::Learning { publisher, .. } => self.apply_progress(delta, publisher, deltas),
+                Delta::Status(status) => self.apply_progress(delta, &status.publisher),
+                Delta::Learning { publisher, .. } => self.apply_progress(delta, publisher),
                 Delta::Space(_) | Delta::SpaceEnded(_) => self.directory.write().apply(delta),
                 Delta::PublisherRemoved { publisher } => {
                     self.change_questions(publisher, Questions::remove_publisher);
@@ -216,7 +219,8 @@ impl Content {
     }
 
     /// Applies a publisher's status or phase, and notes how full its caches are.
-    fn apply_progress(&self, delta: &Delta, publisher: &Publisher, command: &[Delta]) {
+    fn apply_progress(&self, delta: &Delta, publisher: &Publisher) {
+        let evicted = MediumSet::from_bits(self.evicted.swap(0, Ordering::Relaxed));
         let mut directory = self.directory.write();
         directory.apply(delta);
         let slot = directory.slot_of(publisher);
@@ -226,16 +230,6 @@ impl Content {
         // A snapshot has a publisher's blocks after its status.
         let is_live = matches!(*self.delta_time.lock(), DeltaTime::Live { .. });
         if is_live && let Some((slot, holder)) = slot.zip(holder) {
-            let evictions = command.iter().filter_map(|delta| match delta {
-                Delta::Removed {
-                    holder: from,
-                    medium,
-                    ..
-                } if *from == holder => Some(*medium),
-                _ => None,
-            });
-            let evicted = evictions.fold(MediumSet::EMPTY, MediumSet::with);
-
             // Queries must not wait for the directory while this waits for the index.
             let listed = self.index.held_by(holder);
             if self.directory.write().note_fill(slot, listed, evicted) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common_engine::{CacheSize, EngineDescription, EngineKind};
 use proto_api::v1::TrustReason;
-use proto_model::{Command, Medium};
+use proto_model::{Change, Command, Incarnation, Medium};
 use scorer_server::{Routes, index_listing, sweep_ghosts};
 use serde_json::json;
 use tokio::time::sleep;
@@ -46,6 +46,21 @@ async fn store(world: &World, sequence: u64, blocks: u32) -> TrustReason {
     sleep(Duration::from_secs(2)).await;
     let (endpoints, _) = index_listing(world.scorer.scoring()).unwrap();
     endpoints[0].trust_reason()
+}
+
+async fn lose_messages_before(world: &World, next: u64) {
+    let gap = Command::Gap {
+        publisher: publisher(ENGINE, 0),
+        incarnation: Some(Incarnation(1)),
+        next,
+    };
+    world.append(gap).await;
+}
+
+fn is_swept(world: &World, medium: Medium) -> bool {
+    let content = world.scorer.scoring().replicas().first().content();
+    let learning = content.directory().publishers().next().unwrap().learning;
+    learning.unwrap().sweeping.contains(medium)
 }
 
 fn findings() -> Vec<String> {
@@ -101,21 +116,38 @@ async fn without_a_size_only_growth_after_a_loss_is_swept() {
     store(&world, 0, 100).await;
     assert_eq!(store(&world, 1, 100).await, TrustReason::Unspecified);
 
-    let name = publisher(ENGINE, 0);
-    let gap = Command::Gap {
-        publisher: name.clone(),
-        incarnation: Some(proto_model::Incarnation(1)),
-        next: 3,
-    };
-    world.append(gap).await;
-    let is_swept = || {
-        let content = world.scorer.scoring().replicas().first().content();
-        let learning = content.directory().publishers().next().unwrap().learning;
-        learning.unwrap().sweeping.contains(Medium::Gpu)
+    lose_messages_before(&world, 3).await;
+    assert_eq!(store(&world, 3, 10).await, TrustReason::LostEvents);
+    assert!(!is_swept(&world, Medium::Gpu));
+    assert_eq!(store(&world, 4, 1).await, TrustReason::LostEvents);
+    assert!(is_swept(&world, Medium::Gpu));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tier_without_a_size_is_swept_once_it_evicts() {
+    let world = sweeping(CacheSize::default(), true).await;
+    let space = space("m", None, 4);
+    let offloaded = |number| stored(&space, &tokens(number, 400), Medium::Cpu);
+    let publish = async |sequence, change| {
+        world
+            .publish_at(&publisher(ENGINE, 0), &space, sequence, vec![change])
+            .await;
+        sleep(Duration::from_secs(2)).await;
     };
 
-    assert_eq!(store(&world, 3, 10).await, TrustReason::LostEvents);
-    assert!(!is_swept());
-    assert_eq!(store(&world, 4, 1).await, TrustReason::LostEvents);
-    assert!(is_swept());
+    publish(0, offloaded(0)).await;
+    lose_messages_before(&world, 9).await;
+    publish(9, offloaded(1)).await;
+    assert!(!is_swept(&world, Medium::Cpu));
+
+    let Change::Stored { blocks, .. } = offloaded(1) else {
+        panic!("no store");
+    };
+    let eviction = Change::Removed {
+        medium: Medium::Cpu,
+        group: 0,
+        hashes: vec![blocks[99].hash],
+    };
+    publish(10, eviction).await;
+    assert!(is_swept(&world, Medium::Cpu));
 }
