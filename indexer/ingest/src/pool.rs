@@ -93,10 +93,19 @@ pub(crate) struct PoolFollower {
 }
 
 struct Connection {
-    /// Where the next attempt looks for the rank. A change leaves an open connection alone.
+    /// Where the next attempt looks for the rank.
     sockets: watch::Sender<Vec<SocketAddr>>,
+    remote: watch::Receiver<Option<SocketAddr>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
+}
+
+impl Connection {
+    /// A node that has left the list may be another engine's.
+    fn stays_within(&self, sockets: &[SocketAddr]) -> bool {
+        let remote = *self.remote.borrow();
+        remote.is_none_or(|remote| sockets.contains(&remote))
+    }
 }
 
 impl PoolFollower {
@@ -178,7 +187,10 @@ impl PoolFollower {
         let mut replaced = BTreeSet::new();
         let ended: Vec<_> = self
             .connections
-            .extract_if(|subscription, _| !plan.subscriptions.contains_key(subscription))
+            .extract_if(|subscription, connection| {
+                let sockets = plan.subscriptions.get(subscription);
+                !sockets.is_some_and(|sockets| connection.stays_within(sockets))
+            })
             .collect();
         for (subscription, Connection { stop, task, .. }) in ended {
             stop.cancel();
@@ -248,7 +260,9 @@ impl PoolFollower {
             stop: stop.clone(),
             // Further ranks may be on other nodes. One finding names all that are not heard.
             reports_failures: is_first_rank,
+            remote: watch::Sender::default(),
         };
+        let remote = dialler.remote.subscribe();
 
         let task = tokio::spawn(async move {
             let sockets = || current.borrow().clone();
@@ -256,6 +270,7 @@ impl PoolFollower {
         });
         Connection {
             sockets,
+            remote,
             stop,
             task,
         }

@@ -71,7 +71,8 @@ fn advice(engine: &PoolEngine) -> String {
     if engine.nodes.is_empty() {
         return format!(
             "if these ranks run on other nodes, list the engine with them, as in --endpoint \
-             {}+NODE+NODE, or deploy it as a LeaderWorkerSet. Otherwise note that {open_ports}",
+             {}+NODE+NODE, with names that resolve, or deploy it as a LeaderWorkerSet. Otherwise \
+             note that {open_ports}",
             engine.address
         );
     }

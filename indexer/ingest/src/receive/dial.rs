@@ -119,6 +119,7 @@ async fn dial_engine(
         backoff: target.backoff,
         stop: context.stop.clone(),
         reports_failures: true,
+        remote: watch::Sender::default(),
     };
     let while_listed = || {
         let listed = listed.borrow();
@@ -141,6 +142,8 @@ pub(crate) struct Redialler {
     pub(crate) stop: CancellationToken,
     /// Whether a failed attempt is a finding.
     pub(crate) reports_failures: bool,
+    /// Where the last connection has led.
+    pub(crate) remote: watch::Sender<Option<SocketAddr>>,
 }
 
 impl Redialler {
@@ -160,6 +163,7 @@ impl Redialler {
         while !stop.is_cancelled() && !next.is_empty() {
             let opening = async {
                 let (stream, remote) = connect(&next).await?;
+                self.remote.send_replace(Some(remote));
                 Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
             };
             match stop.run_until_cancelled(opening).await {

@@ -154,6 +154,11 @@ async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
     follow(&rig, &[&listed]);
     let is_mended = || async { rig.ingestor.findings().list().is_empty() };
     eventually(is_mended, || "no finding".to_owned()).await;
+
+    // A node that leaves the list loses its connection.
+    listed.nodes.pop();
+    follow(&rig, &[&listed]);
+    expect_finding(&rig, FindingKind::RanksUnheard).await;
 }
 
 #[tokio::test]

@@ -106,6 +106,7 @@ const FLAGS: &[Flag] = &[
         setting: "epp.endpoints",
         arity: List(text),
         help: "An engine, as IP:PORT, HOST:PORT or a URL, optionally followed by =NAME. \
+               +HOST after the port adds another node of the same engine. \
                `announced` adds every engine that publishes KV events to this process. \
                `candidates` adds the engines that schedulers pass to the Pick API",
     },
