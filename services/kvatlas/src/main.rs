@@ -4,8 +4,10 @@
 mod demo;
 mod roles;
 
+use std::io::{self, Write};
 use std::process::ExitCode;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, mpsc};
+use std::time::Duration;
 
 use services_commands::{Cli, Command, StoreArgs, run_client_command, run_store_action};
 use services_config::Role;
@@ -77,8 +79,14 @@ fn exit_on_broken_pipe() {
     }));
 }
 
-#[expect(clippy::print_stderr, reason = "a failed command prints its error")]
+/// Prints the error from a thread of its own, so that a log that nobody reads cannot prevent the exit.
 fn failed(error: &anyhow::Error) -> ExitCode {
-    eprintln!("kvatlas: {error:#}");
+    const PRINT_TIMEOUT: Duration = Duration::from_secs(5);
+
+    let line = format!("kvatlas: {error:#}\n");
+    let (printed, result) = mpsc::sync_channel(1);
+    std::thread::spawn(move || printed.send(io::stderr().write_all(line.as_bytes())));
+
+    result.recv_timeout(PRINT_TIMEOUT).ok();
     ExitCode::from(2)
 }
