@@ -54,6 +54,9 @@ pub struct ReportedPublisher {
     /// Whether the ingestor connected to it as an engine of its pool.
     #[serde(default)]
     pub is_pooled: bool,
+    /// Whether the ingestor's store has events of it.
+    #[serde(default)]
+    pub is_stored: bool,
     /// Restarts noticed.
     pub restarts: u64,
     /// Messages received but not yet in the store.
@@ -159,6 +162,7 @@ impl ReportedPublisher {
             replaying: view.replaying,
             replayable: view.replayable,
             is_pooled: view.is_pooled,
+            is_stored: view.cursor.is_some_and(|cursor| cursor.next > 0),
             restarts: view.restarts,
             lag: view.lag(),
         }

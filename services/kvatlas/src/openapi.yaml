@@ -483,7 +483,7 @@ paths:
                 type: object
                 properties:
                   findings: {type: array, items: {type: object, properties: {kind: *text, subject: *text, seen: *text, expected: *text, advice: *text, count: *count}}}
-                  publishers: {type: array, items: {type: object, properties: {publisher: *text, connections: *count, replaying: *flag, replayable: *flag, is_pooled: *flag, restarts: *count, lag: *countOrNull}}}
+                  publishers: {type: array, items: {type: object, properties: {publisher: *text, connections: *count, replaying: *flag, replayable: *flag, is_pooled: *flag, is_stored: *flag, restarts: *count, lag: *countOrNull}}}
                   silent_peers: *texts
                   other_ingestors: *count
                   cluster: {type: [string, "null"]}

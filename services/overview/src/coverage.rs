@@ -22,7 +22,7 @@ use self::cause::MissingCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::gauge::MissingEnginesGauge;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
-use crate::names::some_names;
+use crate::names::{address_of, some_names};
 use crate::onsets::Onsets;
 
 /// An engine gets this long to open its ports, and to be found and asked by an ingestor.
@@ -209,6 +209,8 @@ struct HeardEngines<'a> {
     connected: EndpointSet<'a>,
     /// An ingestor has lost its connection to these. Another may have one.
     disconnected: EndpointSet<'a>,
+    /// An ingestor's store has events of these, and the index has none.
+    stored_elsewhere: EndpointSet<'a>,
 }
 
 impl<'a> HeardEngines<'a> {
@@ -225,6 +227,11 @@ impl<'a> HeardEngines<'a> {
         }
 
         for reported in reports.iter().flat_map(|report| &report.publishers) {
+            // A scorer may give its store's endpoints another cluster.
+            if reported.is_stored && !heard.indexed.has_address(address_of(&reported.publisher)) {
+                heard.stored_elsewhere.insert_publisher(&reported.publisher);
+            }
+
             if reported.connections > 0 {
                 heard.connected.insert_publisher(&reported.publisher);
             } else {
@@ -242,7 +249,9 @@ impl<'a> HeardEngines<'a> {
         }
 
         let cause = MissingCause::of(engine);
-        Some(if is_connected {
+        Some(if is_connected && self.stored_elsewhere.contains(engine) {
+            Absence::Missing(MissingCause::OtherStore)
+        } else if is_connected {
             Absence::Idle
         } else if self.expects_events(engine, &cause) {
             Absence::Missing(cause)
@@ -301,7 +310,9 @@ fn mark_idle(
         };
         let host = Some(engine.address.ip());
         let origin = match cause {
-            MissingCause::Down(_) | MissingCause::Unsupported => continue,
+            MissingCause::Down(_) | MissingCause::Unsupported | MissingCause::OtherStore => {
+                continue;
+            }
             MissingCause::NotConnected => host,
             _ => host.filter(|_| connections.contains_key(&host)),
         };

@@ -21,6 +21,7 @@ pub(super) enum MissingCause {
     OtherHost,
     NotConnected,
     NotFollowed,
+    OtherStore,
     Unknown,
 }
 
@@ -99,6 +100,10 @@ impl MissingCause {
                 "no ingestor has it in its pool, and it has not connected to one",
                 "give the ingestors the pickers' pool, such as epp.endpoints. If engines connect to \
                  the ingestors, check this one's --kv-events-config and its network",
+            ),
+            Self::OtherStore => (
+                "an ingestor has stored them, but the scorer's store lacks them",
+                "give ingestors and scorers the same store, and on Redis the same store.redis.prefix",
             ),
             Self::Unknown => (
                 "its ingestor is of another release, and does not say why",

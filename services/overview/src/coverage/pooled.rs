@@ -112,6 +112,11 @@ impl<'a> EndpointSet<'a> {
         self.insert(cluster, address_of(publisher));
     }
 
+    /// In any cluster.
+    pub(super) fn has_address(&self, address: &str) -> bool {
+        self.clusters_by_address.contains_key(address)
+    }
+
     /// An engine's topic may leave out the port, or have the name of its host or pod.
     pub(super) fn contains(&self, engine: &PooledEngine<'_>) -> bool {
         let has = |address: String| {

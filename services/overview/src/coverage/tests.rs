@@ -127,6 +127,17 @@ fn an_engine_that_may_be_idle_is_named_in_a_hint() {
 }
 
 #[test]
+fn events_that_went_to_another_store_are_missed() {
+    let mut report = with_connections(1);
+    report["publishers"][0]["is_stored"] = true.into();
+    let reports = [ingestor(&json!({}), &report)];
+
+    assert!(seen(&Coverage::of(&[], &reports, None)).contains("store lacks them"));
+    let labelled = [indexed("west", OTHER)];
+    assert_eq!(seen(&Coverage::of(&labelled, &reports, None)), "");
+}
+
+#[test]
 fn one_silent_connection_does_not_excuse_two_engines() {
     for host in ["10.0.0.2", "10.9.9.9"] {
         let reports = [

@@ -167,6 +167,7 @@ mod tests {
                 replaying: false,
                 replayable: false,
                 is_pooled: false,
+                is_stored: false,
                 restarts: 0,
                 lag: 0,
             });
