@@ -381,9 +381,14 @@ async fn two_publishers_under_one_name_are_named_as_the_cause() {
         connect(&mut peers, &engine, &rig).await;
         processes.push((peers, engine));
     }
+
+    // An ingestor that reads one connection's messages after all of the other's sees a restart.
+    let received = || rig.metric("kvatlas_ingest_received_total");
     for _ in 0..6 {
         for (peers, engine) in &mut processes {
+            let before = received();
             engine.store(peers, true).await;
+            eventually(|| async { received() > before }, || "a message".to_owned()).await;
         }
     }
     expect_finding(&rig, FindingKind::SharedName).await;

@@ -17,17 +17,32 @@ impl Drop for KillOnDrop {
     }
 }
 
-#[test]
-fn a_process_whose_log_is_blocked_starts_serves_and_stops() {
-    let (_unread, mut full) = UnixStream::pair().unwrap();
+/// The reading end, which must stay open, and the writing end.
+fn blocked_log() -> (UnixStream, OwnedFd) {
+    let (unread, mut full) = UnixStream::pair().unwrap();
     full.set_nonblocking(true).unwrap();
     while full.write(b"\n").is_ok() {}
     full.set_nonblocking(false).unwrap();
+    (unread, full.into())
+}
 
+#[test]
+fn a_process_whose_log_is_blocked_exits_after_an_error() {
+    let (_unread, full) = blocked_log();
+    let mut command = kvatlas(&["standalone", "--set", "no.such=setting"]);
+    let mut process = KillOnDrop(command.stderr(full).spawn().unwrap());
+
+    let status = wait_for("the end", || process.0.try_wait().unwrap());
+    assert_eq!(status.code(), Some(2));
+}
+
+#[test]
+fn a_process_whose_log_is_blocked_starts_serves_and_stops() {
+    let (_unread, full) = blocked_log();
     let http = format!("127.0.0.1:{}", free_port());
     let mut command = kvatlas(&["standalone", "--http", &http]);
     command.args(["--grpc=127.0.0.1:0", "--bind=tcp://127.0.0.1:0"]);
-    let mut process = KillOnDrop(command.stderr(OwnedFd::from(full)).spawn().unwrap());
+    let mut process = KillOnDrop(command.stderr(full).spawn().unwrap());
 
     wait_for("readiness", || {
         let (status, _) = curl(&format!("http://{http}/readyz"), &["--max-time", "5"]);

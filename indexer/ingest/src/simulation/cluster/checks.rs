@@ -15,17 +15,19 @@ use crate::simulation::network::{Machine, Network};
 const SETTLING_TIME: Duration = Duration::from_secs(13);
 
 /// I14: whatever is answered as `exact` and `live` was true a lease ago. As `partial`, the engine may
-/// have had more blocks.
+/// have had more blocks, and lacks only some from before a loss that was noticed.
 ///
 /// An index without blocks is left out. It promises no hit, and nothing shows an ingestor that an
 /// idle engine without a replay has published before they met.
 pub(super) fn answer_was_true(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
     let publisher = publisher(engine.number);
-    let content = scorer.known(&publisher).content;
+    let Known {
+        content, doubted, ..
+    } = scorer.known(&publisher);
     let mut recent = held_within(engine, Lease::DURATION);
     let was_true = match scorer.live_trust(&publisher) {
         Some(Trust::Exact) => content.is_empty() || recent.any(|held| *held == content),
-        Some(Trust::Partial) => recent.any(|held| held.is_superset(&content)),
+        Some(Trust::Partial) => recent.any(|held| held.is_superset(&(&content - &doubted))),
         _ => true,
     };
 

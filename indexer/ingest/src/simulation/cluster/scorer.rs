@@ -32,6 +32,8 @@ pub(super) struct Scorer {
 pub(super) struct Known {
     pub(super) cursor: Option<Cursor>,
     pub(super) content: Content,
+    /// The content when the publisher was last `suspect`.
+    pub(super) doubted: Content,
 }
 
 impl Scorer {
@@ -120,6 +122,9 @@ impl Scorer {
             Delta::Status(status) => {
                 let known = self.known.entry(status.publisher.clone()).or_default();
                 known.cursor = Some(status.cursor);
+                if status.cursor.trust == Trust::Suspect {
+                    known.doubted.clone_from(&known.content);
+                }
             }
             Delta::PublisherRemoved { publisher } => drop(self.known.remove(publisher)),
             Delta::LeaseRenewed { term, publishers } => {

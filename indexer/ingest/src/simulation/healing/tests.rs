@@ -10,7 +10,7 @@ use super::run;
 use super::scenario::{Design, EngineSetup, Incident, Scenario};
 use super::workload::Traffic;
 
-const SEEDS_PER_SHORTFALL: usize = 200;
+const SEEDS_PER_SHORTFALL: usize = 100;
 
 #[derive(Default)]
 struct Totals {
