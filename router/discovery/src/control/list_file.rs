@@ -192,7 +192,7 @@ mod tests {
         ] {
             let error = among(text).unwrap_err().to_string();
             assert!(
-                error.contains("line 1") && error.contains("with its port"),
+                error.contains("line 1") && error.contains("host:port"),
                 "{error}"
             );
         }

@@ -38,9 +38,6 @@ const STREAM_BYTES: u64 = 64 << 10;
 /// Tokens of a stream's prompt.
 const PROMPT_TOKENS: usize = 1_000;
 
-/// The header `x-test` of all streams, so that an engine can advance them together.
-const NAME: &str = "streams";
-
 /// The requests are reported in this many rows. Caches may still fill during the first half.
 const PARTS: usize = 10;
 
@@ -101,17 +98,14 @@ async fn streams(
     let before = measure(report, gateway, &format!("{count} prompts"), None)?;
     let mut open = Vec::with_capacity(count);
     for number in 0..count {
-        open.push(Stream::open(gateway, number).await?);
-    }
-    for engine in engines {
-        let name = engine.name();
-        let here = open.iter().filter(|stream| stream.is_from(name)).count();
-        engine.allow(NAME, here);
-    }
-    for stream in &mut open {
+        // An engine that held back all first events would count as stalled, and lose its streams.
+        allow(engines, number, 1);
+        let mut stream = Stream::open(gateway, number).await?;
         let event = stream.next().await?;
         ensure!(event.is_some(), "a stream ended before its first event");
+        open.push(stream);
     }
+
     let now = gateway.process.resident_bytes()?;
     let each = now.saturating_sub(before) / count as u64;
     let after = format!("{count} streams open");
@@ -119,10 +113,9 @@ async fn streams(
     report.check(each < STREAM_BYTES, || {
         format!("a stream takes {each} bytes: at most {STREAM_BYTES}")
     });
-    for engine in engines {
-        engine.allow(NAME, 4 * count);
-    }
-    for mut stream in open {
+
+    for (number, mut stream) in open.into_iter().enumerate() {
+        allow(engines, number, 4);
         let mut last = Bytes::new();
         while let Some(data) = stream.next().await? {
             last = data;
@@ -131,6 +124,13 @@ async fn streams(
     }
     measure(report, gateway, "their ends", None)?;
     Ok(())
+}
+
+/// Lets the engine that has this stream send so many more parts.
+fn allow(engines: &[EchoEngine], stream: usize, parts: usize) {
+    for engine in engines {
+        engine.allow(&stream.to_string(), parts);
+    }
 }
 
 fn prompt(number: usize) -> Request<Body> {
@@ -145,18 +145,13 @@ struct Stream {
 impl Stream {
     async fn open(gateway: &GatewayProcess, number: usize) -> Result<Self> {
         let mut client = Client::connect(gateway.address).await?;
-        let request = with_header(prompt(number), "x-test", NAME);
+        let request = with_header(prompt(number), "x-test", &number.to_string());
         let request = with_header(request, "x-echo", "sse=1");
         let answer = client.send(request).await;
         Ok(Self {
             answer: answer.with_context(|| format!("stream {number}"))?,
             _client: client,
         })
-    }
-
-    fn is_from(&self, engine: &str) -> bool {
-        let name = self.answer.headers().get("x-engine");
-        name.is_some_and(|name| name == engine)
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
