@@ -5,7 +5,7 @@
 //! needs no other stored format.
 //!
 //! What fits is the size that the engine reports. Without one, it is the most that was listed before
-//! the first loss since the last sweep. A cache that is still filling goes on raising that mark.
+//! the first loss since the last sweep. Growth that the loss cannot explain raises that mark.
 
 use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
 
@@ -34,8 +34,8 @@ pub struct FillSample<'a> {
     pub learning: Option<Learning>,
     /// Blocks and markers, by medium.
     pub listed: [u64; Medium::ALL.len()],
-    /// The media from which the command has removed something.
-    pub evicted: MediumSet,
+    /// How many of them the command has removed.
+    pub evicted: [u64; Medium::ALL.len()],
 }
 
 /// A medium that lists too much, and is not being swept.
@@ -56,7 +56,10 @@ struct MediumFill {
     /// What the last sweep has left, if few messages were lost during it.
     swept_to: u64,
     has_markers: bool,
-    has_evicted: bool,
+    /// The most that one command has removed, outside a sweep.
+    largest_eviction: u64,
+    /// Since the last sweep began.
+    lost_messages: u64,
     /// Removals may have been lost since the last sweep began.
     may_have_ghosts: bool,
     sweep_began: Option<MessageCounts>,
@@ -77,8 +80,8 @@ impl CacheFill {
 
         // An unreadable message or a restored store loses no message, but begins a check.
         let messages = sample.messages();
-        let shows_loss =
-            self.lost < messages.lost || (sample.is_checking() && sample.sweeping().is_empty());
+        let newly_lost = messages.lost.saturating_sub(self.lost);
+        let shows_loss = newly_lost > 0 || (sample.is_checking() && sample.sweeping().is_empty());
         self.lost = messages.lost;
 
         let mut has_outgrown = false;
@@ -86,16 +89,16 @@ impl CacheFill {
             let had_excess = fill.excess(medium, None).is_some();
             fill.listed = sample.listed[medium as usize];
             fill.has_markers = sample.status.markers[medium as usize] > 0;
-            fill.has_evicted |= sample.evicted.contains(medium);
 
-            // A cache has no ghosts until it is full. After a long outage it evicts only unknown blocks.
-            let is_filling = !fill.has_evicted && messages.has_lost_little_since(self.baseline);
-            if fill.sweep_began.is_none() && (is_filling || !fill.may_have_ghosts) {
-                fill.most_listed = fill.most_listed.max(fill.listed);
+            if fill.sweep_began.is_none() {
+                fill.largest_eviction = fill.largest_eviction.max(sample.evicted[medium as usize]);
+                let ghosts_max = fill.ghosts_max(messages.has_lost_little_since(self.baseline));
+                fill.most_listed = fill.most_listed.max(fill.listed.saturating_sub(ghosts_max));
             }
 
             fill.follow_sweep(sample.sweeping().contains(medium), messages);
             fill.may_have_ghosts |= shows_loss && fill.listed > 0;
+            fill.lost_messages = fill.lost_messages.saturating_add(newly_lost);
             has_outgrown |= !had_excess && fill.excess(medium, None).is_some();
         }
         has_outgrown
@@ -165,7 +168,7 @@ impl MediumFill {
             }
             Some(size) => size,
             // Only evictions end a sweep, and a tier can take days to fill.
-            None if medium != Medium::Gpu && !self.has_evicted => return None,
+            None if medium != Medium::Gpu && self.largest_eviction == 0 => return None,
             None => self.most_listed,
         };
 
@@ -177,11 +180,26 @@ impl MediumFill {
         })
     }
 
+    fn ghosts_max(&self, has_lost_little: bool) -> u64 {
+        // A cache has no ghosts until it is full. After a long outage it evicts only unknown blocks.
+        let is_filling = self.largest_eviction == 0 && has_lost_little;
+        if is_filling || !self.may_have_ghosts {
+            return 0;
+        }
+
+        // What a full hybrid cache lists varies with its traffic.
+        if self.has_markers && has_lost_little && self.lost_messages > 0 {
+            return self.lost_messages.saturating_mul(self.largest_eviction);
+        }
+        self.listed
+    }
+
     fn follow_sweep(&mut self, is_sweeping: bool, now: MessageCounts) {
         match self.sweep_began {
             None if is_sweeping => {
                 self.sweep_began = Some(now);
                 self.may_have_ghosts = false;
+                self.lost_messages = 0;
             }
             Some(began) if !is_sweeping => {
                 self.sweep_began = None;
@@ -253,7 +271,7 @@ mod tests {
         fn lists(&mut self, blocks: u64) -> &mut Self {
             let mut listed = [0; 4];
             listed[self.medium as usize] = blocks;
-            let has_shrunk = blocks < std::mem::replace(&mut self.listed, blocks);
+            let evicted = std::mem::replace(&mut self.listed, blocks).saturating_sub(blocks);
             self.status.cursor.next += 10;
 
             self.fill.note(FillSample {
@@ -264,7 +282,7 @@ mod tests {
                     sweeping: self.sweeping,
                 }),
                 listed,
-                evicted: MediumSet::from_bits(if has_shrunk { 0b1111 } else { 0 }),
+                evicted: [evicted; 4],
             });
             self
         }
@@ -352,6 +370,17 @@ mod tests {
 
         assert_eq!(gpu.lists(2000).fits(Some(1000)), None);
         assert_eq!(gpu.lists(2101).fits(Some(1000)), Some(2000));
+    }
+
+    #[test]
+    fn a_hybrid_cache_is_swept_only_if_the_loss_explains_its_growth() {
+        for (after_eviction, expected) in [(990, None), (900, Some(1000))] {
+            let mut gpu = Watched::new(Medium::Gpu);
+            gpu.status.markers[Medium::Gpu as usize] = 1;
+
+            gpu.lists(1000).lists(after_eviction).loses(1);
+            assert_eq!(gpu.lists(1100).fits(None), expected);
+        }
     }
 
     #[test]

@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use proto_model::{
-    BlockKey, Delta, DrainRecord, Fingerprint, HistoryId, MediumSet, Publisher, Revision, Source,
+    BlockKey, Delta, DrainRecord, Fingerprint, HistoryId, Medium, Publisher, Revision, Source,
 };
 use scorer_index::{IndexLimits, PrefixIndex};
 use tokio::sync::Notify;
@@ -55,8 +55,8 @@ pub struct Content {
     revision: AtomicU64,
     observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
-    /// The media from which an engine has evicted since the last status, with which a command's deltas end.
-    evicted: AtomicU8,
+    /// What an engine has evicted from each medium since the last status, with which a command's deltas end.
+    evicted: Mutex<[u64; Medium::ALL.len()]>,
     /// Notified when a publisher may list more than fits.
     pub(crate) outgrown: Notify,
 }
@@ -72,7 +72,7 @@ impl Content {
             revision: AtomicU64::new(0),
             observer: Mutex::default(),
             replaced: CancellationToken::new(),
-            evicted: AtomicU8::new(0),
+            evicted: Mutex::default(),
             outgrown: Notify::new(),
         }
     }
@@ -169,10 +169,13 @@ impl Content {
             match delta {
                 // Block deltas are frequent, and do not change the directory.
                 Delta::Stored { .. } => self.index.apply(delta),
-                Delta::Removed { holder, medium, .. } => {
+                Delta::Removed {
+                    holder,
+                    medium,
+                    keys,
+                } => {
                     if let Some((_, Source::Confirmed)) = self.directory().holder(*holder) {
-                        let media = MediumSet::EMPTY.with(*medium);
-                        self.evicted.fetch_or(media.bits(), Ordering::Relaxed);
+                        self.evicted.lock()[*medium as usize] += keys.len() as u64;
                     }
                     self.index.apply(delta);
                 }
@@ -220,7 +223,7 @@ impl Content {
 
     /// Applies a publisher's status or phase, and notes how full its caches are.
     fn apply_progress(&self, delta: &Delta, publisher: &Publisher) {
-        let evicted = MediumSet::from_bits(self.evicted.swap(0, Ordering::Relaxed));
+        let evicted = std::mem::take(&mut *self.evicted.lock());
         let mut directory = self.directory.write();
         directory.apply(delta);
         let slot = directory.slot_of(publisher);

@@ -7,8 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use proto_model::{
     CacheFill, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace, Learning,
-    LeaseTerm, LeasedPublisher, Medium, MediumSet, Publisher, PublisherStatus, Source,
-    SpaceAnnounced,
+    LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source, SpaceAnnounced,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -283,7 +282,7 @@ impl Directory {
         &mut self,
         slot: usize,
         listed: [u64; Medium::ALL.len()],
-        evicted: MediumSet,
+        evicted: [u64; Medium::ALL.len()],
     ) -> bool {
         let known = &mut self.publishers[slot];
         known.status.as_ref().is_some_and(|status| {

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto_model::{
-    CacheFill, Delta, FillSample, Medium, MediumSet, Publisher, PublisherStatus, Sweep,
-};
+use proto_model::{CacheFill, Delta, FillSample, Medium, Publisher, PublisherStatus, Sweep};
 
 use super::engine::Engine;
 use super::replica::Replica;
@@ -15,12 +13,14 @@ pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFill, PublisherStatus)>);
 impl Sweeper {
     /// `replica` has the deltas, which are those of one command.
     pub(super) fn follow(&mut self, deltas: &[Delta], replica: &Replica) {
-        let mut evicted = MediumSet::EMPTY;
+        let mut evicted = [0; Medium::ALL.len()];
         let mut changed = None;
         for delta in deltas {
             match delta {
                 Delta::HolderBegan { publisher, .. } => drop(self.0.remove(publisher)),
-                Delta::Removed { medium, .. } => evicted = evicted.with(*medium),
+                Delta::Removed { medium, keys, .. } => {
+                    evicted[*medium as usize] += keys.len() as u64
+                }
                 Delta::Learning { publisher, .. } => changed = Some(publisher),
                 Delta::Status(status) => {
                     let fill = self.0.remove(&status.publisher).map(|(fill, _)| fill);
