@@ -77,7 +77,7 @@ async fn the_answer_says_which_engines_have_failed() {
         TestEngine::start("q", busy).await.address,
         TestEngine::start("q", refusing).await.address,
         closing.address,
-        nobody().await,
+        nobody(),
     ];
     let gateway = TestGateway::with(&addresses, Keys::default(), open()).await;
     for (round, wanted) in [(1, "all"), (2, "model=q")] {

@@ -28,7 +28,7 @@ impl Site {
     pub(crate) async fn with_keys(mut picker: PickerSettings, keys: Keys) -> Self {
         let (views, pool) = watch::channel(Arc::new(view_of(&[], Vec::new())));
         let engines = Arc::new(Engines::new(MonitorSettings::default(), pool).unwrap());
-        picker.scorers = vec![nobody().await.to_string()];
+        picker.scorers = vec![nobody().to_string()];
         let scorers = Arc::new(Scorers::start(picker.clone()));
         let decider = Arc::new(Decider::new(Arc::clone(&engines), scorers, picker));
 

@@ -43,7 +43,7 @@ async fn a_request_moves_on_until_an_engine_answers() {
         TestEngine::start("q", cut).await,
         TestEngine::start("q", good).await,
     );
-    let engines = [nobody().await, dies.address, works.address];
+    let engines = [nobody(), dies.address, works.address];
     let gateway = TestGateway::before(&engines).await;
     assert!(gateway.chat().await.ends_with("good"));
     assert_eq!((dies.count(), works.count()), (1, 1));
@@ -90,9 +90,9 @@ async fn conversations_stay_on_their_engines_while_the_scorer_is_away() {
 #[tokio::test]
 async fn a_gateway_is_healthy_while_an_engine_answers() {
     let works = TestEngine::start("q", good).await;
-    let gateway = TestGateway::before(&[nobody().await, works.address]).await;
+    let gateway = TestGateway::before(&[nobody(), works.address]).await;
     assert!(gateway.ask("GET /health", "", "").await.contains(" 200 "));
-    let alone = TestGateway::before(&[nobody().await]).await;
+    let alone = TestGateway::before(&[nobody()]).await;
     let health = alone.ask("GET /health", "", "").await;
     assert!(health.contains(" 503 ") && health.ends_with("no engine answers\n"));
     // It is unknown whether the model exists.
@@ -334,7 +334,7 @@ async fn a_shutdown_lets_answers_finish() {
 
 #[tokio::test]
 async fn one_http2_connection_may_carry_all_requests() {
-    let gateway = TestGateway::before(&[nobody().await]).await;
+    let gateway = TestGateway::before(&[nobody()]).await;
     let mut client = tokio::net::TcpStream::connect(gateway.address)
         .await
         .unwrap();

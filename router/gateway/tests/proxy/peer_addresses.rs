@@ -51,7 +51,7 @@ async fn a_decision_names_one_address_and_uses_all_that_answer() {
     let mut ohio = addresses("ohio", 3).await;
     site.list(&[], &ohio).await;
 
-    let dead = nobody().await;
+    let dead = nobody();
     ohio.push(("ohio", dead));
     let peers = ohio.iter().map(|(name, at)| peer(name, *at, None, None));
     site.views

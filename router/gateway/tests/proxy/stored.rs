@@ -127,7 +127,7 @@ async fn an_object_is_not_called_missing_while_an_engine_does_not_answer() {
         }
     }
     let engine = TestEngine::start("q", has_a_route).await;
-    let gateway = TestGateway::before(&[engine.address, nobody().await]).await;
+    let gateway = TestGateway::before(&[engine.address, nobody()]).await;
 
     let fetched = gateway.ask("GET /v1/responses/resp_1", "", "").await;
     for answer in [fetched, turn(&gateway, "", "resp_1").await] {

@@ -16,13 +16,14 @@ use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
 use router_openai::{Refused, RefusedKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// An engine's address where nobody listens.
-pub(crate) async fn nobody() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap()
+/// An engine's address where nobody listens. The port stays bound, or another test's engine could get it.
+pub(crate) fn nobody() -> SocketAddr {
+    let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    socket.local_addr().unwrap()
 }
 
 /// Names engines in the order of the pool.
@@ -147,7 +148,7 @@ impl TestGateway {
         settings: GatewaySettings,
     ) -> Self {
         let scorers = Scorers::start(PickerSettings {
-            scorers: vec![nobody().await.to_string()],
+            scorers: vec![nobody().to_string()],
             ..Default::default()
         });
         let decider = Decider::new(Arc::clone(&pool), Arc::new(scorers), picker);
