@@ -6,6 +6,7 @@
 
 mod features;
 mod manual;
+mod module_order;
 mod rules;
 mod settings;
 mod sources;
@@ -262,41 +263,6 @@ fn a_step_of_a_decision_imports_only_earlier_steps() {
 
     assert!(imports > 20, "only {imports} imports of steps were found");
     assert_none("imports against the order of the steps", &faults);
-}
-
-#[test]
-fn a_module_of_the_overview_imports_only_earlier_modules() {
-    let modules = rules::OVERVIEW_MODULES;
-    let mut faults = Vec::new();
-    let mut imports = 0;
-
-    for source in sources::rust_files(&root()) {
-        let Some(path) = source.path.strip_prefix("services/overview/src/") else {
-            continue;
-        };
-        let module = path.split(['/', '.']).next().unwrap();
-        if module == "lib" {
-            continue;
-        }
-        let Some(position) = modules.iter().position(|listed| *listed == module) else {
-            faults.push(format!("{module} has no position: add it to rules.rs"));
-            continue;
-        };
-
-        // Groups and the crate's exports are faults too, because they hide the module.
-        let through_parents = format!("\nuse {}", "super::".repeat(path.split('/').count()));
-        let text = source.text.replace(&through_parents, "\nuse crate::");
-        for rest in text.split("crate::").skip(1) {
-            let imported = rest.split([':', ';', ')', '\n']).next().unwrap();
-            imports += 1;
-            if !modules[..=position].contains(&imported) {
-                faults.push(format!("{} imports {imported}", source.path));
-            }
-        }
-    }
-
-    assert!(imports > 20, "only {imports} imports were found");
-    assert_none("imports against the order of the modules", &faults);
 }
 
 #[test]

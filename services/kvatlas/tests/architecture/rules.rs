@@ -35,25 +35,37 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 /// The modules of `router/decision` that are the steps of a decision, in their order.
 pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
 
-/// The modules of `services/overview`. Each imports only those before it.
-pub(crate) const OVERVIEW_MODULES: [&str; 17] = [
-    "compat",
-    "onsets",
-    "names",
-    "trust",
-    "learning",
-    "cluster",
-    "coverage",
-    "findings",
-    "history",
-    "index_history",
-    "comparison",
-    "fleet",
-    "store_nodes",
-    "overview",
-    "publish",
-    "relay",
-    "dashboard",
+/// A crate's `src`, or a module's folder, whose modules import each other in one direction.
+pub(crate) struct ModuleOrder {
+    pub(crate) folder: &'static str,
+    /// Each imports only those before it, and nothing that their parent defines or re-exports.
+    pub(crate) modules: &'static [&'static str],
+}
+
+pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
+    // The services.
+    ModuleOrder {
+        folder: "services/overview/src",
+        modules: &[
+            "compat",
+            "onsets",
+            "names",
+            "trust",
+            "learning",
+            "cluster",
+            "coverage",
+            "findings",
+            "history",
+            "index_history",
+            "comparison",
+            "fleet",
+            "store_nodes",
+            "overview",
+            "publish",
+            "relay",
+            "dashboard",
+        ],
+    },
 ];
 
 /// Which packages of ours a package may import.
