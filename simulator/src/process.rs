@@ -92,6 +92,15 @@ impl Program {
         Ok(Self::new(kvatlas, folder, name, args))
     }
 
+    /// The last lines of the log, as a suffix for an error message.
+    pub fn log_end(&self) -> String {
+        let text = self.log.as_ref().map(fs::read_to_string);
+        let text = text.and_then(Result::ok).unwrap_or_default();
+        let lines: Vec<_> = text.lines().collect();
+        let last = &lines[lines.len().saturating_sub(LOG_LINES)..];
+        format!("; its log ends:\n{}", last.join("\n"))
+    }
+
     pub fn start(&self) -> Result<Process> {
         self.start_with(|_| {})
     }
@@ -161,13 +170,8 @@ impl Process {
         bail!("{name} is not ready after {limit:?}: {last_error}{log}")
     }
 
-    /// The last lines of the log, as a suffix for an error message.
     pub fn log_end(&self) -> String {
-        let text = self.program.log.as_ref().map(fs::read_to_string);
-        let text = text.and_then(Result::ok).unwrap_or_default();
-        let lines: Vec<_> = text.lines().collect();
-        let last = &lines[lines.len().saturating_sub(LOG_LINES)..];
-        format!("; its log ends:\n{}", last.join("\n"))
+        self.program.log_end()
     }
 
     /// Sends SIGKILL and waits for the exit.

@@ -86,6 +86,8 @@ const LIVE: &str = "common-live";
 const ENGINE: &str = "common-engine";
 /// For the tests that need an engine.
 const SCRIPTED_ENGINE: &str = "loadtest-scripted-engine";
+/// For all that start `kvatlas` processes.
+const TESTBED: &str = "loadtest-testbed";
 
 impl Allowed {
     pub(crate) fn normal(&self, name: &str) -> bool {
@@ -276,8 +278,13 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
         "simulator" | SCRIPTED_ENGINE => (&[], &[]),
-        "loadtest-engines" => (&["simulator"], &[]),
-        "loadtest-chaos" => (&["proto-api", "loadtest-engines", "simulator"], &[]),
+        "loadtest-engines" => (&["simulator"], &[TESTBED]),
+        // It knows the program only from outside, so that it also starts other releases.
+        TESTBED => (&["simulator"], &[]),
+        "loadtest-chaos" => (
+            &["proto-api", "loadtest-engines", "simulator", TESTBED],
+            &[],
+        ),
         // Steps of the product are measured one by one, and run in virtual time.
         "loadtest-bench" => (ANYTHING, &[]),
         _ => return None,
