@@ -41,69 +41,9 @@ mod rounds;
 mod sweeps;
 
 use proto_model::{Learning, LearningPhase, Medium, MediumSet, Trust};
-use serde::{Deserialize, Serialize};
 
-pub(crate) use self::copies::CopyOrigin;
-use self::questions::{Questions, Subject};
-use self::rounds::Round;
 use crate::limits::StateLimits;
-use crate::parked::Parked;
 use crate::publisher::{ApplyContext, PublisherState};
-
-/// One publisher's recovery, without the doubts of single blocks, which its table has. Images
-/// serialize this struct and its parts, so their fields must never change.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Healing {
-    /// At most one for each medium.
-    rounds: Vec<Round>,
-    pub(crate) questions: Questions,
-    has_proven_hashes: bool,
-    /// The largest block on the GPU, in tokens. A smaller one is the tail of a prompt, whose parent
-    /// the engine does not announce.
-    pub(crate) block_size: u32,
-    /// The lowest trust that the message being applied has left. The round begins after the message.
-    #[serde(skip)]
-    loss: Option<Trust>,
-}
-
-impl Healing {
-    pub(crate) fn note_loss(&mut self, trust: Trust) {
-        self.loss = Some(self.loss.map_or(trust, |earlier| earlier.min(trust)));
-    }
-
-    fn is_active(&self) -> bool {
-        !self.rounds.is_empty()
-            || self
-                .questions
-                .iter()
-                .any(|(_, open)| open.subject != Subject::Position)
-    }
-
-    pub(crate) fn follows_evictions(&self) -> bool {
-        !self.rounds.is_empty() || !self.questions.is_empty()
-    }
-
-    /// What an image stores, if anything. A restored state numbers its parked copies from zero.
-    pub(crate) fn image(&self, parked: &Parked) -> Option<Self> {
-        let mut image = self.clone();
-        for round in &mut image.rounds {
-            round.first_parked = parked.count_before(round.first_parked);
-        }
-        (image != Self::default()).then_some(image)
-    }
-
-    fn round(&self, medium: Medium) -> Option<&Round> {
-        self.rounds.iter().find(|round| round.medium == medium)
-    }
-
-    fn round_mut(&mut self, medium: Medium) -> Option<&mut Round> {
-        self.rounds.iter_mut().find(|round| round.medium == medium)
-    }
-
-    fn sweeps(&self, medium: Medium) -> bool {
-        self.round(medium).is_some_and(Round::sweeps)
-    }
-}
 
 impl PublisherState {
     /// `None` if there is nothing to recover from, or the rules allow no recovery.

@@ -17,31 +17,18 @@ mod anchor;
 mod markers;
 mod unplaced;
 
-use std::collections::BTreeMap;
-
 use proto_model::{
     CacheGroup, CacheLayout, Change, EngineHash, GroupNeeds, GroupStore, KeySpace, Medium,
     Placement, Profile, StoredBlock, Trust, marker_hash,
 };
-use serde::{Deserialize, Serialize};
 
+use crate::block_sizes::BlockSizes;
 use crate::changes::Changes;
 use crate::publisher::PublisherState;
 use crate::table::{GROUPS_MAX, SlotId};
 
 /// Ingestors join the stores of two tails that follow each other. A longer store has whole blocks.
 const JOINED_TAILS_MAX: usize = 2;
-
-/// The block sizes of full attention, in tokens. Images serialize this struct, so its fields must never
-/// change.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockSizes {
-    /// Whether the engine has anything but one group of full attention.
-    is_hybrid: bool,
-    by_group: BTreeMap<u16, u32>,
-    /// 0 until a tail has come.
-    tail: u32,
-}
 
 /// A store of full attention on the GPU.
 struct FullStore<'a> {
@@ -70,15 +57,6 @@ impl BlockSizes {
             by_group: on_gpu.filter_map(|group| Some((group, largest?))).collect(),
             tail: 0,
         }
-    }
-
-    /// 0 while there is no whole block of full attention.
-    pub(crate) fn anchor(&self) -> u32 {
-        self.by_group.values().copied().min().unwrap_or(0)
-    }
-
-    pub(crate) fn image(&self) -> Option<Self> {
-        self.is_hybrid.then(|| self.clone())
     }
 }
 

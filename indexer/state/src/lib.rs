@@ -12,20 +12,22 @@
 //!                └─ image() everything, for disks and Raft snapshots
 //! ```
 //!
-//! Each module builds on those above it, except that stores and removals also report to `healing`:
+//! Each module imports only those above it. Those from `stored` to `healing` add methods to `Changes`
+//! and `PublisherState`, through which they call each other.
 //!
 //! ```text
 //!  limits, order                what may be held; which message is next
 //!  slot_index                   where a block is found
 //!  table, groups, parked        one publisher's blocks, KV-cache groups, copies without a key
+//!  block_sizes, healing_state   what it remembers for `layout` and `healing`
 //!  deltas, publisher            what readers receive; everything about one publisher
 //!  shared_publisher             what snapshots share with the live state
+//!  routes                       what routing decisions say of caches
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  tiers                        keeps offload tiers apart
 //!  spaces, parking              which key spaces and parked copies a publisher keeps
 //!  layout                       groups with other block sizes, and tails
 //!  healing                      recovery from missed events
-//!  routes                       what routing decisions say of caches
 //!  drains                       which endpoints operators have drained
 //!  leases                       which publishers each ingestor hears
 //!  state                        all publishers, and every command
@@ -34,12 +36,14 @@
 //!  view, image, restore         the state as deltas; the state as bytes, and back
 //! ```
 
+mod block_sizes;
 mod changes;
 mod configure;
 mod deltas;
 mod drains;
 mod groups;
 mod healing;
+mod healing_state;
 mod image;
 mod layout;
 mod leases;
@@ -61,13 +65,13 @@ mod table;
 mod tiers;
 mod view;
 
+pub use block_sizes::BlockSizes;
 pub use deltas::KEYS_PER_DELTA;
-pub use healing::Healing;
+pub use healing_state::Healing;
 pub use image::{
     BlockImage, CopyImage, DoubtImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
     RunCopiesImage, RunImage,
 };
-pub use layout::BlockSizes;
 pub use leases::StoredLeases;
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedCopy;

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use proto_model::{EngineHash, LocalHash, Medium, Trust};
 
 use crate::changes::Changes;
-use crate::healing::CopyOrigin;
+use crate::healing_state::CopyOrigin;
 use crate::parked::ParkedCopy;
 use crate::stored::CopyTarget;
 

@@ -25,10 +25,10 @@ use proto_model::{
     PublisherStatus, Scope, Source, SpaceAnnounced, Trust,
 };
 
+use crate::block_sizes::BlockSizes;
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::groups::{Groups, MARKERS};
-use crate::healing::Healing;
-use crate::layout::BlockSizes;
+use crate::healing_state::Healing;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::Parked;

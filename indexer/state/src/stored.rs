@@ -7,7 +7,7 @@ use proto_model::{
 
 use crate::changes::Changes;
 use crate::groups::GroupEffect;
-use crate::healing::CopyOrigin;
+use crate::healing_state::CopyOrigin;
 use crate::parked::ParkedCopy;
 use crate::publisher::KnownSpace;
 use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, Stretch};

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
 
-use super::CopyOrigin;
-use super::questions::{OpenQuestion, Subject};
-use super::rounds::Round;
 use crate::changes::Changes;
+use crate::healing_state::{CopyOrigin, OpenQuestion, Round, Subject};
 use crate::stored::{CopyTarget, DerivedKey};
 use crate::table::{Doubts, SlotId};
 

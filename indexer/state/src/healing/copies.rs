@@ -10,30 +10,11 @@
 
 use proto_model::{EngineHash, Medium, marker_hash};
 
-use super::Healing;
-use super::rounds::RoundKind;
 use crate::changes::Removal;
 use crate::groups::MARKERS;
+use crate::healing_state::{CopyOrigin, RoundKind};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::{Doubts, SlotId};
-
-/// Why the state believes in a copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CopyOrigin {
-    Event,
-    /// It was parked before a gap, so it may be gone.
-    EventBeforeGap,
-    Answer,
-}
-
-impl Healing {
-    pub(crate) fn origin_of_parked(&self, id: u64, medium: Medium) -> CopyOrigin {
-        match self.round(medium) {
-            Some(round) if round.sweeps() && id < round.first_parked => CopyOrigin::EventBeforeGap,
-            _ => CopyOrigin::Event,
-        }
-    }
-}
 
 impl PublisherState {
     /// Counts one more copy, and updates the block's doubts. False if the count is at its maximum.

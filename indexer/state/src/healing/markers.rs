@@ -12,9 +12,8 @@ use proto_model::{
 };
 
 use super::answers::{Answered, inferred};
-use super::questions::{OpenQuestion, Subject};
-use super::rounds::Round;
 use crate::changes::Changes;
+use crate::healing_state::{OpenQuestion, Round, Subject};
 use crate::stored::CopyTarget;
 
 /// A cache hit that a store has shown.
@@ -175,20 +174,4 @@ impl Changes<'_, '_> {
         }
         is_complete
     }
-}
-
-/// How many blocks before a hit the groups of this block size need at most; 0 for all.
-pub(super) fn blocks_for_hit(layout: &CacheLayout, block_size: u32) -> u32 {
-    let mut blocks = 1;
-    for group in layout
-        .known_groups()
-        .filter(|group| group.block_size == block_size)
-    {
-        match group.needs {
-            GroupNeeds::Window(tokens) => blocks = blocks.max(tokens.div_ceil(block_size)),
-            GroupNeeds::Chunk(_) | GroupNeeds::Prefix => return 0,
-            GroupNeeds::Unknown | GroupNeeds::State | GroupNeeds::Tail => {}
-        }
-    }
-    blocks
 }

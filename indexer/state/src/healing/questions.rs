@@ -4,133 +4,18 @@
 //! evicts a chain from its end, so it holds the ancestors as long as it holds the witness. A question
 //! ends with the witness's eviction, whether or not the state had room for that block.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use proto_model::{
-    BlockKey, CacheLayout, Delta, EngineHash, GroupStore, Medium, Profile, Publisher, Question,
-    StoredBlock, Trust, marker_hash,
+    BlockKey, CacheLayout, Delta, EngineHash, GroupNeeds, GroupStore, Medium, Profile, Publisher,
+    Question, StoredBlock, Trust, marker_hash,
 };
-use serde::{Deserialize, Serialize};
 
-use super::markers::blocks_for_hit;
 use crate::changes::Changes;
+use crate::healing_state::{OpenQuestion, Subject};
 use crate::parked::Parked;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::stored::CopyTarget;
-
-/// The most evictions of markers that are remembered. An older question gets no markers.
-const EVICTED_MARKERS_MAX: usize = 4096;
-
-/// The most parents that wait for a second store. Beyond that, all of them wait for two.
-const LONE_WITNESSES_MAX: usize = 1024;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Questions {
-    by_witness: BTreeMap<EngineHash, OpenQuestion>,
-    /// How many witnesses there have been.
-    witnesses: u64,
-    /// The last markers that were evicted while a question was open, oldest first.
-    evicted_markers: VecDeque<EngineHash>,
-    /// How many such markers there have been.
-    marker_evictions: u64,
-    /// The witnesses of answered parents whose markers wait for a second store, by parent. `None` if
-    /// they wait for two more.
-    lone_witnesses: BTreeMap<EngineHash, Option<EngineHash>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OpenQuestion {
-    pub(super) parent: EngineHash,
-    pub(super) key: Option<BlockKey>,
-    /// Index into the publisher's key spaces.
-    pub(super) space: u16,
-    /// [`Questions::witnesses`] when the witness was stored.
-    number: u64,
-    /// [`Questions::marker_evictions`] at that time. `None` if the witness did not begin its store,
-    /// and so shows no hit at the parent, or if the parent has been stored since.
-    markers_since: Option<u64>,
-    /// Whether different blocks have been stored below the parent.
-    pub(super) is_branch: bool,
-    pub(super) subject: Subject,
-    /// As in [`Question`].
-    pub(super) blocks: u32,
-}
-
-/// What a question is for. The last two are asked in inner spaces, and their witnesses are markers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Subject {
-    Ancestors,
-    /// The inner markers that a hit at the parent has used.
-    Hit,
-    /// The keys of unplaced copies. The parent is the last of them; see [`position_witness`].
-    Position,
-}
-
-impl Questions {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_witness.is_empty()
-    }
-
-    /// Each question with its witness.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (EngineHash, OpenQuestion)> {
-        self.by_witness
-            .iter()
-            .map(|(witness, open)| (*witness, *open))
-    }
-
-    pub(crate) fn spaces_mut(&mut self) -> impl Iterator<Item = &mut u16> {
-        self.by_witness.values_mut().map(|open| &mut open.space)
-    }
-
-    /// The markers that were evicted since the hit that the witness shows. `None` if that is unknown.
-    pub(super) fn markers_evicted_since(
-        &self,
-        open: &OpenQuestion,
-    ) -> Option<BTreeSet<EngineHash>> {
-        let count = self.marker_evictions.checked_sub(open.markers_since?)?;
-        let start = self.evicted_markers.len().checked_sub(count as usize)?;
-        Some(self.evicted_markers.range(start..).copied().collect())
-    }
-
-    /// The next store below the parent opens its question again.
-    pub(super) fn await_branch(&mut self, open: &OpenQuestion, witness: EngineHash) {
-        if self.lone_witnesses.len() >= LONE_WITNESSES_MAX {
-            self.lone_witnesses.clear();
-        }
-        self.lone_witnesses
-            .insert(open.parent, open.markers_since.and(Some(witness)));
-    }
-
-    /// A request has computed this block, so the next store below it may be no hit.
-    fn forget_hits_at(&mut self, block: EngineHash) {
-        if let Some(witness) = self.lone_witnesses.get_mut(&block) {
-            *witness = None;
-        }
-        if let Some(open) = self
-            .by_witness
-            .values_mut()
-            .find(|open| open.parent == block)
-        {
-            open.markers_since = None;
-            open.is_branch = false;
-        }
-    }
-
-    fn witness_of(&self, parent: EngineHash) -> Option<EngineHash> {
-        let (witness, _) = self.iter().find(|(_, open)| open.parent == parent)?;
-        Some(witness)
-    }
-
-    fn note_evicted_markers(&mut self, markers: &[EngineHash]) {
-        for marker in markers {
-            if self.evicted_markers.len() >= EVICTED_MARKERS_MAX {
-                self.evicted_markers.pop_front();
-            }
-            self.evicted_markers.push_back(*marker);
-            self.marker_evictions += 1;
-        }
-    }
-}
 
 impl Changes<'_, '_> {
     /// Asks about the parent of a store, unless its ancestors are known.
@@ -529,4 +414,20 @@ fn question_closed(open: &OpenQuestion, publisher: &Publisher) -> Delta {
         publisher: publisher.clone(),
         parent: open.parent,
     }
+}
+
+/// How many blocks before a hit the groups of this block size need at most; 0 for all.
+fn blocks_for_hit(layout: &CacheLayout, block_size: u32) -> u32 {
+    let mut blocks = 1;
+    for group in layout
+        .known_groups()
+        .filter(|group| group.block_size == block_size)
+    {
+        match group.needs {
+            GroupNeeds::Window(tokens) => blocks = blocks.max(tokens.div_ceil(block_size)),
+            GroupNeeds::Chunk(_) | GroupNeeds::Prefix => return 0,
+            GroupNeeds::Unknown | GroupNeeds::State | GroupNeeds::Tail => {}
+        }
+    }
+    blocks
 }

@@ -12,91 +12,11 @@
 use std::collections::BTreeSet;
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
-use serde::{Deserialize, Serialize};
 
-use super::Healing;
-use super::questions::Subject;
+use crate::healing_state::{Healing, Round, RoundKind, Subject};
 use crate::limits::StateLimits;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::Doubts;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum RoundKind {
-    /// A chain may have a hole.
-    Mending,
-    /// A block that was stored in the last round may have an older copy that was never announced.
-    Recounting,
-    /// Events have been missed.
-    Linking,
-    /// Removes the listed blocks that are gone, too.
-    Sweeping,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Round {
-    pub(super) medium: Medium,
-    kind: RoundKind,
-    /// The round that must follow, because of a loss during this one.
-    next: Option<RoundKind>,
-    /// Whether a message has come. Until then a further loss, or a repeated `Gap`, adds nothing.
-    has_messages: bool,
-    /// The blocks at its start, parked ones included.
-    listed: u64,
-    evicted: u64,
-    /// Whether a block that was stored in it has been evicted.
-    has_wrapped: bool,
-    /// The id of the first copy that was parked in it.
-    pub(super) first_parked: u64,
-    /// Old parents whose ancestors are confirmed.
-    pub(super) answered: BTreeSet<EngineHash>,
-    pub(super) has_answers: bool,
-}
-
-impl RoundKind {
-    fn is_check(self, limits: &StateLimits) -> bool {
-        self == Self::Sweeping || (self == Self::Linking && limits.sweeps_on_command())
-    }
-}
-
-impl Round {
-    pub(super) fn sweeps(&self) -> bool {
-        self.kind == RoundKind::Sweeping
-    }
-
-    /// Whether a `suspect` publisher waits for this round.
-    pub(super) fn is_check(&self, limits: &StateLimits) -> bool {
-        self.kind.is_check(limits)
-    }
-
-    /// It stays below 50 while a further check must follow.
-    pub(super) fn percent(&self, has_proven_hashes: bool, limits: &StateLimits) -> u8 {
-        let needed = self.evictions_needed(has_proven_hashes).max(1);
-        let percent = (self.evicted.saturating_mul(100) / needed).min(99) as u8;
-        if self.next.is_some_and(|next| next.is_check(limits)) {
-            percent / 2
-        } else {
-            percent
-        }
-    }
-
-    /// Whether an answer's blocks may have more copies than are counted, even if none is missing.
-    pub(super) fn doubts_counts(&self) -> bool {
-        self.kind > RoundKind::Mending
-    }
-
-    fn successor(&self) -> Option<RoundKind> {
-        let recounts = self.medium == Medium::Gpu && self.kind > RoundKind::Recounting;
-        self.next.max(recounts.then_some(RoundKind::Recounting))
-    }
-
-    fn evictions_needed(&self, has_proven_hashes: bool) -> u64 {
-        if has_proven_hashes && self.medium == Medium::Gpu {
-            self.listed.div_ceil(2)
-        } else {
-            self.listed
-        }
-    }
-}
 
 impl Healing {
     fn take_finished_round(&mut self) -> Option<Round> {

@@ -6,7 +6,7 @@
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
-use super::rounds::{Round, RoundKind};
+use crate::healing_state::{Round, RoundKind};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::Doubts;
 

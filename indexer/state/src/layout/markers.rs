@@ -7,7 +7,7 @@ use proto_model::{
 
 use crate::changes::{Changes, Removal};
 use crate::groups::MARKERS;
-use crate::healing::CopyOrigin;
+use crate::healing_state::CopyOrigin;
 use crate::stored::{CopyTarget, DerivedKey};
 
 const GPU: Medium = Medium::Gpu;
