@@ -1,8 +1,5 @@
 //! The cluster's administration over gRPC: the client.
 
-pub(crate) mod service;
-pub(crate) mod status;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +14,10 @@ use proto_api::v1::{
 use serde::Serialize;
 use tonic::{Code, Response, Status};
 
-use crate::admin::status::NodeStatus;
 use crate::host::{self, Channel};
 use crate::rpc::client::endpoint;
 use crate::settings::RaftSettings;
+use crate::status::NodeStatus;
 use crate::types::NodeId;
 
 pub use proto_api::v1::StoreRefusalReason as RefusalReason;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
-use crate::{AdminClient, AdminError, RaftSettings, RaftStore, RefusalReason};
+use crate::admin::{AdminClient, AdminError, RefusalReason};
+use crate::settings::RaftSettings;
+use crate::store::RaftStore;
 
 /// The pause between attempts to create the cluster while members are unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,21 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use proto_api::v1::StoreNode;
 use proto_model::{Batch, Change, Command, KeySpace};
 
-use crate::node::Node;
-use crate::state_machine::agreement::Reports;
-
-/// Turns the node's [`FirstReleaseFilter`] on or off. The first release is known by a report with
-/// neither rules nor addresses.
-pub(crate) fn detect_first_release(node: &Node, reports: &Reports) {
-    let is_first = |report: &StoreNode| report.rules_known == 0 && report.addresses.is_empty();
-    let found = reports.iter().flat_map(|(_, report)| report).any(is_first);
-
-    // A member that did not answer may still run the first release.
-    let all_answered = reports.iter().all(|(_, report)| report.is_some());
-    if found || all_answered {
-        node.proposals.first_release.set_active(found);
-    }
-}
+use crate::cluster::Reports;
 
 /// Keeps events that the first release cannot read out of proposed batches.
 #[derive(Default)]
@@ -32,6 +18,19 @@ pub(crate) struct FirstReleaseFilter {
 }
 
 impl FirstReleaseFilter {
+    /// Turns the filter on or off. The first release is known by a report with
+    /// neither rules nor addresses.
+    pub(crate) fn detect(&self, reports: &Reports) {
+        let is_first = |report: &StoreNode| report.rules_known == 0 && report.addresses.is_empty();
+        let found = reports.iter().flat_map(|(_, report)| report).any(is_first);
+
+        // A member that did not answer may still run the first release.
+        let all_answered = reports.iter().all(|(_, report)| report.is_some());
+        if found || all_answered {
+            self.set_active(found);
+        }
+    }
+
     fn set_active(&self, is_active: bool) {
         let was_active = self.is_active.swap(is_active, Ordering::Relaxed);
         if is_active && !was_active {

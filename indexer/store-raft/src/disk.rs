@@ -26,6 +26,7 @@ mod record;
 mod scan;
 mod slots;
 mod snapshot;
+mod throttle;
 mod writer;
 
 use std::path::{Path, PathBuf};

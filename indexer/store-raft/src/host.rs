@@ -1,29 +1,15 @@
-//! What a node takes from its machine: threads, random numbers, connections and a directory. The
-//! clock is Tokio's.
+//! What a node takes from its machine: connections and a directory.
 //!
 //! The crate's unit tests replace this module by `simulation::host`. A node must reach these things
 //! through this module only, or a seed does not repeat its run.
 
 use common_server::tls::TlsClient;
 use indexer_store::grpc::connect_lazy;
-use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 pub(crate) use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
 use crate::disk::{Disk, DiskSettings, OpenError};
 use crate::settings::RaftSettings;
-
-/// Runs work that blocks, on a thread of its own. The work may await channels.
-pub(crate) fn spawn_blocking<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
-    tokio::task::spawn_blocking(|| Handle::current().block_on(work))
-}
-
-pub(crate) fn random() -> u64 {
-    rand::random()
-}
 
 /// A connection that is made on first use. `caller` is `None` for an operator's client.
 pub(crate) fn connect(

@@ -11,7 +11,8 @@ use axum::routing::get;
 use indexer_store::backup_route;
 use serde::Serialize;
 
-use crate::{NodeStatus, RaftStore};
+use crate::status::NodeStatus;
+use crate::store::RaftStore;
 
 /// `GET /v1/store` and `GET /v1/store/backup`.
 pub fn http_routes(node: &Arc<RaftStore>) -> Router {

@@ -5,14 +5,19 @@
 //! forms and changes their cluster. Modules, from the lowest layer:
 //!
 //! ```text
-//!  host, types, disk, state_machine, rpc       what openraft needs
-//!  proposals, watch, leadership, membership    what a node does
-//!  node, admin, store                          wiring, and the operators' calls
+//!  runtime, types, disk, settings, host        a node's machine and directory
+//!  health, status, metrics                     what is known of a node
+//!  state_machine, rpc                          what openraft needs besides the disk
+//!  cluster                                     the members and the leader, as a node sees them
+//!  compat                                      for members of the first release
+//!  proposals, watch, leadership, membership    the parts of a node
+//!  admin                                       the operators' client
+//!  node                                        holds the parts
+//!  service, tasks                              the calls that a node serves; its background work
+//!  store                                       starts and stops a node
 //!  bootstrap, http, member_findings,           what the program runs beside a node,
 //!  remote_status                               or beside a client
 //!  recovery                                    a new cluster from one node's data
-//!  other_stores                                which of two clusters that meet goes on
-//!  compat                                      for members of the first release
 //! ```
 //!
 //! The first entry draws the cluster's number and the first revision. A node that needs entries which
@@ -21,31 +26,37 @@
 
 mod admin;
 mod bootstrap;
+mod cluster;
 mod compat;
 pub mod disk;
 #[cfg(test)]
 mod golden;
+mod health;
 #[cfg(not(test))]
 mod host;
 mod http;
 mod leadership;
 mod member_findings;
 mod membership;
+mod metrics;
 mod node;
-mod other_stores;
 mod proposals;
 mod recovery;
 mod remote_status;
 mod rpc;
+#[cfg(not(test))]
+mod runtime;
+mod service;
 mod settings;
 #[cfg(test)]
 mod simulation;
 mod state_machine;
+mod status;
 mod store;
+mod tasks;
 pub mod types;
 mod watch;
 
-pub use admin::status::{NodeStatus, Role};
 pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
 pub use bootstrap::bootstrap;
 pub use http::http_routes;
@@ -55,6 +66,7 @@ pub use remote_status::{StatusClient, learn_members};
 pub use rpc::client::server;
 pub use settings::{MemberPattern, RaftSettings, RaftTuning};
 #[cfg(test)]
-use simulation::host;
+use simulation::{host, host as runtime};
+pub use status::{NodeStatus, Role};
 pub use store::{RaftStore, StartError};
 pub use types::NodeId;

@@ -9,7 +9,9 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
-use crate::{ClusterStatus, MemberStatus, RaftStore, Role};
+use crate::admin::{ClusterStatus, MemberStatus};
+use crate::status::Role;
+use crate::store::RaftStore;
 
 /// Periodically checks all members from one of them. Never returns.
 pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {

@@ -4,7 +4,6 @@
 //! change and after it.
 
 mod change;
-pub(crate) mod enrolment;
 mod joining;
 mod wanted;
 
@@ -21,8 +20,8 @@ use tokio::time::{Instant, sleep};
 
 use self::change::Change;
 pub(crate) use self::joining::Requester;
+use crate::cluster::Cluster;
 use crate::leadership::transfer::LeadershipTransfer;
-use crate::node::cluster::Cluster;
 use crate::rpc::client::{Member, within};
 use crate::state_machine::MachineShared;
 use crate::types::{DirectoryId, NodeId, RaftNode, random_id};

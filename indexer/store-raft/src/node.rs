@@ -1,9 +1,6 @@
 //! A node: holds its parts, and reports its status.
 
-pub(crate) mod cluster;
-pub(crate) mod health;
-pub(crate) mod metrics;
-pub(crate) mod tasks;
+pub(crate) mod other_stores;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,12 +14,12 @@ use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreSta
 use proto_model::Rules;
 use tokio::sync::Notify;
 
+use crate::cluster::Cluster;
+use crate::health::{majority_lost, millis};
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
-use crate::node::cluster::Cluster;
-use crate::node::health::{majority_lost, millis};
-use crate::node::metrics::NodeMetrics;
-use crate::other_stores::OtherStores;
+use crate::metrics::NodeMetrics;
+use crate::node::other_stores::OtherStores;
 use crate::proposals::Proposals;
 use crate::state_machine::MachineShared;
 use crate::types::{ClusterId, NODES_MAX, NodeId};

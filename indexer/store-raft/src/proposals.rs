@@ -21,10 +21,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::Cluster;
 use crate::compat::FirstReleaseFilter;
-use crate::node::cluster::Cluster;
-use crate::node::health::majority_lost;
-use crate::node::metrics::NodeMetrics;
+use crate::health::majority_lost;
+use crate::metrics::NodeMetrics;
 use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
 
 /// Largest batch accepted, in bytes as [`batch_weight`] counts them.

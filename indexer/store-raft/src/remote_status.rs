@@ -10,7 +10,8 @@ use futures::stream::FuturesUnordered;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{AdminClient, ClusterStatus, Role};
+use crate::admin::{AdminClient, ClusterStatus};
+use crate::status::Role;
 
 const LEARN_INTERVAL: Duration = Duration::from_secs(5);
 

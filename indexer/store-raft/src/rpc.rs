@@ -1,15 +1,11 @@
-//! Calls between the nodes of a cluster.
+//! Calls to the other nodes of a cluster, whose `service` receives them.
 //!
 //! ```text
-//!  sender     openraft ─▶ network ─▶ client
-//!  receiver   admission ─▶ service ─▶ openraft
+//!  openraft ─▶ network ─▶ client
 //! ```
 //!
-//! `wire` encodes the messages, and `addresses` follows members that have moved.
+//! `wire` encodes the messages.
 
-pub(crate) mod addresses;
-pub(crate) mod admission;
 pub(crate) mod client;
 pub(crate) mod network;
-pub(crate) mod service;
 pub(crate) mod wire;

@@ -7,7 +7,7 @@
 //!  liveness   damages links around a connected majority, which must go on
 //!  checks     the invariants
 //!  fleet      machines, and the processes on them
-//!  host       replaces `crate::host` with `network`, `disk` and the seed's random numbers
+//!  host       replaces `host` and `runtime` with `network`, `disk` and the seed's random numbers
 //! ```
 //!
 //! Everything above sled and HTTP/2 is the product's code. All nodes share one clock, so clock skew

@@ -7,9 +7,7 @@
 //!                          snapshot, written in the background
 //! ```
 
-pub(crate) mod agreement;
 mod position;
-mod repair;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,8 +25,8 @@ use proto_model::{Batch, Revision};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::disk::{Disk, DiskError};
-use crate::host;
-use crate::node::health::NodeHealth;
+use crate::health::NodeHealth;
+use crate::runtime;
 use crate::state_machine::position::LogPosition;
 use crate::types::{
     Applied, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
@@ -286,7 +284,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let shared = Arc::clone(&self.shared);
 
         let _applying = self.shared.applying.acquire().await;
-        let applied = host::spawn_blocking(async move { shared.apply(entries) }).await;
+        let applied = runtime::spawn_blocking(async move { shared.apply(entries) }).await;
         let applied = applied.unwrap_or_else(|error| Err(AnyError::new(&error)));
         applied.map_err(failed)
     }

@@ -23,31 +23,31 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
-use crate::admin::service::AdminService;
-use crate::admin::status::NodeStatus;
+use crate::cluster::Cluster;
 use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
-use crate::host;
+use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
 use crate::leadership::resignation::check_quorum;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
-use crate::membership::enrolment::enrol;
+use crate::metrics::NodeMetrics;
 use crate::node::Node;
-use crate::node::cluster::Cluster;
-use crate::node::health::{NodeHealth, millis};
-use crate::node::metrics::NodeMetrics;
-use crate::node::tasks;
-use crate::other_stores::{OtherStores, watch_other_stores};
+use crate::node::other_stores::{OtherStores, watch_other_stores};
 use crate::proposals::Proposals;
-use crate::rpc::addresses::follow_addresses;
-use crate::rpc::admission::AdmittedService;
 use crate::rpc::client::MemberClient;
 use crate::rpc::network::Links;
+use crate::service::admin::AdminService;
+use crate::service::admission::AdmittedService;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
-use crate::state_machine::agreement::agree;
+use crate::status::NodeStatus;
+use crate::tasks;
+use crate::tasks::addresses::follow_addresses;
+use crate::tasks::agreement::agree;
+use crate::tasks::enrolment::enrol;
 use crate::types::{NodeId, TypeConfig};
 use crate::watch::Watches;
+use crate::{host, runtime};
 
 /// A node of a replicated store.
 ///
@@ -338,7 +338,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
         limits: settings.history.limits.clone(),
         ..settings.disk.clone()
     };
-    let opened = host::spawn_blocking(async move {
+    let opened = runtime::spawn_blocking(async move {
         let disk = host::open_disk(&node, disk)?;
         let saved = disk.load_snapshot()?;
         Ok::<_, StartError>((disk, saved))

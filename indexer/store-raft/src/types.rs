@@ -10,7 +10,7 @@ use openraft::{Entry, EntryPayload, LogId};
 use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::host;
+use crate::runtime;
 
 /// The id of a store node, chosen by the operator. A removed node's id may be reused, because
 /// members are also distinguished by their directory ids.
@@ -50,12 +50,12 @@ impl fmt::Debug for DirectoryId {
 
 /// A random number that is not 0.
 pub(crate) fn random_id() -> u64 {
-    host::random().max(1)
+    runtime::random().max(1)
 }
 
 /// A random duration from zero to `limit`.
 pub(crate) fn jitter(limit: Duration) -> Duration {
-    limit.mul_f64(host::random() as f64 / u64::MAX as f64)
+    limit.mul_f64(runtime::random() as f64 / u64::MAX as f64)
 }
 
 /// A random number that a cluster gets when its history begins. Directories, messages

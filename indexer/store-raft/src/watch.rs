@@ -18,8 +18,8 @@ use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use indexer_store::{History, IndexWatch, Position, WatchError, WatchItem, WatchStream};
 use proto_model::Revision;
 
-use crate::node::cluster::Cluster;
-use crate::node::health::millis;
+use crate::cluster::Cluster;
+use crate::health::millis;
 
 /// How long a quorum may take to confirm the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

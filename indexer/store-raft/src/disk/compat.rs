@@ -19,7 +19,7 @@ use super::database::{Database, Tree};
 use super::error::OpenError;
 use super::head::StoredSnapshot;
 use super::record::{RECORD, checked, record};
-use super::snapshot::Throttle;
+use super::throttle::Throttle;
 
 const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
 const CHUNK_HEADER: usize = 20;

@@ -17,7 +17,7 @@ use super::head::Memory;
 use super::index::Indexed;
 use super::record::{Piece, decode};
 use super::writer::DiskWriter;
-use crate::host;
+use crate::runtime;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
 
 /// Most bytes of entries that one read for replication returns.
@@ -174,7 +174,7 @@ impl Disk {
         }
 
         let disk = self.clone();
-        let read = host::spawn_blocking(async move { disk.read(range, bytes) }).await;
+        let read = runtime::spawn_blocking(async move { disk.read(range, bytes) }).await;
         read.unwrap_or_else(|error| {
             Err(DiskError::Damaged {
                 what: format!("reading the log failed: {error}"),

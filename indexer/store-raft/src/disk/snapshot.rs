@@ -10,7 +10,6 @@
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use indexer_state::State;
 use indexer_store::snapshot_file;
@@ -20,8 +19,9 @@ use proto_model::Rules;
 use super::database::snapshot_path;
 use super::error::{DiskError, OpenError, io_error};
 use super::head::StoredSnapshot;
+use super::throttle::Throttle;
 use super::{Disk, DiskSettings, compat};
-use crate::host;
+use crate::runtime;
 use crate::types::{NodeId, SnapshotImage, TypeConfig};
 
 impl Disk {
@@ -119,7 +119,7 @@ impl Disk {
     /// If the disk has failed, or the image is of another cluster.
     pub async fn save_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
         let disk = self.clone();
-        let saved = host::spawn_blocking(async move { disk.write_snapshot(snapshot) }).await;
+        let saved = runtime::spawn_blocking(async move { disk.write_snapshot(snapshot) }).await;
         saved.unwrap_or_else(|error| Err(failed(error)))
     }
 
@@ -207,34 +207,6 @@ impl Disk {
             biased;
             () = covered => {}
             _ = self.failed() => {}
-        }
-    }
-}
-
-/// Limits the rate at which a snapshot is written, because appends share the disk with it.
-pub(super) struct Throttle {
-    began: Instant,
-    bytes_per_second: u64,
-    written: u64,
-}
-
-impl Throttle {
-    fn new(bytes_per_second: u64) -> Self {
-        Self {
-            began: Instant::now(),
-            bytes_per_second: bytes_per_second.max(1),
-            written: 0,
-        }
-    }
-
-    /// Blocks until `bytes` more may be written.
-    pub(super) fn wait_for(&mut self, bytes: usize) {
-        self.written += bytes as u64;
-
-        let due = Duration::try_from_secs_f64(self.written as f64 / self.bytes_per_second as f64);
-        let early = due.unwrap_or_default().saturating_sub(self.began.elapsed());
-        if early > Duration::from_millis(1) {
-            std::thread::sleep(early);
         }
     }
 }

@@ -35,7 +35,7 @@ use super::head::{self, Head, Memory};
 use super::index::EntrySlots;
 use super::record::{encode, pieces};
 use super::slots::Slots;
-use crate::host;
+use crate::runtime;
 use crate::types::{NodeId, TypeConfig, next_index};
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Disk {
         change: impl FnOnce(&mut DiskWriter) -> Result<(), String> + Send + 'static,
     ) -> Result<(), DiskError> {
         let disk = self.clone();
-        let written = host::spawn_blocking(async move { disk.write_now(change) }).await;
+        let written = runtime::spawn_blocking(async move { disk.write_now(change) }).await;
         written.unwrap_or_else(|error| {
             Err(DiskError::Failed {
                 reason: error.to_string(),

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::node::cluster::Cluster;
+use crate::cluster::Cluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::{NodeId, jitter};

@@ -15,8 +15,8 @@ use openraft::{CommittedLeaderId, LogId, ServerState, Vote};
 use tokio::time::sleep;
 
 use super::elections::answers;
-use crate::node::cluster::Cluster;
-use crate::node::health::millis;
+use crate::cluster::Cluster;
+use crate::health::millis;
 use crate::types::NodeId;
 
 /// No node has this id. openraft orders the votes of one term by node id, so every real candidate of

@@ -15,7 +15,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
-use crate::node::cluster::Cluster;
+use crate::cluster::Cluster;
 use crate::proposals::Proposals;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;

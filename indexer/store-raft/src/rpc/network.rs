@@ -20,10 +20,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::host;
-use crate::node::metrics::NodeMetrics;
+use crate::metrics::NodeMetrics;
 use crate::rpc::client::{Lane, Member, MemberClient, within};
 use crate::rpc::wire::{self, SnapshotHead};
+use crate::runtime;
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
 
 /// The lowest size limit of a slow link, in bytes.
@@ -232,7 +232,7 @@ pub(crate) fn send_state(
 ) -> ReceiverStream<RaftSnapshotPiece> {
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // Ends when all is sent or the receiver is dropped.
-    host::spawn_blocking(async move {
+    runtime::spawn_blocking(async move {
         let pieces = state.image().map(|piece| RaftSnapshotPiece {
             header: None,
             payload: wire::encode(&piece),
@@ -252,7 +252,7 @@ pub(crate) async fn receive_state(
     mut pieces: Streaming<RaftSnapshotPiece>,
 ) -> Result<State, Status> {
     let (sender, mut receiver) = mpsc::channel::<RaftSnapshotPiece>(PIECES_AHEAD);
-    let restored = host::spawn_blocking(async move {
+    let restored = runtime::spawn_blocking(async move {
         let damaged = |error: RestoreError| Status::data_loss(error.to_string());
         let mut restorer = Restorer::new(limits);
         while let Some(piece) = receiver.recv().await {

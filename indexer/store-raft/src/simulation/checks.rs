@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Violation;
 use super::fleet::{Fleet, Members};
 use super::host::world;
-use crate::RaftStore;
 use crate::rpc::wire;
+use crate::store::RaftStore;
 use crate::types::{DirectoryId, NodeId};
 
 #[derive(Default)]

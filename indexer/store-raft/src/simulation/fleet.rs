@@ -20,8 +20,9 @@ use super::host::world;
 use super::operator::Operator;
 use super::writer::{Writer, write};
 use crate::rpc::client::other_directory;
+use crate::settings::RaftSettings;
+use crate::store::RaftStore;
 use crate::types::{DirectoryId, NodeId, RaftNode};
-use crate::{RaftSettings, RaftStore};
 
 /// The interval of the supervisor and of the checks.
 const TICK: Duration = Duration::from_millis(250);

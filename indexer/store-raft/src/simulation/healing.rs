@@ -17,7 +17,8 @@ use super::fleet::{Fleet, Members};
 use super::host::world;
 use super::operator::{Command, Removal};
 use super::schedule::calm;
-use crate::{AdminClient, NodeId};
+use crate::admin::AdminClient;
+use crate::types::NodeId;
 
 /// How long each stage may take, in simulated time.
 const LIMIT: Duration = Duration::from_secs(40);

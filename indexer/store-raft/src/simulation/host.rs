@@ -1,4 +1,5 @@
-//! The simulated machine of a node, in place of `crate::host`, and the world that all machines share.
+//! The simulated machine of a node, in place of `crate::host` and `crate::runtime`, and the world
+//! that all machines share.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -9,7 +9,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::host::world;
-use crate::{AdminClient, AdminError, NodeId};
+use crate::admin::{AdminClient, AdminError};
+use crate::types::NodeId;
 
 /// An operator interrupts a command that takes longer.
 const PATIENCE: Duration = Duration::from_secs(20);

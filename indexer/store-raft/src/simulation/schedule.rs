@@ -13,7 +13,8 @@ use super::fleet::Fleet;
 use super::host::world;
 use super::network::cut_links;
 use super::operator::Command;
-use crate::{AdminClient, NodeId};
+use crate::admin::AdminClient;
+use crate::types::NodeId;
 
 const STEPS: usize = 14;
 

@@ -12,7 +12,9 @@ use super::fleet::Fleet;
 use super::host::world;
 use super::schedule::form;
 use super::{Violation, simulate};
-use crate::{AdminClient, AdminError, NodeId, RaftStore, RefusalReason};
+use crate::admin::{AdminClient, AdminError, RefusalReason};
+use crate::store::RaftStore;
+use crate::types::NodeId;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::disk::Mount;
 use super::host::world;
-use crate::RaftStore;
+use crate::store::RaftStore;
 
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 

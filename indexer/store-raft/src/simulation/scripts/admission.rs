@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::{Outcome, append, expect, first_leads, lose_disk, machine, play, ready, restart};
+use crate::settings::MemberPattern;
 use crate::simulation::fleet::Fleet;
-use crate::{MemberPattern, NodeId};
+use crate::types::NodeId;
 
 /// Starts an empty node that knows the store's nodes, and that their `peers` do not name. Returns
 /// the index of its machine.

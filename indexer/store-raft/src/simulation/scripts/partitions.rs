@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{append, expect, first_leads, machine, node, play, ready};
 use crate::simulation::host::world;
 use crate::simulation::liveness::expect_appends;
-use crate::{NodeId, RaftStore};
+use crate::store::RaftStore;
+use crate::types::NodeId;
 
 /// Nothing gets from the first node of each pair to the second.
 fn cut(links: &[(NodeId, NodeId)]) {

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Outcome, admin, append, expect, machine, node, play};
+use crate::admin::AdminClient;
 use crate::simulation::fleet::Fleet;
-use crate::{AdminClient, NodeId, RaftStore};
+use crate::store::RaftStore;
+use crate::types::NodeId;
 
 /// Makes a store of the empty machines with these indices. The fleet neither checks nor restarts
 /// its nodes, and the writer does not know them.

@@ -21,10 +21,10 @@ use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
 use tokio::time::{sleep, timeout};
 
-use crate::compat;
+use crate::cluster::Reports;
 use crate::node::Node;
 use crate::rpc::client::Member;
-use crate::state_machine::repair::repair;
+use crate::tasks::repair::repair;
 
 const ROUND: Duration = Duration::from_secs(2);
 
@@ -33,9 +33,6 @@ const ROUND: Duration = Duration::from_secs(2);
 const OUTVOTED_ROUNDS: u32 = 3;
 
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Members, each with its report if it answered.
-pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
 /// Runs a round every [`ROUND`] and at each change of leader or members, until the node stops.
 pub(crate) async fn agree(node: Arc<Node>) {
@@ -56,7 +53,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
         let current = history.configuration();
         if cluster.leads() || current.is_none() {
             let reports = ask(&node, cluster.others()).await;
-            compat::detect_first_release(&node, &reports);
+            node.proposals.first_release.detect(&reports);
             if cluster.leads() {
                 configure(&node, &reports).await;
                 if is_outvoted(&node, &reports).await {

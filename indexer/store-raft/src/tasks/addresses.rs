@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::node::cluster::Cluster;
 use crate::rpc::client::Member;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);

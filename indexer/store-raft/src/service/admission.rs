@@ -24,8 +24,8 @@ use tonic::server::NamedService;
 
 use crate::node::Node;
 use crate::rpc::client::{CLUSTER, DIRECTORY, replaced};
-use crate::rpc::service::RaftService;
 use crate::rpc::wire::MESSAGE_BYTES_MAX;
+use crate::service::raft::RaftService;
 use crate::types::ClusterId;
 
 /// Concurrent appends and snapshots. A leader sends one of each; a change of leader or connection

@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::node::cluster::Cluster;
 use crate::rpc::client::Member;
 use crate::types::{ClusterId, NODES_MAX};
 

@@ -1,5 +1,10 @@
 //! A node's background tasks: monitoring openraft and the disk, beginning the history, taking
-//! snapshots, and detecting the node's removal.
+//! snapshots, and detecting the node's removal. The longer tasks have modules of their own.
+
+pub(crate) mod addresses;
+pub(crate) mod agreement;
+pub(crate) mod enrolment;
+mod repair;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,8 +15,8 @@ use futures::stream::FuturesUnordered;
 use indexer_store::History;
 use openraft::{RaftMetrics, ServerState};
 
-use crate::host;
 use crate::node::Node;
+use crate::runtime;
 use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
 
 /// How long a snapshot may take before it is checked again whether one is due.
@@ -100,7 +105,7 @@ pub(crate) async fn measure_disk(node: Arc<Node>) {
     loop {
         let disk = node.machine.disk.clone();
         let measuring = async move { (disk.bytes_on_disk(), disk.missing_snapshot_file()) };
-        if let Ok((bytes, missing)) = host::spawn_blocking(measuring).await {
+        if let Ok((bytes, missing)) = runtime::spawn_blocking(measuring).await {
             if let Ok(bytes) = bytes {
                 node.disk_bytes.store(bytes, Ordering::Relaxed);
             }

@@ -19,13 +19,13 @@ use proto_api::v1::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::host;
+use crate::cluster::Cluster;
 use crate::leadership::elections::{answer_pre_vote, take_over};
 use crate::node::Node;
-use crate::node::cluster::Cluster;
 use crate::rpc::client::{older_directory, other_directory};
 use crate::rpc::network::{receive_state, send_state};
 use crate::rpc::wire::{self, SnapshotHead};
+use crate::runtime;
 use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
 
 /// How far a vote's term may be ahead of the last known one. That many elections take days.
@@ -142,7 +142,7 @@ impl RaftService {
     async fn record_cluster(&self, header: &RaftHeader) -> Result<(), Status> {
         let disk = self.node.machine.disk.clone();
         if let (None, Some(cluster)) = (disk.cluster(), header.cluster) {
-            let set = host::spawn_blocking(async move { disk.set_cluster(ClusterId(cluster)) });
+            let set = runtime::spawn_blocking(async move { disk.set_cluster(ClusterId(cluster)) });
             set.await.map_err(stopped)?.map_err(stopped)?;
         }
         Ok(())

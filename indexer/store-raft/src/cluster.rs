@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use openraft::{LogId, Raft, ServerState, StoredMembership};
 use parking_lot::Mutex;
-use proto_api::v1::RaftHeader;
+use proto_api::v1::{RaftHeader, StoreNode};
 
-use crate::node::health::NodeHealth;
+use crate::health::NodeHealth;
 use crate::rpc::client::{Member, MemberClient};
 use crate::settings::RaftSettings;
 use crate::types::{NodeId, RaftNode, TypeConfig};
+
+/// Members, each with its report if it answered.
+pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
 /// Clones share one cluster view.
 #[derive(Clone)]

@@ -1,0 +1,17 @@
+//! A node's threads and random numbers. The clock is Tokio's.
+//!
+//! The crate's unit tests replace this module as they do `host`, and the same rule holds.
+
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+/// Runs work that blocks, on a thread of its own. The work may await channels.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(|| Handle::current().block_on(work))
+}
+
+pub(crate) fn random() -> u64 {
+    rand::random()
+}
