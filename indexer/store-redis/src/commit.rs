@@ -23,26 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::epoch::Opened;
 use crate::follow::StreamFollower;
-use crate::group_commit::GroupCommitter;
+use crate::group_commit::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES, GroupCommitter};
 use crate::link::Link;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::encode_batch;
 
-/// Most batches committed together.
-pub(crate) const GROUP_BATCHES: usize = 64;
-
-/// Bytes after which no further batch joins a group.
-pub(crate) const GROUP_BYTES: usize = 4 << 20;
-
 /// How often an idle writer checks whether Redis has lost its batches.
 const IDLE_CHECK: Duration = Duration::from_secs(1);
-
-pub(crate) struct EncodedBatch {
-    pub(crate) batch: Batch,
-    /// What is stored if all of the batch is new.
-    pub(crate) payload: Vec<u8>,
-}
 
 /// A batch that waits for its commit.
 struct QueuedBatch {

@@ -17,9 +17,9 @@ use proto_model::Revision;
 use redis::Script;
 
 use crate::error::LinkError;
-use crate::follow::{EntryPayload, entries};
 use crate::link::{Link, ScriptReply};
 use crate::stored::Keys;
+use crate::stream::{EntryPayload, entries};
 
 static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/open.lua")));
 

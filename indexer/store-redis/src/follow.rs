@@ -30,7 +30,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::read::{EntryPayload, entries};
 pub(crate) use self::watcher::start_watch;
 use crate::checkpoint::is_overdue;
 use crate::master::Master;

@@ -11,22 +11,28 @@ use std::time::Duration;
 
 use indexer_state::StateLimits;
 use indexer_store::{AppendError, Appended, Backoff};
-use proto_model::{Endpoint, HistoryId, Outcome, Revision, Rules};
+use proto_model::{Batch, Endpoint, HistoryId, Outcome, Revision, Rules};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
 use self::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
 use self::judge::{Judge, endpoints};
 use self::tail::Tail;
-use crate::commit::EncodedBatch;
+use crate::connection::COMMAND_TIMEOUT;
 use crate::epoch::{Opened, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
-use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs, millis};
+use crate::link::{HashFields, Link, ScriptReply, flat_pairs, millis};
 use crate::metrics::RedisMetrics;
 use crate::negotiation::rules_in_force;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
+
+/// Most batches committed together.
+pub(crate) const GROUP_BATCHES: usize = 64;
+
+/// Bytes after which no further batch joins a group.
+pub(crate) const GROUP_BYTES: usize = 4 << 20;
 
 /// Delays between attempts. The jitter keeps two writers from colliding in lockstep.
 const CONFLICT: Backoff = Backoff {
@@ -43,6 +49,12 @@ const TRIES_MAX: u32 = 64;
 
 /// How often a store of an older format is asked whether it has switched.
 const RULES_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct EncodedBatch {
+    pub(crate) batch: Batch,
+    /// What is stored if all of the batch is new.
+    pub(crate) payload: Vec<u8>,
+}
 
 /// Commits groups, one at a time.
 pub(crate) struct GroupCommitter {

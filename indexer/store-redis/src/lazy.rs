@@ -11,7 +11,9 @@ use indexer_store::{
 use parking_lot::Mutex;
 use proto_model::Batch;
 
-use crate::{ConnectError, RedisSettings, RedisStore};
+use crate::error::ConnectError;
+use crate::settings::RedisSettings;
+use crate::store::RedisStore;
 
 const RETRY: Duration = Duration::from_secs(1);
 

@@ -15,6 +15,7 @@
 mod checkpoint;
 mod commit;
 mod compat;
+mod connection;
 mod epoch;
 mod error;
 mod expiry;
@@ -29,6 +30,7 @@ mod negotiation;
 mod settings;
 mod store;
 mod stored;
+mod stream;
 
 pub use error::ConnectError;
 pub use lazy::LazyRedis;

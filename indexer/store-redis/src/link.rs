@@ -5,7 +5,6 @@
 //! succeed has run on one connection.
 
 mod answer;
-mod connect;
 mod server;
 
 use std::sync::Arc;
@@ -17,15 +16,12 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
 pub(crate) use answer::{HashFields, ScriptReply, flat_pairs};
-pub(crate) use connect::{check_tls, open_connection, unbracketed};
-pub(crate) use server::{ServerInfo, check_commands, info_field};
+pub(crate) use server::{ServerInfo, check_commands};
 
+use crate::connection::open_connection;
 use crate::error::LinkError;
 use crate::master::Master;
 use crate::settings::RedisSettings;
-
-/// The time limit of one command, and of connecting.
-pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A lazy connection to the current master. Clones share it.
 #[derive(Clone)]

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::ask::Witness;
 use self::witnesses::Witnesses;
+use crate::connection::COMMAND_TIMEOUT;
 use crate::error::LinkError;
-use crate::link::COMMAND_TIMEOUT;
 use crate::settings::{RedisSettings, Topology};
 
 /// The pause between two queries to one witness.

@@ -15,12 +15,13 @@ use proto_model::{Batch, Command, Revision, Rules};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::Committer;
+use crate::connection::check_tls;
 use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
 use crate::expiry::ExpiryClock;
 use crate::follow::{StreamFollower, start_watch};
 use crate::leases;
-use crate::link::{Link, check_commands, check_tls};
+use crate::link::{Link, check_commands};
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
 use crate::negotiation::{Negotiator, rules_in_force};

@@ -4,7 +4,7 @@ use indexer_state::State;
 use indexer_store::{AppendError, History, HistorySettings};
 use proto_model::{Batch, Revision};
 
-use super::read::{EntryPayload, StreamEntry};
+use crate::stream::{EntryPayload, StreamEntry};
 
 #[derive(Debug)]
 pub(super) struct StreamPosition {

@@ -9,7 +9,7 @@ use redis::Script;
 use tokio::time::Instant;
 
 use super::position::{EntryOutcome, StreamPosition};
-use super::read::{self, CatchingUp, EntryPayload, StreamEntry, load};
+use super::read::{self, CatchingUp, load};
 use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
@@ -17,6 +17,7 @@ use crate::error::LinkError;
 use crate::link::{Link, ScriptReply, ServerInfo, millis};
 use crate::metrics::set;
 use crate::stored::Keys;
+use crate::stream::{EntryPayload, StreamEntry};
 
 static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/poll.lua")));
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use proto_model::{Command, Revision};
 
-use crate::commit::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES};
+use super::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES};
 use crate::error::LinkError;
 use crate::stored::decode_batch;
 

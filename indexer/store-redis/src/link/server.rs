@@ -8,6 +8,7 @@ use redis::Script;
 use redis::aio::MultiplexedConnection;
 use tokio::time::Instant;
 
+use crate::connection::info_field;
 use crate::error::LinkError;
 use crate::link::Link;
 use crate::stored::Keys;
@@ -92,12 +93,6 @@ fn check_usable(info: &str) -> Result<(), LinkError> {
     }
 
     Ok(())
-}
-
-/// The value of a line `name:value`.
-pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// A silent replica stays connected for a minute, but its `lag` grows.

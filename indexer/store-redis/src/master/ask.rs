@@ -7,8 +7,8 @@ use indexer_store::host_and_port;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Value};
 
+use crate::connection::{info_field, open_connection, unbracketed};
 use crate::error::LinkError;
-use crate::link::{info_field, open_connection, unbracketed};
 use crate::settings::{RedisSettings, Topology};
 use crate::stored::Keys;
 

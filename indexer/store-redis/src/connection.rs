@@ -12,9 +12,11 @@ use redis::{
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 
-use super::COMMAND_TIMEOUT;
 use crate::error::{ConnectError, LinkError};
 use crate::settings::{Login, RedisSettings, TlsSettings};
+
+/// The time limit of one command, and of connecting.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn unbracketed(host: &str) -> &str {
     let inner = host
@@ -126,4 +128,10 @@ async fn read_file(path: &Path) -> Result<String, LinkError> {
     };
     read.await
         .map_err(|error| LinkError::Redis(format!("{}: {error}", path.display())))
+}
+
+/// The value of a line `name:value` in the reply to INFO.
+pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
