@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
-use proto_model::{Batch, Rules};
+use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher, Rules};
 
 use crate::metrics::IngestMetrics;
 
@@ -81,4 +81,27 @@ pub(crate) async fn append_until_known(
             }
         }
     }
+}
+
+/// Reads the publishers' cursors in the store by appending empty commands.
+pub async fn cursors(
+    publishers: Vec<Publisher>,
+    store: &dyn IndexWriter,
+) -> Result<Vec<Option<Cursor>>, AppendError> {
+    let empty_command = |publisher| {
+        Command::Events(EventsCommand {
+            publisher,
+            model: String::new(),
+            spaces: Vec::new(),
+            messages: Vec::new(),
+        })
+    };
+    let commands = publishers.into_iter().map(empty_command).collect();
+
+    let appended = store.append(&Batch { commands }).await?;
+    Ok(appended
+        .outcomes
+        .iter()
+        .map(|outcome| outcome.cursor)
+        .collect())
 }

@@ -4,7 +4,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Map, Value};
 
-use crate::IngestSettings;
+use crate::settings::IngestSettings;
 
 /// Those ingestors ask their `ingest.peers` which engines to leave alone. An empty answer makes them
 /// hear all.

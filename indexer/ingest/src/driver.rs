@@ -19,12 +19,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::PublisherView;
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::lease::{Division, RENEWAL_INTERVAL};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::publishers::{IdleCheck, PublisherWork, Publishers};
+use crate::publishers::{IdleCheck, PublisherView, PublisherWork, Publishers};
 use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
 use crate::settings::{IngestSettings, ModelSettings};

@@ -15,7 +15,8 @@ use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Incarnation, Publisher};
 use tokio::time::Instant;
 
-use crate::Monitor;
+use crate::append::cursors;
+use crate::monitor::Monitor;
 
 /// Lists the publishers in the store that have had a connection.
 pub type StoredPublishers = Box<dyn Fn() -> Vec<Publisher> + Send + Sync>;
@@ -158,29 +159,6 @@ impl Expiry {
 
 fn position(cursor: Cursor) -> (Incarnation, u64) {
     (cursor.incarnation, cursor.next)
-}
-
-/// Reads the publishers' cursors in the store by appending empty commands.
-pub async fn cursors(
-    publishers: Vec<Publisher>,
-    store: &dyn IndexWriter,
-) -> Result<Vec<Option<Cursor>>, AppendError> {
-    let empty_command = |publisher| {
-        Command::Events(EventsCommand {
-            publisher,
-            model: String::new(),
-            spaces: Vec::new(),
-            messages: Vec::new(),
-        })
-    };
-    let commands = publishers.into_iter().map(empty_command).collect();
-
-    let appended = store.append(&Batch { commands }).await?;
-    Ok(appended
-        .outcomes
-        .iter()
-        .map(|outcome| outcome.cursor)
-        .collect())
 }
 
 #[cfg(test)]

@@ -13,7 +13,9 @@ use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 
-use crate::{IngestReport, Monitor, cursors};
+use crate::append::cursors;
+use crate::monitor::Monitor;
+use crate::report::IngestReport;
 
 /// The number of ranks to look up in the store if the request names none.
 const RANKS_LOOKED_UP: u32 = 256;

@@ -1,7 +1,7 @@
 //! Starting, watching and stopping an ingestor.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,30 +10,31 @@ use common_server::config::Mistakes;
 use futures::future::BoxFuture;
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
-use proto_model::{EndpointError, IngestorId, Publisher};
-use tokio::sync::{mpsc, oneshot, watch};
+use proto_model::{EndpointError, IngestorId};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::PublisherView;
+use crate::address::{AddressError, TcpAddress};
 use crate::append::StoreHealth;
-use crate::driver::{Driver, DriverInputs, MonitorRequest};
+use crate::decode;
+use crate::driver::{Driver, DriverInputs};
 use crate::findings::Findings;
 use crate::lease::Division;
 use crate::metrics::IngestMetrics;
-use crate::pool::{FollowedPool, PoolEngine, PoolFollower};
-use crate::publishers::Publishers;
+use crate::monitor::Monitor;
+use crate::pool::PoolFollower;
+use crate::publishers::{PublisherView, Publishers};
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
 use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
-use crate::settings::{IngestSettings, ModelSettings};
+use crate::settings::IngestSettings;
 use crate::translate::models::hash_rules;
 use crate::translate::{OffloadedLimits, PayloadSettings, SettingsProbe, TranslateContext};
 use crate::zmtp::{Budget, MessageLimits};
-use crate::{AddressError, TcpAddress, decode};
 
 /// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;
@@ -56,102 +57,6 @@ pub enum StartError {
         #[source]
         source: std::io::Error,
     },
-}
-
-/// A cloneable handle for querying a running ingestor.
-#[derive(Debug, Clone)]
-pub struct Monitor {
-    findings: Findings,
-    requests: mpsc::Sender<MonitorRequest>,
-    engines: watch::Sender<Arc<[PoolEngine]>>,
-    followed: watch::Receiver<Arc<FollowedPool>>,
-    division: watch::Receiver<Division>,
-    keep_originals: Arc<AtomicBool>,
-}
-
-impl Monitor {
-    #[must_use]
-    pub fn findings(&self) -> &Findings {
-        &self.findings
-    }
-
-    /// All known publishers, sorted. Empty once the ingestor has ended.
-    pub async fn publishers(&self) -> Vec<PublisherView> {
-        let (answer, views) = oneshot::channel();
-        let request = MonitorRequest::Publishers(answer);
-        if self.requests.send(request).await.is_err() {
-            return Vec::new();
-        }
-        views.await.unwrap_or_default()
-    }
-
-    /// The remote address of each connection that has not named a publisher yet. An engine
-    /// publishes nothing before its first request.
-    pub async fn silent_peers(&self) -> Vec<IpAddr> {
-        let (answer, hosts) = oneshot::channel();
-        let request = MonitorRequest::SilentHosts(answer);
-        self.requests.send(request).await.ok();
-        hosts.await.unwrap_or_default()
-    }
-
-    /// The publishers that this ingestor has seen or adopted, and that no ingestor hears now.
-    pub(crate) async fn absent(&self) -> Vec<Publisher> {
-        let (answer, absent) = oneshot::channel();
-        self.requests
-            .send(MonitorRequest::Absent(answer))
-            .await
-            .ok();
-        absent.await.unwrap_or_default()
-    }
-
-    /// The publishers that are heard through connections that have not named them yet.
-    pub(crate) async fn heard_idle(&self) -> Vec<Publisher> {
-        let (answer, idle) = oneshot::channel();
-        let request = MonitorRequest::HeardIdle(answer);
-        self.requests.send(request).await.ok();
-        idle.await.unwrap_or_default()
-    }
-
-    /// Returns when other ingestors hear this one's engines, or if there is none to do so.
-    async fn hand_over(&self) {
-        let (answer, handed_over) = oneshot::channel();
-        self.requests.send(MonitorRequest::Leave(answer)).await.ok();
-        handed_over.await.ok();
-    }
-
-    /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
-    pub fn follow(&self, engines: Arc<[PoolEngine]>) {
-        self.engines.send_replace(engines);
-    }
-
-    /// Replaces the settings of models. A publisher whose blocks get other keys starts a new incarnation with
-    /// its next message.
-    pub async fn set_models(&self, models: Vec<ModelSettings>) {
-        let checks_hashes = !hash_rules(&models).is_empty();
-        self.keep_originals.store(checks_hashes, Ordering::Relaxed);
-        self.requests
-            .send(MonitorRequest::SetModels(models))
-            .await
-            .ok();
-    }
-
-    /// The pool as far as the ingestor has acted on it.
-    #[must_use]
-    pub fn pool(&self) -> Arc<FollowedPool> {
-        Arc::clone(&self.followed.borrow())
-    }
-
-    pub(crate) fn other_ingestors(&self) -> usize {
-        self.division.borrow().other_ingestors()
-    }
-
-    /// Forgets a publisher that has no connection any more, and its findings. The store's entries
-    /// are not touched.
-    pub async fn forget(&self, publisher: Publisher) {
-        let request = MonitorRequest::Forget(publisher);
-        // An ingestor that has ended has nothing to forget.
-        self.requests.send(request).await.ok();
-    }
 }
 
 /// A running ingestor. Dropping it stops it without draining; see

@@ -28,11 +28,12 @@ mod http;
 mod ingestor;
 mod lease;
 mod metrics;
+mod monitor;
 #[cfg(not(test))]
 mod network;
 mod order;
-mod pending;
 mod pool;
+mod pool_engine;
 mod publishers;
 mod receive;
 mod replay;
@@ -48,17 +49,18 @@ mod zmtp;
 use simulation::network;
 
 pub use address::{AddressError, TcpAddress};
+pub use append::cursors;
 pub use compat::claims_route;
-pub use expiry::{Expiry, StoredPublishers, cursors};
+pub use expiry::{Expiry, StoredPublishers};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use http::http_routes;
-pub use ingestor::{Ingestor, Monitor, StartError};
-pub use pool::{FollowedPool, PoolEngine, RankSockets};
-pub use publishers::PublisherView;
-pub use report::{
-    EngineCondition, EngineOutage, EventSocket, IngestReport, ReportedEngine, ReportedFinding,
-    ReportedPublisher,
+pub use ingestor::{Ingestor, StartError};
+pub use monitor::Monitor;
+pub use pool_engine::{
+    EngineCondition, EngineOutage, EventSocket, FollowedPool, PoolEngine, RankSockets,
 };
+pub use publishers::PublisherView;
+pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };

@@ -75,7 +75,7 @@ mod work;
 
 use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 use doubt::Doubt;
 pub(crate) use doubt::Witness;
 use hearing::Confirmation;

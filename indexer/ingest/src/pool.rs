@@ -4,11 +4,11 @@ mod plan;
 mod unheard_ranks;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_model::{Endpoint, Publisher};
+use proto_model::Endpoint;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -17,66 +17,16 @@ use self::plan::{Plan, Subscription, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
 use crate::findings::{Description, FindingKind};
 use crate::lease::Division;
+use crate::monitor::Monitor;
+use crate::pool_engine::{FollowedPool, PoolEngine};
 use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
 use crate::receive::queue::Inbound;
 use crate::receive::resolver::PublisherResolver;
-use crate::{EngineCondition, IngestSettings, Monitor};
+use crate::settings::IngestSettings;
 
 /// How often the ranks that engines have are compared with those that are heard.
 const RANKS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// What an engine of the pool says about itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PoolEngine {
-    /// Where it takes requests.
-    pub address: SocketAddr,
-    /// Its other nodes. No host but these and that of `address` is connected to, whatever the engine
-    /// names.
-    pub nodes: Vec<IpAddr>,
-    /// Its base model; `None` until that is known.
-    pub model: Option<String>,
-    /// Whether engines of its kind can publish events.
-    pub can_publish: bool,
-    pub sockets: Vec<RankSockets>,
-    /// The data-parallel ranks that take the requests to `address`.
-    pub ranks: Vec<u32>,
-    /// Grows when its process restarts.
-    pub run: u64,
-    pub condition: EngineCondition,
-}
-
-impl PoolEngine {
-    /// Whether an ingestor may connect to this host for the engine's events.
-    #[must_use]
-    pub fn has_node(&self, host: IpAddr) -> bool {
-        let host = host.to_canonical();
-        host == self.address.ip().to_canonical() || self.nodes.contains(&host)
-    }
-}
-
-/// Where one rank of an engine listens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RankSockets {
-    pub rank: u32,
-    /// `None`: any of the engine's nodes.
-    pub host: Option<IpAddr>,
-    pub port: u16,
-    pub replay_port: Option<u16>,
-    pub topic: String,
-}
-
-/// A pool that an ingestor follows.
-#[derive(Debug, Default)]
-pub struct FollowedPool {
-    /// `None` until there is a pool.
-    pub cluster: Option<String>,
-    pub engines: Arc<[PoolEngine]>,
-    /// The publishers that are asked for their replay once they are connected.
-    pub replayed: Vec<Publisher>,
-    /// The engines that another ingestor hears, so that this one does not connect to them.
-    pub left_to_others: BTreeSet<SocketAddr>,
-}
 
 pub(crate) struct PoolFollower {
     context: Arc<ReceiveContext>,

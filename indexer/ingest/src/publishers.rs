@@ -16,7 +16,7 @@ use std::sync::Arc;
 use proto_model::{Batch, IngestorId, Outcome, Publisher};
 use tokio::time::Instant;
 
-use crate::TcpAddress;
+use crate::address::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::lease::LeaseKeeper;

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::TcpAddress;
+use crate::address::TcpAddress;
 use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, replay_topic};
 use crate::network;
 use crate::order::{ReplayEnd, ReplayRequest};

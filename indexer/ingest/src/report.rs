@@ -2,10 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use common_server::diagnosis::Level;
 use serde::{Deserialize, Serialize};
 
-use crate::{Finding, Monitor, PoolEngine, PublisherView};
+use crate::findings::Finding;
+use crate::monitor::Monitor;
+use crate::pool_engine::{EngineCondition, PoolEngine};
+use crate::publishers::PublisherView;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct IngestReport {
@@ -75,43 +77,6 @@ pub struct ReportedEngine {
     pub model: Option<String>,
     #[serde(default)]
     pub condition: EngineCondition,
-}
-
-/// What an engine's HTTP port shows of why its events may be missing. The ingestor only reports it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EngineCondition {
-    /// The pool's name for the engine.
-    pub name: Option<String>,
-    pub is_draining: bool,
-    pub outage: Option<EngineOutage>,
-    pub event_socket: EventSocket,
-}
-
-/// Why an engine does not answer, in the words of the engine monitor.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineOutage {
-    pub level: Level,
-    pub seen: String,
-    pub advice: String,
-}
-
-/// What an engine answers when it is asked where it publishes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum EventSocket {
-    /// On one of the engine's nodes.
-    Own,
-    /// At an IP address that the pool does not list for the engine.
-    Elsewhere,
-    /// Its events are off, or it connects to a host by name.
-    Absent,
-    /// The engine does not answer this question.
-    Unreported,
-    /// The report is from an ingestor of another release.
-    #[default]
-    #[serde(other)]
-    Unknown,
 }
 
 impl IngestReport {

@@ -20,6 +20,7 @@ mod lmcache;
 mod markers;
 pub(crate) mod models;
 mod offloaded;
+pub(crate) mod pending;
 mod placement;
 mod report;
 mod tier_findings;
@@ -32,8 +33,8 @@ use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 
 use crate::findings::{FindingKind, Findings};
 use crate::metrics::IngestMetrics;
-use crate::pending::PendingMessage;
 use crate::settings::EngineKind;
+use crate::translate::pending::PendingMessage;
 use engine::{EngineTraits, KeySpaces};
 use groups::{GroupUse, Groups};
 use hash_check::HashCheck;

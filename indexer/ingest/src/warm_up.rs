@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::{Monitor, PublisherView};
+use crate::monitor::Monitor;
+use crate::publishers::PublisherView;
 
 /// How long the engines may take to name their sockets.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);

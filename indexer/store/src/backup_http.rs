@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use crate::Backup;
+use crate::disk::Backup;
 
 /// Pieces of a backup that are buffered ahead of the client, about a megabyte each.
 const PIECES_AHEAD: usize = 4;

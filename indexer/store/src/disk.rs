@@ -29,7 +29,9 @@ pub use self::frame::FORMAT;
 use self::journal::Journal;
 pub use self::snapshot::Backup;
 pub(crate) use self::thread::JournalHandle;
-use crate::{History, HistorySettings, LoadProgress, configuring, negotiate};
+use crate::agreement::{configuring, negotiate};
+use crate::history::History;
+use crate::settings::{HistorySettings, LoadProgress};
 
 /// Why a store's directory could not be opened.
 #[derive(Debug, thiserror::Error)]

@@ -13,11 +13,13 @@ use prometheus_client::registry::Registry;
 use proto_model::{Batch, Cursor, Lease, Publisher, Revision};
 use tokio::sync::Mutex;
 
+use crate::agreement::AgreementFindings;
 use crate::batch::{batch_weight, stamped};
+use crate::clocks::clock;
 use crate::disk::{Backup, JournalHandle, OpenError};
 use crate::history::{History, HistoryStats, register_history};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
-use crate::{AgreementFindings, EmbeddedSettings, JournalSettings, clock};
+use crate::settings::{EmbeddedSettings, JournalSettings};
 
 /// A batch up to this weight, about 17,000 block events, is applied on the caller's thread in about a
 /// millisecond. Another thread would need a copy of the batch, and two wake-ups.

@@ -17,7 +17,7 @@ mod server;
 use common_server::tls::TlsClient;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::host_and_port;
+use crate::settings::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
 pub use older_readers::requested_watch;

@@ -37,9 +37,10 @@ pub use self::core::STORE_FULL;
 use self::core::{Core, SharedHistory};
 pub use self::metrics::register_history;
 use self::ring::After;
+use crate::agreement::{configuring, negotiate};
 use crate::clocks::system_clock;
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
-use crate::{HistorySettings, configuring, negotiate};
+use crate::settings::HistorySettings;
 
 /// A fresh history starts at the time in milliseconds times this number, which puts it above the
 /// revisions of earlier histories.

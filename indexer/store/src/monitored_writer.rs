@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use proto_model::Batch;
 use tracing::{Instrument, info_span};
 
-use crate::{AppendError, Appended, IndexWriter, batch_weight};
+use crate::batch::batch_weight;
+use crate::seam::{AppendError, Appended, IndexWriter};
 
 /// A writer that remembers the result of its last append.
 pub struct MonitoredWriter {

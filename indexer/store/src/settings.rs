@@ -8,7 +8,7 @@ use std::time::Duration;
 use indexer_state::StateLimits;
 use proto_model::Rules;
 
-use crate::Offer;
+use crate::agreement::Offer;
 
 /// Limits of the state and of its watchers.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@ use proto_model::Trust;
 
 use super::work::{AppendStep, ResetCause};
 use super::{Note, Sequencer, SequencerPhase};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 impl Sequencer {
     /// The publisher has got a replay socket, or another one. [`Self::connected`] must follow.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::work::AppendStep;
 use super::{Sequencer, SequencerPhase, Work};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]
 pub(super) struct Confirmation {

@@ -4,7 +4,7 @@ use proto_model::{Cursor, Message, SequenceGap, Timestamp, Trust};
 
 use super::work::{AppendStep, ResetCause};
 use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// The timestamp of a payload whose time could not be read.
 const UNKNOWN_TIME: Timestamp = Timestamp(0);

@@ -4,7 +4,7 @@ use proto_model::{Cursor, Outcome};
 
 use super::work::AppendStep;
 use super::{Note, Sequencer, SequencerPhase, position};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// Tracks the resets that stale messages caused, until the publisher is past those messages.
 #[derive(Debug, Default)]

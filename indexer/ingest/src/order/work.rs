@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use proto_model::{Command, Cursor, EventsCommand, Incarnation, Publisher};
 
 use super::Sequencer;
-use crate::pending::{PendingMessage, events_command};
+use crate::translate::pending::{PendingMessage, events_command};
 
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
 /// [`Sequencer::put_back`] if it was not appended.

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use proto_model::{Endpoint, Publisher, Rank};
 
-use super::{PoolEngine, RankSockets};
 use crate::decode::Topic;
 use crate::findings::Description;
 use crate::lease::Division;
+use crate::pool_engine::{PoolEngine, RankSockets};
 
 /// One connection to keep. If any part changes, the connection is made anew.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

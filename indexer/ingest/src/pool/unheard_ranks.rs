@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use proto_model::Endpoint;
 
-use super::PoolEngine;
 use super::plan::names;
-use crate::PublisherView;
 use crate::findings::Description;
+use crate::pool_engine::PoolEngine;
+use crate::publishers::PublisherView;
 
 /// A finding lists no more ranks than this.
 const LISTED_RANKS_MAX: usize = 16;

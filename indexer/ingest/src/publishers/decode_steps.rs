@@ -14,7 +14,7 @@ use std::time::Duration;
 use proto_model::{Change, EngineHash};
 use tokio::time::Instant;
 
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// Decode steps alone cause a batch at most this often.
 pub(super) const DECODE_BATCH_INTERVAL: Duration = Duration::from_millis(50);

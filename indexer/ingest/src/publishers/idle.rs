@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::Publishers;
 use super::connections::OpenConnection;
-use crate::expiry::cursors;
+use crate::append::cursors;
 use crate::lease::{HEARD_WITHIN, Standing};
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::{ip_of, replay_address};

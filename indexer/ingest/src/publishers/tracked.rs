@@ -9,7 +9,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::decode_steps::DecodeSteps;
-use crate::TcpAddress;
+use crate::address::TcpAddress;
 use crate::decode::unclear_port;
 use crate::findings::{Description, FindingKind, Findings};
 use crate::order::{Note, Sequencer, SequencerSettings};

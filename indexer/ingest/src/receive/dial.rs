@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
-use crate::TcpAddress;
+use crate::address::TcpAddress;
 use crate::findings::{Description, FindingKind};
 use crate::network::{self, Socket};
 use crate::zmtp::{Dialler, ZmtpError};

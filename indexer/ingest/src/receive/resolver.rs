@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 
+use crate::address::TcpAddress;
 use crate::decode::{Topic, TopicError, with_brackets};
-use crate::{BindSettings, ConnectSettings, IngestSettings, TcpAddress};
+use crate::settings::{BindSettings, ConnectSettings, IngestSettings};
 
 /// The largest data-parallel rank that is accepted.
 const RANK_MAX: u32 = 65_535;

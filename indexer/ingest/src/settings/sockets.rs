@@ -5,7 +5,7 @@ use proto_model::Endpoint;
 use serde::{Deserialize, Serialize};
 
 use super::IngestSettings;
-use crate::TcpAddress;
+use crate::address::TcpAddress;
 
 /// The most ranks of one engine.
 const RANKS_MAX: u32 = 1024;

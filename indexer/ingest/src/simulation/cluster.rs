@@ -30,7 +30,10 @@ use self::scorer::Scorer;
 use self::store::{Store, StoreLink};
 use super::Random;
 use super::network::{Machine, Network, address_of, events_port};
-use crate::{ConnectSettings, Expiry, IngestSettings, Ingestor, PoolEngine, RankSockets};
+use crate::expiry::Expiry;
+use crate::ingestor::Ingestor;
+use crate::pool_engine::{PoolEngine, RankSockets};
+use crate::settings::{ConnectSettings, IngestSettings};
 
 const INGESTORS: usize = 3;
 

@@ -10,7 +10,7 @@ use proto_model::{
 
 use super::Random;
 use super::feed::Feed;
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// Blocks of every prompt.
 const DEPTH: usize = 4;

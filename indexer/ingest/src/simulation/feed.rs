@@ -6,7 +6,7 @@ use std::ops::Range;
 use proto_model::{Command, Outcome, Publisher};
 
 use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, Work};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// What becomes of an append.
 #[derive(PartialEq, Eq)]

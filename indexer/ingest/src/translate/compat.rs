@@ -7,7 +7,7 @@ use proto_model::Change;
 
 use super::{TranslateContext, Translator};
 use crate::findings::{Description, FindingKind};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 impl Translator {
     /// Discards the message's changes if it names a key space that the first release cannot read.

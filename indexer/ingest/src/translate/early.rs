@@ -7,7 +7,7 @@ use proto_model::{EngineHash, Medium, MediumSet};
 
 use super::Translator;
 use super::hashed::{HashedEvent, StoreKind};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// The most hashes that wait on one medium.
 const HASHES_MAX: usize = 1 << 14;

@@ -5,7 +5,7 @@ use proto_model::{CacheGroup, Change, Extras, GroupNeeds, GroupStore, Medium, Pl
 use super::hashed::{HashedEvent, HashedStore, StoreKind, StoredBlocks};
 use super::placement::SparseEvent;
 use super::{TranslateContext, Translator};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 impl Translator {
     /// If the engine's needs are unknown, the change has no markers and only announces the group.

@@ -16,7 +16,7 @@ use proto_model::{Change, EngineHash, GroupStore, LocalHash, Medium, Placement, 
 
 use super::hashed::hash_blocks;
 use crate::decode::{BlockStored, Chunk, ExtraKeys};
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// The store of full attention is sought among so many of the message's last changes.
 const SEARCHED_CHANGES: usize = 4096;

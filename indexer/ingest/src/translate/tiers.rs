@@ -16,7 +16,7 @@ use super::lmcache::UNNAMED_PARENT;
 use super::tier_findings::TierProblem;
 use super::{TranslateContext, Translator};
 use crate::decode::EventError;
-use crate::pending::PendingMessage;
+use crate::translate::pending::PendingMessage;
 
 /// The most chunk sizes of one tier. Scorers compute a prompt's keys once for each size.
 const SIZES_MAX: usize = 4;

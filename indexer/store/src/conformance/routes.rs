@@ -7,7 +7,7 @@ use proto_model::{BlockKey, Command, RouteKind, RouteRecorded, Source, Timestamp
 use super::append;
 use super::make::{batch, events, keys, message, one, publisher, removed, route, stored};
 use super::reader::Reader;
-use crate::clock;
+use crate::clocks::clock;
 use crate::seam::{IndexWatch, IndexWriter};
 
 /// The publisher's number of confirmed, speculative and estimated keys.

@@ -13,7 +13,7 @@ use proto_model::{Batch, Revision};
 use super::files::{self, FileKind};
 use super::frame::{FILE_HEADER, FORMAT, Frame, FrameReader, file_header, write_frame};
 use super::{OpenError, io_error};
-use crate::LoadProgress;
+use crate::settings::LoadProgress;
 
 pub(super) const MAGIC: &[u8; 8] = b"KVAJRNL\n";
 

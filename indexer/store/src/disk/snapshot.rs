@@ -11,7 +11,8 @@ use proto_model::Revision;
 use super::files::{self, FileKind};
 use super::frame::{Frame, FrameReader, file_header, format_of, header_revision, write_frame};
 use super::{OpenError, io_error};
-use crate::{History, LoadProgress};
+use crate::history::History;
+use crate::settings::LoadProgress;
 
 const MAGIC: &[u8; 8] = b"KVASNAP\n";
 

@@ -19,8 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::journal::{Journal, WriteError};
 use super::{OpenError, files, frame, io_error, load, snapshot};
+use crate::history::History;
 use crate::seam::{AppendError, Appended};
-use crate::{EmbeddedSettings, History, JournalSettings};
+use crate::settings::{EmbeddedSettings, JournalSettings};
 
 /// Bytes after which a group takes no further batch.
 const GROUP_BYTES: usize = 16 << 20;

@@ -4,6 +4,7 @@ mod append;
 mod clock;
 mod connect;
 mod diagnosis;
+mod fault;
 mod nodes;
 mod position;
 mod request;
@@ -22,10 +23,9 @@ pub use self::diagnosis::call_failure;
 use self::nodes::Nodes;
 pub use self::settings::RemoteSettings;
 use super::metrics::ClientMetrics;
-use crate::{
-    AppendError, Appended, IndexWatch, IndexWriter, InvalidSettings, Position, WatchStream,
-    batch_weight,
-};
+use crate::batch::batch_weight;
+use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
+use crate::settings::InvalidSettings;
 
 /// A store behind gRPC, on one node or several. Clones share one client.
 ///

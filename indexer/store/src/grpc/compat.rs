@@ -18,7 +18,8 @@ use proto_model::{
 };
 use tokio::time::Instant;
 
-use crate::{IndexWriter, clock};
+use crate::clocks::clock;
+use crate::seam::IndexWriter;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 use proto_api::v1;
 use proto_model::{Delta, Rules};
 
-use crate::{IndexWatch, Position, WatchItem, WatchStream};
+use crate::seam::{IndexWatch, Position, WatchItem, WatchStream};
 
 /// The watch that a caller over gRPC asks for. Revisions and fingerprints are the same for all
 /// readers, because no reader computes a fingerprint.

@@ -20,7 +20,7 @@ use tonic::server::NamedService;
 
 use self::calls::Calls;
 use super::metrics::ServerMetrics;
-use crate::{AppendError, IndexWatch, IndexWriter, WatchError};
+use crate::seam::{AppendError, IndexWatch, IndexWriter, WatchError};
 
 /// Limits of a [`StoreService`].
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
-use crate::HistorySettings;
 use crate::clocks::steady_ms;
+use crate::settings::HistorySettings;
 
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use proto_model::{Delta, Fingerprint, Revision};
 
-use crate::Position;
 use crate::batch::delta_weight;
+use crate::seam::Position;
 
 /// What one batch changed.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use indexer_state::{State, StateLimits};
 use proto_model::{Change, Command, Cursor, Endpoint, Message, Publisher, Rank, Timestamp, Trust};
 
 use super::super::*;
-use crate::pending::events_command;
+use crate::translate::pending::events_command;
 
 const SECOND: u64 = 1_000_000;
 

@@ -9,14 +9,15 @@ use super::engine::Engine;
 use super::scenario::{Design, EngineSetup};
 use super::store::Store;
 use crate::decode::Limits;
+use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
-use crate::pending::PendingMessage;
+use crate::settings::{MediumLifetimes, ModelSettings};
 use crate::simulation::feed::{Delivery, Feed};
 use crate::translate::models::Models;
+use crate::translate::pending::PendingMessage;
 use crate::translate::{
     OffloadedLimits, PayloadReader, PayloadSettings, SettingsProbe, TranslateContext, Translator,
 };
-use crate::{Findings, MediumLifetimes, ModelSettings};
 
 pub(super) struct Ingestor {
     pub(super) feed: Feed,

@@ -12,7 +12,7 @@ use rmpv::Value;
 use super::*;
 use crate::decode::Limits;
 use crate::findings::{Finding, FindingKind};
-use crate::pending::events_command;
+use crate::translate::pending::events_command;
 
 /// Decoder, translator and state for one publisher.
 struct Pipeline {

@@ -12,7 +12,7 @@ use tonic::Request;
 use super::ClientState;
 use super::diagnosis::{SLOW, unavailable};
 use super::request::BatchRequest;
-use crate::{AppendError, Appended};
+use crate::seam::{AppendError, Appended};
 
 /// Most leader hints followed in a row, because nodes without a leader may name each other.
 const HINTS_MAX: usize = 4;

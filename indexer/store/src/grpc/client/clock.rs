@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::WatchItem;
 use crate::clocks::steady_ms;
+use crate::seam::WatchItem;
 
 /// The smallest offset is taken over the current window and the previous one. Older offsets are
 /// dropped, because clocks drift, and because those of 110cea05 and before can step.

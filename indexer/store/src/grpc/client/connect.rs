@@ -9,7 +9,7 @@ use tonic::{Request, Streaming};
 
 use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
-use crate::{Position, WatchError};
+use crate::seam::{Position, WatchError};
 
 /// The server splits messages far below this size.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;

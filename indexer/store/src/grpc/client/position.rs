@@ -6,8 +6,8 @@ use proto_api::v1::watch_response::Item;
 use proto_api::{InvalidResponse, v1};
 use proto_model::{Delta, Fingerprint, Revision};
 
-use super::watch::NodeFault;
-use crate::{Position, WatchItem};
+use super::fault::NodeFault;
+use crate::seam::{Position, WatchItem};
 
 /// Validates what nodes send. Rejects anything that precedes the reader's position, was already
 /// delivered, or follows a gap.

@@ -8,8 +8,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Extensions, Request, Status};
 
 use super::diagnosis::failure;
-use crate::AppendError;
 use crate::grpc::RENEWS_LEASES;
+use crate::seam::AppendError;
 
 /// A change of drains has a call of its own, because it needs more than the right to write.
 pub(super) enum BatchRequest {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use common_server::backoff::Backoff;
 use common_server::tls::TlsClient;
 use tonic::transport::Channel;
 
 use crate::grpc::{connect_lazy, endpoint};
-use crate::{Backoff, InvalidSettings};
+use crate::settings::InvalidSettings;
 
 /// Settings of a [`RemoteStore`](super::RemoteStore).
 #[derive(Debug, Clone)]

@@ -1,39 +1,17 @@
 //! One reader's watch, which fails over from node to node.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::stream;
 use proto_api::{InvalidResponse, StoreFailure};
-use proto_model::Revision;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ClientState;
 use super::clock::NodeClock;
 use super::connect::{NodeWatch, open};
+use super::fault::NodeFault;
 use super::position::{MessageAction, ResumePosition};
-use crate::{Position, WatchError, WatchItem, WatchStream};
-
-/// Why a watch cannot continue at its node.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum NodeFault {
-    #[error(transparent)]
-    Failed(#[from] StoreFailure),
-    #[error("silent for {0:?}")]
-    Silent(Duration),
-    #[error("the watch ended unexpectedly")]
-    Finished,
-    #[error("{0} came where none can be")]
-    Unexpected(&'static str),
-    #[error("the node stands at {found}, behind or beside the reader at {at}")]
-    WrongRevision { found: u64, at: u64 },
-    #[error("the snapshot is older than the reader")]
-    OlderSnapshot { offered: Revision, at: Revision },
-    #[error("a revision of more than {limit} bytes (revision_bytes_max)")]
-    RevisionTooLarge { limit: usize },
-    #[error(transparent)]
-    Invalid(#[from] InvalidResponse),
-}
+use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(client: Arc<ClientState>, after: Option<Position>) -> WatchStream {
     let watcher = RemoteWatcher {

@@ -17,7 +17,7 @@ use super::{AppendPermit, StoreServiceSettings, draining};
 use crate::grpc::compat::OlderIngestors;
 use crate::grpc::metrics::ServerMetrics;
 use crate::grpc::{RENEWS_LEASES, requested_watch};
-use crate::{Appended, IndexWatch, IndexWriter};
+use crate::seam::{Appended, IndexWatch, IndexWriter};
 
 /// A batch in memory takes less than this times its size on the wire, unless it was
 /// crafted to take more.

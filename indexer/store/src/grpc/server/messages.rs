@@ -7,7 +7,7 @@ use proto_api::v1::watch_response::Item;
 use proto_model::{Delta, Revision};
 
 use crate::batch::delta_weight;
-use crate::{Position, WatchItem};
+use crate::seam::{Position, WatchItem};
 
 /// Most revisions in one message, so that building a message never takes long.
 const REVISIONS_MAX: usize = 256;

@@ -20,8 +20,8 @@ use tonic::Status;
 
 use super::messages::MessageBuilder;
 use super::{StoreServiceSettings, draining};
-use crate::WatchStream;
 use crate::grpc::metrics::ServerMetrics;
+use crate::seam::WatchStream;
 
 /// Approximate size of one message.
 const MESSAGE_BYTES: usize = 256 << 10;

@@ -1,0 +1,112 @@
+//! What other tasks can ask and tell a running ingestor.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use proto_model::Publisher;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::driver::MonitorRequest;
+use crate::findings::Findings;
+use crate::lease::Division;
+use crate::pool_engine::{FollowedPool, PoolEngine};
+use crate::publishers::PublisherView;
+use crate::settings::ModelSettings;
+use crate::translate::models::hash_rules;
+
+/// A cloneable handle for querying a running ingestor.
+#[derive(Debug, Clone)]
+pub struct Monitor {
+    pub(crate) findings: Findings,
+    pub(crate) requests: mpsc::Sender<MonitorRequest>,
+    pub(crate) engines: watch::Sender<Arc<[PoolEngine]>>,
+    pub(crate) followed: watch::Receiver<Arc<FollowedPool>>,
+    pub(crate) division: watch::Receiver<Division>,
+    pub(crate) keep_originals: Arc<AtomicBool>,
+}
+
+impl Monitor {
+    #[must_use]
+    pub fn findings(&self) -> &Findings {
+        &self.findings
+    }
+
+    /// All known publishers, sorted. Empty once the ingestor has ended.
+    pub async fn publishers(&self) -> Vec<PublisherView> {
+        let (answer, views) = oneshot::channel();
+        let request = MonitorRequest::Publishers(answer);
+        if self.requests.send(request).await.is_err() {
+            return Vec::new();
+        }
+        views.await.unwrap_or_default()
+    }
+
+    /// The remote address of each connection that has not named a publisher yet. An engine
+    /// publishes nothing before its first request.
+    pub async fn silent_peers(&self) -> Vec<IpAddr> {
+        let (answer, hosts) = oneshot::channel();
+        let request = MonitorRequest::SilentHosts(answer);
+        self.requests.send(request).await.ok();
+        hosts.await.unwrap_or_default()
+    }
+
+    /// The publishers that this ingestor has seen or adopted, and that no ingestor hears now.
+    pub(crate) async fn absent(&self) -> Vec<Publisher> {
+        let (answer, absent) = oneshot::channel();
+        self.requests
+            .send(MonitorRequest::Absent(answer))
+            .await
+            .ok();
+        absent.await.unwrap_or_default()
+    }
+
+    /// The publishers that are heard through connections that have not named them yet.
+    pub(crate) async fn heard_idle(&self) -> Vec<Publisher> {
+        let (answer, idle) = oneshot::channel();
+        let request = MonitorRequest::HeardIdle(answer);
+        self.requests.send(request).await.ok();
+        idle.await.unwrap_or_default()
+    }
+
+    /// Returns when other ingestors hear this one's engines, or if there is none to do so.
+    pub(crate) async fn hand_over(&self) {
+        let (answer, handed_over) = oneshot::channel();
+        self.requests.send(MonitorRequest::Leave(answer)).await.ok();
+        handed_over.await.ok();
+    }
+
+    /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
+    pub fn follow(&self, engines: Arc<[PoolEngine]>) {
+        self.engines.send_replace(engines);
+    }
+
+    /// Replaces the settings of models. A publisher whose blocks get other keys starts a new incarnation with
+    /// its next message.
+    pub async fn set_models(&self, models: Vec<ModelSettings>) {
+        let checks_hashes = !hash_rules(&models).is_empty();
+        self.keep_originals.store(checks_hashes, Ordering::Relaxed);
+        self.requests
+            .send(MonitorRequest::SetModels(models))
+            .await
+            .ok();
+    }
+
+    /// The pool as far as the ingestor has acted on it.
+    #[must_use]
+    pub fn pool(&self) -> Arc<FollowedPool> {
+        Arc::clone(&self.followed.borrow())
+    }
+
+    pub(crate) fn other_ingestors(&self) -> usize {
+        self.division.borrow().other_ingestors()
+    }
+
+    /// Forgets a publisher that has no connection any more, and its findings. The store's entries
+    /// are not touched.
+    pub async fn forget(&self, publisher: Publisher) {
+        let request = MonitorRequest::Forget(publisher);
+        // An ingestor that has ended has nothing to forget.
+        self.requests.send(request).await.ok();
+    }
+}
