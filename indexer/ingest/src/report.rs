@@ -49,9 +49,9 @@ pub struct ReportedPublisher {
     pub publisher: String,
     /// Connections that deliver the publisher's messages.
     pub connections: usize,
-    /// Whether the publisher's history is being fetched.
+    /// Whether the publisher's earlier messages are being fetched.
     pub replaying: bool,
-    /// Whether the publisher's history can be fetched at all.
+    /// Whether the publisher's earlier messages can be fetched at all.
     pub replayable: bool,
     /// Whether the ingestor connected to it as an engine of its pool.
     #[serde(default)]

@@ -75,7 +75,7 @@ impl<'a> DeltaWriter<'a> {
             return;
         };
 
-        // Histories keep deltas and account only for their keys, not for spare capacity.
+        // Stores keep deltas and account only for their keys, not for spare capacity.
         pending.keys.shrink_to(pending.keys.len() * 2);
 
         let holder = self.holder;

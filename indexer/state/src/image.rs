@@ -1,7 +1,7 @@
 //! The whole state in bounded pieces, for disks and Raft snapshots.
 //!
 //! From [`Rules::THIRD`] on, an image has each table's runs, so that a restored table is as fast as
-//! the original. Runs depend on a table's history, so equal states can have different images. Their
+//! the original. Runs depend on a table's past, so equal states can have different images. Their
 //! *sorted* images are equal.
 
 mod runs;

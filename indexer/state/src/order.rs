@@ -47,7 +47,7 @@ fn is_known(timestamp: Timestamp) -> bool {
     timestamp.0 != 0
 }
 
-/// Where a publisher stands in its own history.
+/// Where a publisher stands in its own stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PublisherPosition {
     /// The stream id of this incarnation, once one was seen.

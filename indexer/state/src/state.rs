@@ -267,7 +267,7 @@ impl State {
         })
     }
 
-    /// Adds a publisher that is first seen in the middle of its history.
+    /// Adds a publisher that is first seen in the middle of its stream.
     fn join_at(
         &mut self,
         publisher: &Publisher,

@@ -12,7 +12,7 @@
 //!
 //! A removal clears bits and never splits a run. A run that is half empty is packed.
 //!
-//! Where a block lies depends on the table's history, and a restored table has another layout than
+//! Where a block lies depends on the table's past, and a restored table has another layout than
 //! the one that was saved. So no delta may depend on the order of [`Table::ids`].
 
 mod doubts;

@@ -1,7 +1,7 @@
 //! The deltas that build a reader's replica from nothing.
 //!
 //! Keys come in chain order as far as the table knows it, because a scorer's index is fast only
-//! where the blocks of a chain lie side by side. That order depends on the table's history, so two
+//! where the blocks of a chain lie side by side. That order depends on the table's past, so two
 //! equal states can list their keys differently.
 
 use std::sync::Arc;

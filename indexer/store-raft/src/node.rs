@@ -118,9 +118,9 @@ impl Node {
             ServerState::Shutdown => StoreRole::Stopped,
         };
 
-        let offer = self.cluster.settings.history.offer();
-        let position = self.machine.history.position();
-        let configuration = self.machine.history.configuration();
+        let offer = self.cluster.settings.state.offer();
+        let position = self.machine.watched.position();
+        let configuration = self.machine.watched.configuration();
         let fingerprint = if health.diverged() {
             None
         } else {
@@ -201,7 +201,7 @@ impl Node {
         if self.cluster.health.end(reason, true) {
             tracing::error!("the store has ended: {reason}");
         }
-        self.machine.history.close(reason);
+        self.machine.watched.close(reason);
     }
 
     /// Records that this node was removed from the cluster.

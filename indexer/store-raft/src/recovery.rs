@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::future::BoxFuture;
-use indexer_store::{History, HistorySettings, configuring, negotiate, read_directory};
+use indexer_store::{StateSettings, WatchedState, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::{HistoryId, Revision};
@@ -56,12 +56,12 @@ pub fn recover<'a>(
             return Err(not_empty());
         }
 
-        let (origin, history) = match standalone(from, &settings.history).await? {
-            Some(history) => {
-                let origin = history
+        let (origin, watched) = match standalone(from, &settings.state).await? {
+            Some(watched) => {
+                let origin = watched
                     .configuration()
                     .map(|agreed| ClusterId(agreed.history.0));
-                (origin, history)
+                (origin, watched)
             }
             None => Box::pin(stopped_node(from, settings)).await?,
         };
@@ -72,16 +72,16 @@ pub fn recover<'a>(
         }
 
         let cluster = ClusterId(random_id());
-        let offers = [Some(settings.history.offer())];
-        if let Some(agreed) = negotiate(HistoryId(cluster.0), history.configuration(), &offers) {
-            history
+        let offers = [Some(settings.state.offer())];
+        if let Some(agreed) = negotiate(HistoryId(cluster.0), watched.configuration(), &offers) {
+            watched
                 .apply(&configuring(agreed, true))
                 .map_err(unreadable)?;
         }
 
-        let publishers = history.stats().state.publishers;
-        let (revision, state) = history.state();
-        let revision = History::fresh_revision().max(Revision(revision.0 + 1));
+        let publishers = watched.stats().state.publishers;
+        let (revision, state) = watched.state();
+        let revision = WatchedState::fresh_revision().max(Revision(revision.0 + 1));
         let snapshot_id = match origin {
             Some(origin) => format!("{RECOVERED_FROM}{origin}"),
             None => format!("{RECOVERED_FROM}{BACKUP}"),
@@ -121,16 +121,16 @@ pub struct BackupSummary {
 /// If there is none, or it is damaged.
 pub fn check_backup<'a>(
     directory: &'a Path,
-    settings: &'a HistorySettings,
+    settings: &'a StateSettings,
 ) -> BoxFuture<'a, Result<BackupSummary, StartError>> {
     Box::pin(async move {
-        let history = standalone(directory, settings).await?;
-        let history = history.ok_or_else(|| no_index(directory, "backup"))?;
+        let watched = standalone(directory, settings).await?;
+        let watched = watched.ok_or_else(|| no_index(directory, "backup"))?;
 
-        let stats = history.stats();
+        let stats = watched.stats();
         Ok(BackupSummary {
             revision: stats.revision.0,
-            history: history
+            history: watched
                 .configuration()
                 .map(|agreed| agreed.history.to_string()),
             publishers: stats.state.publishers,
@@ -149,33 +149,33 @@ fn no_index(path: &Path, wanted: &'static str) -> StartError {
     StartError::NoIndex { path, wanted }
 }
 
-/// The history in a backup or a standalone's directory; `None` if `from` is neither.
+/// The state in a backup or a standalone's directory; `None` if `from` is neither.
 async fn standalone(
     from: &Path,
-    settings: &HistorySettings,
-) -> Result<Option<History>, StartError> {
+    settings: &StateSettings,
+) -> Result<Option<WatchedState>, StartError> {
     let directory = from.to_owned();
     let settings = settings.clone();
     let read = tokio::task::spawn_blocking(move || read_directory(&directory, &settings));
-    let history = read.await.map_err(unreadable)??;
+    let watched = read.await.map_err(unreadable)??;
 
-    if history
+    if watched
         .as_ref()
-        .is_some_and(|history| history.revision() == Revision(0))
+        .is_some_and(|watched| watched.revision() == Revision(0))
     {
         return Err(no_index(
             from,
             "index: the backup is of a node without a store",
         ));
     }
-    Ok(history)
+    Ok(watched)
 }
 
-/// The cluster and the history of a node, read from a temporary copy of its directory.
+/// The cluster and the state of a node, read from a temporary copy of its directory.
 async fn stopped_node(
     from: &Path,
     settings: &RaftSettings,
-) -> Result<(Option<ClusterId>, History), StartError> {
+) -> Result<(Option<ClusterId>, WatchedState), StartError> {
     if !disk::is_node(from) {
         return Err(no_index(
             from,
@@ -201,7 +201,7 @@ async fn stopped_node(
 
         let mut old = open(&copy).await?;
         apply_log(&mut old).await?;
-        Ok((old.shared.disk.cluster(), old.shared.history.clone()))
+        Ok((old.shared.disk.cluster(), old.shared.watched.clone()))
     };
     let read = read
         .await
@@ -248,7 +248,7 @@ async fn apply_log(machine: &mut StateMachine) -> Result<(), StartError> {
         machine.apply(entries).await.map_err(unreadable)?;
     }
 
-    if machine.shared.history.revision() == Revision(0) {
+    if machine.shared.watched.revision() == Revision(0) {
         return Err(unreadable("no history has begun in it"));
     }
     Ok(())

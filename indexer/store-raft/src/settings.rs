@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use common_server::config::{ByteSize, HumanDuration, Mistakes, human_duration};
 use common_server::tls::TlsClient;
-use indexer_store::{HistorySettings, host_and_port};
+use indexer_store::{StateSettings, host_and_port};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::DiskSettings;
@@ -31,10 +31,10 @@ pub struct RaftSettings {
     pub member_pattern: Option<MemberPattern>,
     /// The directory that the node keeps its log and snapshots in.
     pub data: PathBuf,
-    /// Its `limits` are replaced by those of `history`.
+    /// Its `limits` are replaced by those of `state`.
     pub disk: DiskSettings,
     /// The state and its watchers.
-    pub history: HistorySettings,
+    pub state: StateSettings,
     /// For connections to other nodes; `None` is plain text. The caller that serves
     /// [`services`](crate::RaftStore::services) configures the server's TLS.
     pub tls: Option<TlsClient>,
@@ -171,7 +171,7 @@ impl RaftSettings {
             member_pattern: None,
             data: data.into(),
             disk: DiskSettings::default(),
-            history: HistorySettings::default(),
+            state: StateSettings::default(),
             tls: None,
             local_address: None,
             tuning: RaftTuning::default(),

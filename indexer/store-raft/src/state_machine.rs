@@ -1,7 +1,7 @@
-//! The state machine: applies committed entries to the history, and makes snapshots.
+//! The state machine: applies committed entries to the state, and makes snapshots.
 //!
 //! ```text
-//!  entries ──▶ blocking thread: decode, History::apply ──▶ watchers
+//!  entries ──▶ blocking thread: decode, WatchedState::apply ──▶ watchers
 //!                                │ cheap copy
 //!                                ▼
 //!                          snapshot, written in the background
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use indexer_state::State;
-use indexer_store::{Appended, History};
+use indexer_store::{Appended, WatchedState};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
@@ -39,7 +39,7 @@ pub(crate) struct StateMachine {
 
 /// Shared by the state machine and the node.
 pub(crate) struct MachineShared {
-    pub(crate) history: History,
+    pub(crate) watched: WatchedState,
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) disk: Disk,
     /// Changed only by the one task that applies.
@@ -58,12 +58,12 @@ pub(crate) struct MachineShared {
 }
 
 impl StateMachine {
-    /// `history` must hold the disk's snapshot, or be empty if there is none.
-    pub(crate) fn new(history: History, health: Arc<NodeHealth>, disk: Disk) -> Self {
+    /// `watched` must hold the disk's snapshot, or be empty if there is none.
+    pub(crate) fn new(watched: WatchedState, health: Arc<NodeHealth>, disk: Disk) -> Self {
         let saved = disk.snapshot().map(|saved| saved.meta);
         Self {
             shared: Arc::new(MachineShared {
-                history,
+                watched,
                 health,
                 disk,
                 position: Mutex::new(saved.map(LogPosition::from).unwrap_or_default()),
@@ -109,17 +109,17 @@ impl MachineShared {
         self.replacement.lock().is_some()
     }
 
-    /// The caller must hold `applying`, and the history must not be beyond `revision`.
+    /// The caller must hold `applying`, and the state must not be beyond `revision`.
     pub(crate) fn replace_at(&self, revision: Revision, state: State) {
         *self.replacement.lock() = Some((revision, state));
         self.replace_if_due();
     }
 
     fn replace_if_due(&self) {
-        let is_due = |(revision, _): &mut (Revision, State)| *revision == self.history.revision();
+        let is_due = |(revision, _): &mut (Revision, State)| *revision == self.watched.revision();
         let due = self.replacement.lock().take_if(is_due);
         if let Some((revision, state)) = due {
-            self.history.replace(state, revision);
+            self.watched.replace(state, revision);
             self.health.set_diverged(false);
             self.request_snapshot();
             tracing::info!(revision = revision.0, "this node has the leader's state");
@@ -184,19 +184,19 @@ impl MachineShared {
     fn apply_batch(&self, bytes: &[u8]) -> Result<Appended, AnyError> {
         let batch: Batch = postcard::from_bytes(bytes).map_err(|error| AnyError::new(&error))?;
 
-        if !self.history.has_rules_for(&batch) {
+        if !self.watched.has_rules_for(&batch) {
             let raised = self.disk.raise_format(batch.rules_needed());
             raised.map_err(|error| AnyError::new(&error))?;
 
             // Entries before the first configuration depend on this process's limit, which may be
             // another at a restart.
-            let is_first = self.history.configuration().is_none();
-            if is_first && self.history.stats().state.publishers > 0 {
+            let is_first = self.watched.configuration().is_none();
+            if is_first && self.watched.stats().state.publishers > 0 {
                 self.request_snapshot();
             }
         }
 
-        let applied = self.history.apply(&batch);
+        let applied = self.watched.apply(&batch);
         self.replace_if_due();
         applied.map_err(|error| AnyError::new(&error))
     }
@@ -208,7 +208,7 @@ impl MachineShared {
         }
 
         let empty = State::new(self.disk.settings().limits.clone());
-        self.history.replace(empty, revision);
+        self.watched.replace(empty, revision);
         let set = self.disk.set_cluster(cluster);
         set.map_err(|error| AnyError::new(&error))?;
         self.health.begin_history(cluster);
@@ -219,7 +219,7 @@ impl MachineShared {
     /// The current state. Do not call it concurrently with `apply`.
     fn snapshot(&self) -> Snapshot<TypeConfig> {
         let position = self.position.lock().clone();
-        let (revision, state) = self.history.state();
+        let (revision, state) = self.watched.state();
         let snapshot_id =
             position.snapshot_id(self.disk.node(), revision, self.disk.recovered_from());
         Snapshot {
@@ -251,7 +251,7 @@ impl MachineShared {
         let applied = meta.last_log_id;
         *self.position.lock() = meta.into();
         self.bytes_since_snapshot.store(0, Ordering::Relaxed);
-        self.history.replace(image.state, image.revision);
+        self.watched.replace(image.state, image.revision);
         *self.replacement.lock() = None;
 
         if let Some(cluster) = image.cluster {

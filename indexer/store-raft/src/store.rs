@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use indexer_state::State;
 use indexer_store::{
-    AppendError, Appended, Backup, History, HistoryStats, IndexWatch, IndexWriter, Position,
-    WatchStream, register_history,
+    AppendError, Appended, Backup, IndexWatch, IndexWriter, Position, WatchStream, WatchedState,
+    WatchedStateStats, register_state_metrics,
 };
 use openraft::{Config, Raft, Snapshot, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -116,7 +116,7 @@ impl RaftStore {
             self.tasks.lock().abort_all();
             // Fails only if openraft's task panicked, which was logged.
             let _ = Box::pin(self.node.cluster.raft.shutdown()).await;
-            self.node.machine.history.close("the store was shut down");
+            self.node.machine.watched.close("the store was shut down");
         })
     }
 
@@ -125,25 +125,25 @@ impl RaftStore {
         let status = move || (node.report().into(), node.machine.disk.stats());
         self.node.metrics.register(registry, status);
 
-        let history = self.node.machine.history.clone();
-        register_history(registry, move || Some(history.clone()));
+        let watched = self.node.machine.watched.clone();
+        register_state_metrics(registry, move || Some(watched.clone()));
     }
 
     /// A publisher's cursor; `None` if the publisher is not known.
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
-        self.node.machine.history.cursor(publisher)
+        self.node.machine.watched.cursor(publisher)
     }
 
     /// A copy-on-write copy of this node's state.
     #[must_use]
     pub fn backup(&self) -> Backup {
-        Backup::of(&self.node.machine.history)
+        Backup::of(&self.node.machine.watched)
     }
 
     #[must_use]
-    pub fn stats(&self) -> HistoryStats {
-        self.node.machine.history.stats()
+    pub fn stats(&self) -> WatchedStateStats {
+        self.node.machine.watched.stats()
     }
 
     /// Whether this node leads, as far as it knows.
@@ -162,14 +162,14 @@ impl RaftStore {
 
 impl Drop for RaftStore {
     fn drop(&mut self) {
-        self.node.machine.history.close("the store was dropped");
+        self.node.machine.watched.close("the store was dropped");
     }
 }
 
 #[async_trait]
 impl IndexWriter for RaftStore {
     fn publishers(&self) -> Vec<Publisher> {
-        self.node.machine.history.publishers()
+        self.node.machine.watched.publishers()
     }
 
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
@@ -179,7 +179,7 @@ impl IndexWriter for RaftStore {
             self.node.proposals.negotiated().await;
         }
 
-        if self.node.machine.history.has_rules_for(batch) {
+        if self.node.machine.watched.has_rules_for(batch) {
             return self.node.proposals.append(batch).await;
         }
 
@@ -275,7 +275,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     };
     let watches = Arc::new(Watches {
         cluster: cluster.clone(),
-        history: shared.history.clone(),
+        watched: shared.watched.clone(),
     });
 
     let node = Arc::new(Node {
@@ -335,7 +335,7 @@ fn spawn_tasks(
 pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartError> {
     let node = settings.clone();
     let disk = DiskSettings {
-        limits: settings.history.limits.clone(),
+        limits: settings.state.limits.clone(),
         ..settings.disk.clone()
     };
     let opened = runtime::spawn_blocking(async move {
@@ -351,11 +351,11 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
             (applied, snapshot.revision, snapshot.state)
         }
         None => {
-            let empty = State::new(settings.history.limits.clone());
+            let empty = State::new(settings.state.limits.clone());
             (None, Revision(0), empty)
         }
     };
-    let history = History::new(state, revision, settings.history.clone());
+    let watched = WatchedState::new(state, revision, settings.state.clone());
 
     // Without a snapshot the history has not begun, even if the head names a cluster.
     let begun = if revision > Revision(0) {
@@ -364,7 +364,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
         None
     };
     let health = Arc::new(NodeHealth::new(begun, applied));
-    Ok(StateMachine::new(history, health, disk))
+    Ok(StateMachine::new(watched, health, disk))
 }
 
 pub(crate) fn unreadable(error: impl std::fmt::Display) -> StartError {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use indexer_store::History;
+use indexer_store::WatchedState;
 use openraft::{RaftMetrics, ServerState};
 
 use crate::node::Node;
@@ -64,7 +64,7 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
 
         let proposal = Proposal::Begin {
             cluster: ClusterId(random_id()),
-            revision: History::fresh_revision(),
+            revision: WatchedState::fresh_revision(),
         };
         if let Err(error) = Box::pin(node.cluster.raft.client_write(proposal)).await {
             tracing::debug!("the history has not begun: {error}");

@@ -1,7 +1,7 @@
 //! Watches. Any node serves them, and a reader's revision never goes back.
 //!
 //! ```text
-//!  after ≤ own revision ─────────────────────────▶ the history
+//!  after ≤ own revision ─────────────────────────▶ its state
 //!  after > own revision ─▶ ask the leader ─ committed ─▶ wait until it is applied here
 //!                              │ not committed: another history ─▶ snapshot
 //!                              │ no answer ─▶ Unavailable: try another node
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use indexer_store::{History, IndexWatch, Position, WatchError, WatchItem, WatchStream};
+use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};
 use proto_model::Revision;
 
 use crate::cluster::Cluster;
@@ -29,7 +29,7 @@ const BEHIND_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) struct Watches {
     pub(crate) cluster: Cluster,
-    pub(crate) history: History,
+    pub(crate) watched: WatchedState,
 }
 
 impl Watches {
@@ -39,7 +39,7 @@ impl Watches {
             watches
                 .admit(after.map(|position| position.revision))
                 .await?;
-            let items = watches.history.watch_from(after);
+            let items = watches.watched.watch_from(after);
             Ok(items.try_filter_map(move |item| ready(watches.backdate(item))))
         };
 
@@ -59,24 +59,24 @@ impl Watches {
         let Some(after) = after else {
             return Ok(());
         };
-        if after <= self.history.revision() {
+        if after <= self.watched.revision() {
             return Ok(());
         }
 
         let committed = self.leaders_revision().await;
         let committed = committed.map_err(|reason| WatchError::Unavailable { reason })?;
         if committed.is_none_or(|committed| committed < after) {
-            // The revision is from a lost history or another cluster. The history here
+            // The revision is from a lost history or another cluster. The state here
             // begins with a snapshot for such a reader.
             return Ok(());
         }
 
-        let reached = self.history.reached(after);
+        let reached = self.watched.reached(after);
         if tokio::time::timeout(BEHIND_MAX, reached).await.is_err() {
             return Err(WatchError::Unavailable {
                 reason: format!(
                     "this node stands at revision {}, the reader at {}",
-                    self.history.revision().0,
+                    self.watched.revision().0,
                     after.0
                 ),
             });
@@ -102,7 +102,7 @@ impl Watches {
 
         let settings = &self.cluster.settings;
         let fresh = settings
-            .history
+            .watched
             .heartbeat
             .max(settings.tuning.election_timeout_min);
         let age = self.cluster.health.caught_up_age();
@@ -144,6 +144,6 @@ impl Watches {
     /// The position of the state; `None` before the history has begun.
     pub(crate) fn revision(&self) -> Option<Revision> {
         let begun = self.cluster.health.cluster();
-        begun.map(|_| self.history.revision())
+        begun.map(|_| self.watched.revision())
     }
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use indexer_state::{ImagePiece, State};
-use indexer_store::History;
+use indexer_store::WatchedState;
 use parking_lot::Mutex;
 use proto_model::{Revision, Rules};
 use redis::Script;
@@ -73,12 +73,12 @@ impl Checkpointer {
         }
     }
 
-    /// Starts a checkpoint if one is due. `total` is the bytes of all batches in `history`,
+    /// Starts a checkpoint if one is due. `total` is the bytes of all batches in `watched`,
     /// `last_total` those in the last checkpoint, and `last_bytes` that checkpoint's size.
-    /// `needs_reference`: the history is configured, but no checkpoint has a hash yet.
+    /// `needs_reference`: the watched state is configured, but no checkpoint has a hash yet.
     pub(crate) fn start_if_due(
         &mut self,
-        history: &History,
+        watched: &WatchedState,
         epoch: &str,
         total: u64,
         last_total: u64,
@@ -94,12 +94,12 @@ impl Checkpointer {
             .lock()
             .is_some_and(|not_before| Instant::now() < not_before);
         let is_due = is_due(&self.settings.checkpoint, total, last_total, last_bytes)
-            || (needs_reference && history.configuration().is_some());
+            || (needs_reference && watched.configuration().is_some());
         if is_running || is_too_early || !is_due {
             return;
         }
 
-        let (revision, state) = history.state();
+        let (revision, state) = watched.state();
         let writer = CheckpointWriter {
             keys: self.keys.clone(),
             link: self.link.clone(),

@@ -12,7 +12,7 @@
 
 use std::sync::LazyLock;
 
-use indexer_store::History;
+use indexer_store::WatchedState;
 use proto_model::Revision;
 use redis::Script;
 
@@ -46,7 +46,7 @@ pub(crate) enum EpochStart {
     /// The existing epoch continues.
     Nothing,
     /// Redis was empty: a new history.
-    History,
+    Fresh,
     /// The server changed or lost data: a new epoch.
     Epoch,
 }
@@ -71,12 +71,12 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
 
     let mut invocation = OPEN.prepare_invoke();
     invocation.key(keys.meta()).key(keys.stream());
-    invocation.arg(History::fresh_revision().0).arg(seen.0);
+    invocation.arg(WatchedState::fresh_revision().0).arg(seen.0);
     let opened = read_opened(link.script(&mut invocation).await?, server)?;
 
     match opened.began {
         EpochStart::Nothing => {}
-        EpochStart::History => tracing::warn!(
+        EpochStart::Fresh => tracing::warn!(
             revision = opened.revision.0,
             "Redis held no index; a new history begins, and engines fill it anew"
         ),
@@ -92,7 +92,7 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
 fn read_opened(mut answer: ScriptReply, server: String) -> Result<Opened, LinkError> {
     let began = match answer.text()?.as_str() {
         "same" => EpochStart::Nothing,
-        "fresh" => EpochStart::History,
+        "fresh" => EpochStart::Fresh,
         "epoch" => EpochStart::Epoch,
         _ => {
             let what = "there is a stream but no meta key".to_owned();

@@ -1,7 +1,7 @@
 //! This process's follower: applies the stream to one state, which serves all watches.
 //!
 //! ```text
-//!  open ─▶ load checkpoint ─▶ read the stream ─▶ History ─▶ watches
+//!  open ─▶ load checkpoint ─▶ read the stream ─▶ WatchedState ─▶ watches
 //!   ▲            ▲              │ hole, trimmed   │
 //!   │            └──────────────┘                 └─ at the end of the stream:
 //!   └── Redis down, or another server                poll Redis's revision
@@ -25,7 +25,7 @@ mod watcher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use indexer_store::{History, steady_ms};
+use indexer_store::{WatchedState, steady_ms};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -56,10 +56,10 @@ struct FollowerState {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FollowerStatus {
     /// Set once a state has been loaded.
-    pub(crate) history: Option<History>,
+    pub(crate) watched: Option<WatchedState>,
     /// When Redis last replied.
     pub(crate) replied_at: Option<Instant>,
-    /// When the history was last known to be up to date.
+    /// When the watched state was last known to be up to date.
     pub(crate) confirmed: Option<Confirmed>,
     /// The last error, until Redis replies again.
     pub(crate) last_error: Option<Arc<str>>,
@@ -74,7 +74,7 @@ pub(crate) struct Unwritable {
     pub(crate) since_ms: u64,
 }
 
-/// A time at which the history had everything that Redis had. It is taken before the request that
+/// A time at which the watched state had everything that Redis had. It is taken before the request that
 /// confirms this, because the reply may be delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Confirmed {

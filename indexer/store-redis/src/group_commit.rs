@@ -266,7 +266,7 @@ impl GroupCommitter {
     fn judge(&self, group: &[&EncodedBatch]) -> Result<Plan, LinkError> {
         let limits = StateLimits {
             rules: self.rules,
-            ..self.settings.history.limits.clone()
+            ..self.settings.state.limits.clone()
         };
         let mut judge = Judge::new(&self.headers, &limits, self.publishers);
 
@@ -408,7 +408,7 @@ async fn append(
         .key(committer.keys.meta())
         .key(committer.keys.stream());
     invocation.arg(committer.epoch.as_str());
-    invocation.arg(committer.settings.history.limits.publishers as u64);
+    invocation.arg(committer.settings.state.limits.publishers as u64);
     invocation.arg(committer.settings.checkpoint.stream_bytes_max);
     invocation.arg(plan.added);
 

@@ -64,10 +64,10 @@ impl Negotiator {
             started: Instant::now(),
             epoch: String::new(),
             epoch_seen_at: Instant::now(),
-            needs_no_challenge: began_history && !settings.history.keep_format,
+            needs_no_challenge: began_history && !settings.state.keep_format,
             rules_seen: None,
             offers: Vec::new(),
-            findings: AgreementFindings::new(settings.history.offer()),
+            findings: AgreementFindings::new(settings.state.offer()),
             settings,
         }
     }
@@ -185,7 +185,7 @@ impl Negotiator {
         let key = self.keys.readers();
 
         // A kept format must come back if Redis loses its configuration.
-        let mut own = self.settings.history.offer();
+        let mut own = self.settings.state.offer();
         if let Some(seen) = self.rules_seen {
             own.rules = seen.clamp(own.rules, Rules::NEWEST);
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use indexer_store::HistorySettings;
+use indexer_store::StateSettings;
 
 /// Where Redis (or Valkey) is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub struct RedisSettings {
     /// of older releases lasts a third of it.
     pub registration: Duration,
     pub checkpoint: CheckpointSettings,
-    pub history: HistorySettings,
+    pub state: StateSettings,
 }
 
 impl Default for RedisSettings {
@@ -126,7 +126,7 @@ impl Default for RedisSettings {
             replicas_min: 0,
             registration: Duration::from_secs(30),
             checkpoint: CheckpointSettings::default(),
-            history: HistorySettings::default(),
+            state: StateSettings::default(),
         }
     }
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use indexer_store::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream, batch_weight,
-    needs_store_time, register_history, stamped,
+    needs_store_time, register_state_metrics, stamped,
 };
 use prometheus_client::registry::Registry;
 use proto_model::{Batch, Command, Revision, Rules};
@@ -74,7 +74,7 @@ impl RedisStore {
             }
 
             let closed = CancellationToken::new();
-            let began_history = opened.began == EpochStart::History;
+            let began_history = opened.began == EpochStart::Fresh;
             let mut negotiator =
                 Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
             negotiator.negotiate().await;
@@ -118,7 +118,7 @@ impl RedisStore {
         self.metrics.register(registry);
 
         let status = self.follower.status();
-        register_history(registry, move || status.borrow().history.clone());
+        register_state_metrics(registry, move || status.borrow().watched.clone());
     }
 
     /// Commits a batch that has the store's time.

@@ -75,10 +75,10 @@ pub use watches::{
 /// What a case needs of its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Setup {
-    /// The history keeps all deltas of the case.
+    /// The ring keeps all deltas of the case.
     Plain,
-    /// The history is short: a few hundred small batches evict the first.
-    ShortHistory,
+    /// The ring is short: a few hundred small batches evict the first.
+    ShortRing,
 }
 
 /// Runs every case on stores made by an `async fn(Setup) -> impl IndexWriter +
@@ -128,7 +128,7 @@ macro_rules! conformance_suite {
                 the_longest_answer_is_taken,
                 adapters_that_come_and_go_reach_no_limit,
             ],
-            ShortHistory: [
+            ShortRing: [
                 too_old_a_revision_gets_a_snapshot,
                 a_reader_that_sleeps_delays_nobody,
             ]

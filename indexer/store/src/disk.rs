@@ -30,8 +30,8 @@ use self::journal::Journal;
 pub use self::snapshot::Backup;
 pub(crate) use self::thread::JournalHandle;
 use crate::agreement::{configuring, negotiate};
-use crate::history::History;
-use crate::settings::{HistorySettings, LoadProgress};
+use crate::settings::{LoadProgress, StateSettings};
+use crate::watched_state::WatchedState;
 
 /// Why a store's directory could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -96,30 +96,30 @@ fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::E
 }
 
 struct DirectoryContent {
-    history: History,
+    watched: WatchedState,
     journal: Journal,
 }
 
-/// Loads an embedded store's history without changing its files; `None` if there is no snapshot.
+/// Loads an embedded store's watched state without changing its files; `None` if there is no snapshot.
 /// `source` is the store's directory, a backup, or a directory of backups.
 ///
 /// # Errors
 /// If the store is open in another process, or its files are unreadable or damaged.
 pub fn read_directory(
     source: &Path,
-    settings: &HistorySettings,
-) -> Result<Option<History>, OpenError> {
+    settings: &StateSettings,
+) -> Result<Option<WatchedState>, OpenError> {
     if source.is_file() || !files::has_journal(source)? {
         return read_backup(source, settings);
     }
 
     let _lock = files::lock_for_reading(source)?;
     let read = read(source, settings, &LoadProgress::default())?;
-    Ok(read.map(|(history, _)| history))
+    Ok(read.map(|(watched, _)| watched))
 }
 
 /// Reads a backup of any name. A Raft node's own data goes before a backup that lies beside it.
-fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<History>, OpenError> {
+fn read_backup(source: &Path, settings: &StateSettings) -> Result<Option<WatchedState>, OpenError> {
     if files::is_raft_node(source) {
         return Ok(None);
     }
@@ -132,11 +132,11 @@ fn read_backup(source: &Path, settings: &HistorySettings) -> Result<Option<Histo
 
     let progress = LoadProgress::default();
     let state = snapshot::read(&path, revision, settings.limits.clone(), &progress)?;
-    Ok(Some(History::new(state, revision, settings.clone())))
+    Ok(Some(WatchedState::new(state, revision, settings.clone())))
 }
 
 /// Gives a directory without a store the first snapshot from its newest backup.
-fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), OpenError> {
+fn restore_backup(directory: &Path, settings: &StateSettings) -> Result<(), OpenError> {
     if files::has_journal(directory)? {
         return Ok(());
     }
@@ -150,8 +150,8 @@ fn restore_backup(directory: &Path, settings: &HistorySettings) -> Result<(), Op
         return Ok(());
     }
 
-    if let Some(history) = read_backup(directory, settings)? {
-        let (revision, state) = history.state();
+    if let Some(watched) = read_backup(directory, settings)? {
+        let (revision, state) = watched.state();
         snapshot::write(directory, &state, revision)
             .map_err(io_error("restore the backup in", directory))?;
         tracing::info!(
@@ -168,18 +168,18 @@ type LastJournal = (Revision, PathBuf, journal::ReadOutcome);
 /// Reads the directory, opens the last journal for appending, and puts the settings in force.
 fn load(
     directory: &Path,
-    settings: &HistorySettings,
+    settings: &StateSettings,
     progress: &LoadProgress,
 ) -> Result<DirectoryContent, OpenError> {
     snapshot::remove_unfinished(directory)?;
     restore_backup(directory, settings)?;
-    let Some((history, last)) = read(directory, settings, progress)? else {
+    let Some((watched, last)) = read(directory, settings, progress)? else {
         return initialise(directory, settings);
     };
 
     // Only a backup has no journal. A restored store begins a history of its own.
     let is_restored = last.is_none();
-    let current = history.configuration();
+    let current = watched.configuration();
     let id = match current {
         Some(current) if !is_restored => current.history,
         _ => HistoryId(rand::random()),
@@ -187,20 +187,20 @@ fn load(
     let agreed = negotiate(id, current, &[Some(settings.offer())]);
 
     let format = frame::format_of(agreed.or(current));
-    let mut journal = last_journal(directory, history.revision(), format, last)?;
+    let mut journal = last_journal(directory, watched.revision(), format, last)?;
 
     if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
-        let written = journal.append_one(Revision(history.revision().0 + 1), &batch);
+        let written = journal.append_one(Revision(watched.revision().0 + 1), &batch);
         if written.is_err() && is_restored {
             // With a journal, the next start would not take the directory for a backup.
-            let journal = files::path(directory, FileKind::Journal, history.revision());
+            let journal = files::path(directory, FileKind::Journal, watched.revision());
             let _ = std::fs::remove_file(journal);
         }
         written.map_err(io_error("write the journal in", directory))?;
-        // Nobody has closed this history, so applying cannot fail.
-        let _ = history.apply(&batch);
+        // Nobody has closed this watched state, so applying cannot fail.
+        let _ = watched.apply(&batch);
     }
-    Ok(DirectoryContent { history, journal })
+    Ok(DirectoryContent { watched, journal })
 }
 
 /// The journal for the batches after `head`, of at least `format`.
@@ -231,9 +231,9 @@ fn last_journal(
 /// Reads the newest snapshot and the journals after it; `None` if the directory has neither.
 fn read(
     directory: &Path,
-    settings: &HistorySettings,
+    settings: &StateSettings,
     progress: &LoadProgress,
-) -> Result<Option<(History, Option<LastJournal>)>, OpenError> {
+) -> Result<Option<(WatchedState, Option<LastJournal>)>, OpenError> {
     let newest = files::list(directory, FileKind::Snapshot)?.pop();
     let mut journals = files::list(directory, FileKind::Journal)?;
     let Some((revision, path)) = newest else {
@@ -251,15 +251,15 @@ fn read(
     }
 
     let state = snapshot::read(&path, revision, settings.limits.clone(), progress)?;
-    let history = History::new(state, revision, settings.clone());
+    let watched = WatchedState::new(state, revision, settings.clone());
 
     let mut last = None;
     let count = journals.len();
     for (index, (base, path)) in journals.into_iter().enumerate() {
-        let read = journal::read(&path, base, history.revision(), progress, |batch| {
-            // Nobody has closed this history, so applying cannot fail.
-            let _ = history.apply(batch);
-            history.revision()
+        let read = journal::read(&path, base, watched.revision(), progress, |batch| {
+            // Nobody has closed this watched state, so applying cannot fail.
+            let _ = watched.apply(batch);
+            watched.revision()
         })?;
 
         if read.torn && index + 1 < count {
@@ -279,25 +279,25 @@ fn read(
         last = Some((base, path, read));
     }
 
-    history.shared.core.lock().batches = 0;
-    Ok(Some((history, last)))
+    watched.shared.core.lock().batches = 0;
+    Ok(Some((watched, last)))
 }
 
 /// Initialises a new store with an empty snapshot, so that a journal without a snapshot always
 /// indicates data loss.
-fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryContent, OpenError> {
+fn initialise(directory: &Path, settings: &StateSettings) -> Result<DirectoryContent, OpenError> {
     // Do not silently start empty when the operator meant to open existing data.
     if files::is_raft_node(directory) {
         let path = directory.to_owned();
         return Err(OpenError::RaftNode { path });
     }
 
-    let history = History::fresh(settings.clone());
-    let (revision, state) = history.state();
+    let watched = WatchedState::fresh(settings.clone());
+    let (revision, state) = watched.state();
     snapshot::write(directory, &state, revision)
         .map_err(io_error("write the first snapshot in", directory))?;
 
     let format = frame::format_of(state.configuration());
     let journal = last_journal(directory, revision, format, None)?;
-    Ok(DirectoryContent { history, journal })
+    Ok(DirectoryContent { watched, journal })
 }

@@ -1,7 +1,7 @@
 //! The store that runs in this process.
 //!
 //! ```text
-//!  append ──▶ [journal thread: write, fsync] ──▶ history ──▶ watchers
+//!  append ──▶ [journal thread: write, fsync] ──▶ watched state ──▶ watchers
 //!                (only if on a disk)
 //! ```
 
@@ -17,9 +17,9 @@ use crate::agreement::AgreementFindings;
 use crate::batch::{batch_weight, stamped};
 use crate::clocks::clock;
 use crate::disk::{Backup, JournalHandle, OpenError};
-use crate::history::{History, HistoryStats, register_history};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
 use crate::settings::{EmbeddedSettings, JournalSettings};
+use crate::watched_state::{WatchedState, WatchedStateStats, register_state_metrics};
 
 /// A batch up to this weight, about 17,000 block events, is applied on the caller's thread in about a
 /// millisecond. Another thread would need a copy of the batch, and two wake-ups.
@@ -31,7 +31,7 @@ const INLINE_BYTES_MAX: usize = 256 << 10;
 /// crash of the process or the machine.
 #[derive(Debug)]
 pub struct EmbeddedStore {
-    history: History,
+    watched: WatchedState,
     batch_bytes_max: usize,
     /// Set if batches go through a journal.
     journal: Option<JournalHandle>,
@@ -47,8 +47,8 @@ impl EmbeddedStore {
     /// cannot resume in this one by mistake.
     #[must_use]
     pub fn in_memory(settings: EmbeddedSettings) -> Self {
-        let history = History::fresh(settings.history);
-        Self::new(history, settings.batch_bytes_max, None)
+        let watched = WatchedState::fresh(settings.state);
+        Self::new(watched, settings.batch_bytes_max, None)
     }
 
     /// Opens the store in `directory`, which is created if it is missing. Blocks until all files
@@ -62,16 +62,16 @@ impl EmbeddedStore {
         disk: JournalSettings,
     ) -> Result<Self, OpenError> {
         let batch_bytes_max = settings.batch_bytes_max;
-        let (history, journal) = JournalHandle::open(directory, settings, disk)?;
-        Ok(Self::new(history, batch_bytes_max, Some(journal)))
+        let (watched, journal) = JournalHandle::open(directory, settings, disk)?;
+        Ok(Self::new(watched, batch_bytes_max, Some(journal)))
     }
 
-    fn new(history: History, batch_bytes_max: usize, journal: Option<JournalHandle>) -> Self {
-        let findings = AgreementFindings::new(history.shared.settings.offer());
-        findings.report(history.configuration());
+    fn new(watched: WatchedState, batch_bytes_max: usize, journal: Option<JournalHandle>) -> Self {
+        let findings = AgreementFindings::new(watched.shared.settings.offer());
+        findings.report(watched.configuration());
 
         Self {
-            history,
+            watched,
             batch_bytes_max,
             journal,
             applying: Arc::default(),
@@ -81,45 +81,45 @@ impl EmbeddedStore {
 
     /// Adds the store's metrics, named `kvatlas_store_*`.
     pub fn register(&self, registry: &mut Registry) {
-        let history = self.history.clone();
-        register_history(registry, move || Some(history.clone()));
+        let watched = self.watched.clone();
+        register_state_metrics(registry, move || Some(watched.clone()));
     }
 
     /// A publisher's cursor; `None` if the publisher is not known.
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
-        self.history.cursor(publisher)
+        self.watched.cursor(publisher)
     }
 
     /// The ingestors' leases, the lapsed ones included.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
-        let (_, state) = self.history.state();
+        let (_, state) = self.watched.state();
         state.leases().cloned().collect()
     }
 
     /// The position of the last batch applied.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        self.history.revision()
+        self.watched.revision()
     }
 
     /// A snapshot of the whole state, which costs what changes while it is held.
     #[must_use]
     pub fn backup(&self) -> Backup {
-        Backup::of(&self.history)
+        Backup::of(&self.watched)
     }
 
     #[must_use]
-    pub fn stats(&self) -> HistoryStats {
-        self.history.stats()
+    pub fn stats(&self) -> WatchedStateStats {
+        self.watched.stats()
     }
 
     /// Why batches are refused; `None` while the store is open. After a disk error the store must
     /// be reopened.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
-        self.history.closed()
+        self.watched.closed()
     }
 
     /// Refuses further batches, ends all watches, and waits until everything is durable and the
@@ -128,14 +128,14 @@ impl EmbeddedStore {
         if let Some(journal) = &self.journal {
             journal.close().await;
         }
-        self.history.close("the store was shut down");
+        self.watched.close("the store was shut down");
     }
 }
 
 #[async_trait]
 impl IndexWriter for EmbeddedStore {
     fn publishers(&self) -> Vec<Publisher> {
-        self.history.publishers()
+        self.watched.publishers()
     }
 
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
@@ -145,7 +145,7 @@ impl IndexWriter for EmbeddedStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
 
-        if !self.history.has_rules_for(batch) {
+        if !self.watched.has_rules_for(batch) {
             return Err(AppendError::older_format());
         }
 
@@ -156,14 +156,14 @@ impl IndexWriter for EmbeddedStore {
 
         let applying = Arc::clone(&self.applying).lock_owned().await;
         if bytes <= INLINE_BYTES_MAX {
-            return self.history.apply(&batch);
+            return self.watched.apply(&batch);
         }
 
-        let history = self.history.clone();
+        let watched = self.watched.clone();
         let batch = batch.into_owned();
         let applied = tokio::task::spawn_blocking(move || {
             let _applying = applying;
-            history.apply(&batch)
+            watched.apply(&batch)
         });
         applied.await.map_err(|error| AppendError::Unavailable {
             reason: error.to_string(),
@@ -173,6 +173,6 @@ impl IndexWriter for EmbeddedStore {
 
 impl IndexWatch for EmbeddedStore {
     fn watch_from(&self, after: Option<Position>) -> WatchStream {
-        self.history.watch_from(after)
+        self.watched.watch_from(after)
     }
 }

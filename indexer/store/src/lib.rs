@@ -1,7 +1,7 @@
 //! The traits that every index store implements, the embedded store, and the gRPC transport.
 //!
 //! [`seam`] is the contract of a store. [`EmbeddedStore`] runs in this process, in memory or on
-//! disk; [`grpc`] reaches a store in other processes. [`History`] is the part that all stores
+//! disk; [`grpc`] reaches a store in other processes. [`WatchedState`] is the part that all stores
 //! share: the state, recent deltas and watchers. `conformance` tests every implementation.
 
 mod agreement;
@@ -13,11 +13,11 @@ pub mod conformance;
 mod disk;
 mod embedded;
 pub mod grpc;
-mod history;
 pub mod monitored_writer;
 mod seam;
 mod settings;
 mod source;
+mod watched_state;
 
 /// The file of a snapshot, for stores with a directory of their own.
 pub mod snapshot_file {
@@ -33,13 +33,12 @@ pub use clocks::{clock, steady_ms};
 pub use common_server::backoff::Backoff;
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
-pub use history::{History, HistoryStats, STORE_FULL, register_history};
 pub use monitored_writer::MonitoredWriter;
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,
 };
 pub use settings::{
-    EmbeddedSettings, HistorySettings, InvalidSettings, JournalSettings, LoadProgress,
-    host_and_port,
+    EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings, host_and_port,
 };
 pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};
+pub use watched_state::{STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics};

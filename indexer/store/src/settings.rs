@@ -1,4 +1,4 @@
-//! Settings of histories and of the embedded store, and validation that all stores share.
+//! Settings of the state and of the embedded store, and validation that all stores share.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::agreement::Offer;
 
 /// Limits of the state and of its watchers.
 #[derive(Debug, Clone)]
-pub struct HistorySettings {
+pub struct StateSettings {
     /// Once the history has a configuration, `blocks` is only what this process asks for.
     pub limits: StateLimits,
     /// Keeps the store at the format that it has, so that the release that wrote it can be started
@@ -27,7 +27,7 @@ pub struct HistorySettings {
     pub watchers_max: usize,
 }
 
-impl Default for HistorySettings {
+impl Default for StateSettings {
     fn default() -> Self {
         Self {
             limits: StateLimits::default(),
@@ -39,7 +39,7 @@ impl Default for HistorySettings {
     }
 }
 
-impl HistorySettings {
+impl StateSettings {
     #[must_use]
     pub fn offer(&self) -> Offer {
         // The rules in force never go back, so offering the first ones keeps any.
@@ -57,7 +57,7 @@ impl HistorySettings {
 
 #[derive(Debug, Clone)]
 pub struct EmbeddedSettings {
-    pub history: HistorySettings,
+    pub state: StateSettings,
     /// Largest batch accepted, in bytes as [`batch_weight`](crate::batch_weight) counts them.
     /// Larger ones are refused with `TooLarge`.
     pub batch_bytes_max: usize,
@@ -66,7 +66,7 @@ pub struct EmbeddedSettings {
 impl Default for EmbeddedSettings {
     fn default() -> Self {
         Self {
-            history: HistorySettings::default(),
+            state: StateSettings::default(),
             batch_bytes_max: 8 << 20,
         }
     }

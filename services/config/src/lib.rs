@@ -19,7 +19,7 @@ pub use store::StoreSection;
 pub use wiring::policy_model::{PolicyConflict, add_policy_model, follow_policy_model};
 pub use wiring::pools::{configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy};
 pub use wiring::stores::{
-    history_settings, raft_settings, redis_settings, remote_settings, store_client_tls,
+    raft_settings, redis_settings, remote_settings, state_settings, store_client_tls,
     store_server_tls,
 };
 pub use wiring::{embedded_settings, ingest_settings, library_settings, models_settings};

@@ -7,7 +7,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
-use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
+use indexer_store::{Backend, RedisSource, StateSettings, StoreSource, StoreTls};
 use indexer_store_raft::{MemberPattern, RaftTuning};
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,7 @@ impl Default for StoreSection {
             tls: StoreTls::default(),
             data: None,
             copy_from: None,
-            history: ByteSize(HistorySettings::default().ring_bytes as u64),
+            history: ByteSize(StateSettings::default().ring_bytes as u64),
             blocks: None,
             keep_format: false,
             node_id: None,

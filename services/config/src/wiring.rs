@@ -160,15 +160,15 @@ const BLOCK_BYTES: usize = 48;
 /// The embedded store's settings. It has only one process, so by default it may fill a quarter of
 /// the memory.
 pub fn embedded_settings(config: &Config) -> EmbeddedSettings {
-    let mut history = stores::history_settings(&config.store.source());
-    history.ring_bytes = config.store.history.as_usize();
+    let mut state = stores::state_settings(&config.store.source());
+    state.ring_bytes = config.store.history.as_usize();
     if config.store.blocks.is_none() {
         let capacity = memory::share(4) / BLOCK_BYTES;
-        history.limits.blocks = history.limits.blocks.max(capacity);
+        state.limits.blocks = state.limits.blocks.max(capacity);
     }
 
     EmbeddedSettings {
-        history,
+        state,
         ..Default::default()
     }
 }

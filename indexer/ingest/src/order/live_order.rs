@@ -21,7 +21,7 @@ pub(super) enum LiveVerdict {
     ClockWentBack,
 }
 
-/// The recent history of a live stream. A PUB socket never repeats or reorders messages, so a
+/// The recent messages of a live stream. A PUB socket never repeats or reorders messages, so a
 /// sequence goes back for only two reasons: a second connection that delivers the same stream, or a
 /// restart.
 #[derive(Debug, Default)]

@@ -228,7 +228,7 @@ impl Sequencer {
             let was_doubted = std::mem::take(&mut self.doubted);
             let is_known = known.is_some_and(|cursor| message.timestamp <= cursor.timestamp);
             if was_doubted && sequence == 0 && is_known {
-                // The engine has its whole history, and only a new incarnation is `exact`.
+                // The engine has all its messages, and only a new incarnation is `exact`.
                 return self.reset();
             }
         }

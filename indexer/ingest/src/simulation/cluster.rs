@@ -1,7 +1,7 @@
 //! Whole ingestors in virtual time, with their engines, a store and a scorer, under overlapping faults.
 //!
 //! ```text
-//!  engine ──ZMTP──▶ Ingestor ──▶ store: State, History ──▶ scorer
+//!  engine ──ZMTP──▶ Ingestor ──▶ store: State, WatchedState ──▶ scorer
 //!         └─ network: any link may be cut, in one direction or in both ─┘
 //! ```
 //!

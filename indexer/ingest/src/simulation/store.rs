@@ -1,19 +1,19 @@
 //! A store that can be restarted.
 
 use indexer_state::{Restorer, State, StateLimits};
-use indexer_store::{History, HistorySettings};
+use indexer_store::{StateSettings, WatchedState};
 use proto_model::{Batch, Command, Outcome, Revision, Rules};
 
 pub(super) struct Store {
-    pub(super) history: History,
+    pub(super) history: WatchedState,
     limits: StateLimits,
 }
 
-fn settings() -> HistorySettings {
-    HistorySettings {
+fn settings() -> StateSettings {
+    StateSettings {
         // Readers that sleep fall behind.
         ring_bytes: 4 << 10,
-        ..HistorySettings::default()
+        ..StateSettings::default()
     }
 }
 
@@ -25,7 +25,7 @@ impl Store {
         };
         let state = State::new(limits.clone());
         Self {
-            history: History::new(state, Revision(1), settings()),
+            history: WatchedState::new(state, Revision(1), settings()),
             limits,
         }
     }
@@ -41,7 +41,7 @@ impl Store {
         let (revision, state) = self.history.state();
         let state = from_image(&state, self.limits.clone());
         self.history.close("restarted");
-        self.history = History::new(state, revision, settings());
+        self.history = WatchedState::new(state, revision, settings());
     }
 }
 

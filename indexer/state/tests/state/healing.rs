@@ -8,7 +8,7 @@ mod sweeps;
 use indexer_state::{State, StateLimits};
 use proto_model::*;
 
-use crate::history::reload;
+use crate::random_commands::reload;
 use crate::support::*;
 
 /// The group of `space(3)`, which keeps Mamba states.

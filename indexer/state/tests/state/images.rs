@@ -4,7 +4,7 @@ use indexer_state::{ImagePiece, RestoreError, Restorer, RunImage, State, StateLi
 use proto_model::*;
 
 use crate::chains::ChainEngine;
-use crate::history::reload;
+use crate::random_commands::reload;
 use crate::support::*;
 
 fn configured(rules: Rules) -> State {

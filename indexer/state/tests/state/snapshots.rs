@@ -4,8 +4,8 @@ use indexer_state::{State, StateLimits};
 use proto_model::*;
 
 use crate::chains::ChainEngine;
-use crate::history::reload;
 use crate::naive_blocks::NaiveBlocks;
+use crate::random_commands::reload;
 use crate::support::*;
 
 /// The seeds cover every number of media and groups, and every length of stretches.

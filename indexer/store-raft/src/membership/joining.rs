@@ -219,7 +219,7 @@ impl MembershipChanges {
         }
 
         let known = report.rules_known.max(1);
-        if let Some(configuration) = self.machine.history.configuration()
+        if let Some(configuration) = self.machine.watched.configuration()
             && configuration.rules.0 > known
         {
             let rules = configuration.rules.0;

@@ -278,7 +278,7 @@ impl StoreRaft for RaftService {
     ) -> Result<Response<Self::FetchStateStream>, Status> {
         self.check(request.get_ref().header.as_ref())?;
 
-        let (revision, state) = self.node.machine.history.state();
+        let (revision, state) = self.node.machine.watched.state();
         let head = RaftSnapshotPiece {
             header: None,
             payload: wire::encode(&revision),

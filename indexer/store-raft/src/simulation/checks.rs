@@ -87,12 +87,12 @@ impl Checks {
         store: &RaftStore,
         acknowledged: &[Revision],
     ) -> Result<(), Violation> {
-        let revision = store.node.machine.history.revision();
+        let revision = store.node.machine.watched.revision();
         if self.checked.insert(index, revision) == Some(revision) {
             return Ok(());
         }
 
-        let (_, state) = store.node.machine.history.state();
+        let (_, state) = store.node.machine.watched.state();
         let due = acknowledged.partition_point(|appended_at| *appended_at <= revision) as u64;
         // Each message stores one block. One more may be committed and not yet acknowledged.
         let blocks = state.stats().blocks;

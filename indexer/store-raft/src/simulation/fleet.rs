@@ -247,7 +247,7 @@ impl Fleet {
             ..self.settings.clone()
         };
         // Every start asks for another limit, above what the writer stores.
-        settings.history.limits.blocks = world().draw(1000..=1003) as usize;
+        settings.state.limits.blocks = world().draw(1000..=1003) as usize;
 
         let store = match RaftStore::start(settings).await {
             Ok(store) => store,

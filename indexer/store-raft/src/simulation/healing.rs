@@ -192,12 +192,12 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
     let asked = members.nodes().filter_map(|(id, _)| {
         let machine = fleet.machine_of(&members, *id);
         let (_, store) = fleet.running().find(|(index, _)| Some(*index) == machine)?;
-        Some(store.node.cluster.settings.history.offer().blocks)
+        Some(store.node.cluster.settings.state.offer().blocks)
     });
     let limit = leader
         .node
         .machine
-        .history
+        .watched
         .configuration()
         .map(|configuration| configuration.blocks);
     if limit != asked.max() {

@@ -216,8 +216,8 @@ fn status_shows_an_interrupted_change_until_the_leader_completes_it() {
 /// Changes the node's state behind its log, as a bit that flips would.
 fn falsify(fleet: &mut Fleet, id: NodeId) {
     fleet.checks.corrupted = Some(id);
-    let history = &node(fleet, id).expect("runs").node.machine.history;
-    let (revision, mut state) = history.state();
+    let watched = &node(fleet, id).expect("runs").node.machine.watched;
+    let (revision, mut state) = watched.state();
     let publisher = state.publishers().next().expect("one").clone();
     let cursor = state.cursor(&publisher).expect("known");
 
@@ -227,12 +227,12 @@ fn falsify(fleet: &mut Fleet, id: NodeId) {
         next: cursor.next,
     };
     state.apply(&gap, &mut Vec::new());
-    history.replace(state, revision);
+    watched.replace(state, revision);
 }
 
 fn all_are_exact(fleet: &Fleet) -> bool {
     let is_exact = |store: &RaftStore| {
-        let (_, state) = store.node.machine.history.state();
+        let (_, state) = store.node.machine.watched.state();
         let mut cursors = state.publishers().filter_map(|name| state.cursor(name));
         store.unready().is_none() && cursors.all(|cursor| cursor.trust == Trust::Exact)
     };
@@ -265,9 +265,9 @@ fn a_node_whose_state_differs_takes_that_of_the_majority_and_keeps_it() {
 fn the_format_is_raised_when_the_last_member_offers_it() {
     let run = simulate(0, async |fleet| {
         let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
-        fleet.settings.history.keep_format = true;
+        fleet.settings.state.keep_format = true;
         form(fleet, 3).await?;
-        fleet.settings.history.keep_format = false;
+        fleet.settings.state.keep_format = false;
         for id in [1, 2] {
             restart(fleet, id).await?;
             ready(fleet, id).await?;

@@ -37,20 +37,20 @@ const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs a round every [`ROUND`] and at each change of leader or members, until the node stops.
 pub(crate) async fn agree(node: Arc<Node>) {
     let cluster = &node.cluster;
-    let history = &node.machine.history;
+    let watched = &node.machine.watched;
     let mut outvoted_rounds = 0;
     let mut changes = cluster.raft.server_metrics();
 
-    history.reached(Revision(1)).await;
+    watched.reached(Revision(1)).await;
     // The cluster's number is made durable a moment after the history has begun.
     while cluster.health.cluster().is_none() {
         sleep(Duration::from_millis(5)).await;
     }
 
-    let findings = AgreementFindings::new(cluster.settings.history.offer());
+    let findings = AgreementFindings::new(cluster.settings.state.offer());
     loop {
         changes.mark_unchanged();
-        let current = history.configuration();
+        let current = watched.configuration();
         if cluster.leads() || current.is_none() {
             let reports = ask(&node, cluster.others()).await;
             node.proposals.first_release.detect(&reports);
@@ -75,7 +75,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
 
         let contact_max = cluster.settings.tuning.contact_max;
         if cluster.health.unready(contact_max).is_none() {
-            findings.report(history.configuration());
+            findings.report(watched.configuration());
         }
 
         if let Ok(Err(_)) = timeout(ROUND, changes.changed()).await {
@@ -102,7 +102,7 @@ async fn ask(node: &Node, members: Vec<Member>) -> Reports {
 /// differ from the configuration in force.
 async fn configure(node: &Node, reports: &Reports) {
     let cluster = &node.cluster;
-    let current = node.machine.history.configuration();
+    let current = node.machine.watched.configuration();
     cluster.health.set_diverged(false);
     let offer = |report: &StoreNode| Offer {
         rules: Rules(report.rules_offered).max(Rules::FIRST),
@@ -112,7 +112,7 @@ async fn configure(node: &Node, reports: &Reports) {
         .iter()
         .map(|(_, report)| report.as_ref().map(offer))
         .collect();
-    offers.push(Some(cluster.settings.history.offer()));
+    offers.push(Some(cluster.settings.state.offer()));
     let history = cluster.health.cluster().map(|cluster| HistoryId(cluster.0));
     let Some(agreed) = history.and_then(|history| negotiate(history, current, &offers)) else {
         return;
@@ -193,12 +193,12 @@ async fn count_voters(node: &Node, reports: &Reports, are_equal: bool) -> usize 
 
 /// `None` if the two states cannot be compared at present.
 async fn agrees(node: &Node, report: &StoreNode) -> Option<bool> {
-    let history = &node.machine.history;
+    let watched = &node.machine.watched;
     let revision = Revision(report.revision?);
     let fingerprint = Some(report.fingerprint?.into());
 
-    timeout(ROUND, history.reached(revision)).await.ok()?;
-    history.agrees_with(Position {
+    timeout(ROUND, watched.reached(revision)).await.ok()?;
+    watched.agrees_with(Position {
         revision,
         fingerprint,
     })

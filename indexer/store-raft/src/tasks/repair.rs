@@ -25,7 +25,7 @@ pub(crate) async fn repair(node: &Node, leader: &Member) -> Result<(), Status> {
     let head = pieces.message().await?;
     let head = head.ok_or_else(|| Status::data_loss("no pieces came"))?;
     let revision: Revision = wire::decode(&head.payload)?;
-    if revision < machine.history.revision() {
+    if revision < machine.watched.revision() {
         return Err(Status::unavailable("it is older than this node's"));
     }
 

@@ -1,7 +1,7 @@
 //! The follower's position in the stream, and the state there.
 
 use indexer_state::State;
-use indexer_store::{AppendError, History, HistorySettings};
+use indexer_store::{AppendError, StateSettings, WatchedState};
 use proto_model::{Batch, Revision};
 
 use crate::stream::{EntryPayload, StreamEntry};
@@ -21,7 +21,7 @@ enum Replica {
     /// A state that is not served until it reaches `until`.
     Loading { state: Box<State>, until: Revision },
     /// The state that watches are served from.
-    Served(History),
+    Served(WatchedState),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -45,9 +45,9 @@ impl StreamPosition {
         }
     }
 
-    pub(super) fn served(&self) -> Option<&History> {
+    pub(super) fn served(&self) -> Option<&WatchedState> {
         match &self.replica {
-            Replica::Served(history) => Some(history),
+            Replica::Served(watched) => Some(watched),
             Replica::Loading { .. } => None,
         }
     }
@@ -72,9 +72,9 @@ impl StreamPosition {
             }
             EntryPayload::Epoch { after } if *after == self.revision => {
                 self.epoch = Some(entry.revision.0.to_string());
-                if let Replica::Served(history) = &self.replica {
+                if let Replica::Served(watched) = &self.replica {
                     // The state is unchanged, but continues at the epoch's revision.
-                    history.continue_at(entry.revision);
+                    watched.continue_at(entry.revision);
                 }
             }
             EntryPayload::Batch { .. } | EntryPayload::Epoch { .. } => {
@@ -92,14 +92,14 @@ impl StreamPosition {
         revision.0 == self.revision.0 + 1 && total == self.total + bytes as u64
     }
 
-    /// Starts serving a loading state that has reached its target. The state goes into `history` if
-    /// watches already use one, else into a new history.
+    /// Starts serving a loading state that has reached its target. The state goes into `watched` if
+    /// watches already use one, else into a new watched state.
     pub(super) fn serve_if_ready(
         &mut self,
-        history: Option<History>,
+        watched: Option<WatchedState>,
         epoch: &str,
-        settings: &HistorySettings,
-    ) -> Option<History> {
+        settings: &StateSettings,
+    ) -> Option<WatchedState> {
         let Replica::Loading { state, until } = &mut self.replica else {
             return None;
         };
@@ -109,17 +109,17 @@ impl StreamPosition {
 
         let empty = State::new(settings.limits.clone());
         let state = std::mem::replace(&mut **state, empty);
-        let history = match history {
-            Some(history) => {
-                history.replace(state, self.revision);
-                history
+        let watched = match watched {
+            Some(watched) => {
+                watched.replace(state, self.revision);
+                watched
             }
-            None => History::new(state, self.revision, settings.clone()),
+            None => WatchedState::new(state, self.revision, settings.clone()),
         };
 
         self.epoch = Some(epoch.to_owned());
-        self.replica = Replica::Served(history.clone());
-        Some(history)
+        self.replica = Replica::Served(watched.clone());
+        Some(watched)
     }
 
     fn apply(&mut self, batch: &Batch) -> Result<(), AppendError> {
@@ -130,7 +130,7 @@ impl StreamPosition {
                 }
                 Ok(())
             }
-            Replica::Served(history) => history.apply(batch).map(drop),
+            Replica::Served(watched) => watched.apply(batch).map(drop),
         }
     }
 }
@@ -160,14 +160,14 @@ mod tests {
     }
 
     fn position(revision: u64, until: u64) -> StreamPosition {
-        let settings = HistorySettings::default();
+        let settings = StateSettings::default();
         let state = State::new(settings.limits);
         StreamPosition::loaded(state, Revision(revision), revision * 10, Revision(until))
     }
 
     #[test]
     fn a_state_is_shown_only_once_it_has_come_far_enough() {
-        let settings = HistorySettings::default();
+        let settings = StateSettings::default();
         let mut position = position(10, 12);
         assert!(position.serve_if_ready(None, "e", &settings).is_none());
         assert_eq!(
@@ -179,17 +179,17 @@ mod tests {
             position.take(&batch(12)).expect("open"),
             EntryOutcome::Taken
         );
-        let history = position
+        let watched = position
             .serve_if_ready(None, "e", &settings)
             .expect("is shown");
-        assert_eq!((history.revision(), position.total), (Revision(12), 120));
+        assert_eq!((watched.revision(), position.total), (Revision(12), 120));
     }
 
     #[test]
     fn an_epoch_goes_on_only_from_where_the_one_before_ended() {
-        let settings = HistorySettings::default();
+        let settings = StateSettings::default();
         let mut position = position(10, 10);
-        let history = position
+        let watched = position
             .serve_if_ready(None, "e", &settings)
             .expect("is shown");
         assert_eq!(
@@ -200,7 +200,7 @@ mod tests {
             position.take(&epoch(99, 10)).expect("open"),
             EntryOutcome::Taken
         );
-        assert_eq!(history.revision(), Revision(99));
+        assert_eq!(watched.revision(), Revision(99));
         assert_eq!(position.epoch.as_deref(), Some("99"));
         assert_eq!(position.take(&batch(101)).expect("open"), EntryOutcome::Gap);
         let mut next = batch(100);
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_stream_that_was_put_back_and_went_on_otherwise_is_no_continuation() {
-        let settings = HistorySettings::default();
+        let settings = StateSettings::default();
         let mut position = position(10, 11);
         assert_eq!(
             position.take(&batch(11)).expect("open"),

@@ -63,7 +63,7 @@ pub(super) async fn load(
     catching_up: &mut Option<CatchingUp>,
 ) -> Result<LoadedState, LinkError> {
     let checkpoint = &opened.checkpoint;
-    let limits = settings.history.limits.clone();
+    let limits = settings.state.limits.clone();
     if checkpoint.number == 0 {
         return Ok(LoadedState {
             state: State::new(limits),

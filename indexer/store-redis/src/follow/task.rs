@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-use indexer_store::{Backoff, History, Position, report_divergence};
+use indexer_store::{Backoff, Position, WatchedState, report_divergence};
 use proto_model::{Fingerprint, Revision};
 use redis::Script;
 use tokio::time::Instant;
@@ -133,8 +133,8 @@ impl FollowerTask {
             () = closed.cancelled() => {}
         }
 
-        if let Some(history) = self.shared.status.borrow().history.clone() {
-            history.close("the store was shut down");
+        if let Some(watched) = self.shared.status.borrow().watched.clone() {
+            watched.close("the store was shut down");
         }
     }
 
@@ -170,8 +170,8 @@ impl FollowerTask {
     /// Opens the history, and reads the stream until it must be reopened or reloaded.
     async fn follow(&mut self) -> Result<ReadEnd, LinkError> {
         // The epoch must continue above every revision already served.
-        let history = self.shared.status.borrow().history.clone();
-        let served = history.map_or(Revision(0), |history| history.revision());
+        let watched = self.shared.status.borrow().watched.clone();
+        let served = watched.map_or(Revision(0), |watched| watched.revision());
         let opened = open(&self.link, &self.keys, served).await?;
         self.shared.metrics.opened(&opened);
 
@@ -257,10 +257,10 @@ impl FollowerTask {
         position.must_reach(opened.revision);
 
         let status = &self.shared.status;
-        let settings = &self.shared.settings.history;
-        let known = status.borrow().history.clone();
-        if let Some(history) = position.serve_if_ready(known, &opened.epoch, settings) {
-            status.send_modify(|status| status.history = Some(history));
+        let settings = &self.shared.settings.state;
+        let known = status.borrow().watched.clone();
+        if let Some(watched) = position.serve_if_ready(known, &opened.epoch, settings) {
+            status.send_modify(|status| status.watched = Some(watched));
         }
     }
 
@@ -322,15 +322,15 @@ impl FollowerTask {
             return Ok(Some(ReadEnd::OpenAgain));
         }
 
-        if let Some(history) = position.served()
+        if let Some(watched) = position.served()
             && let Some(epoch) = &position.epoch
         {
-            if differs(history, reply.reference_revision, reply.reference_hash) {
+            if differs(watched, reply.reference_revision, reply.reference_hash) {
                 report_divergence("the store on Redis", reply.reference_revision);
                 return Ok(Some(ReadEnd::Gap));
             }
             self.checkpointer.start_if_due(
-                history,
+                watched,
                 epoch,
                 position.total,
                 reply.checkpoint_total,
@@ -409,15 +409,15 @@ impl FollowerTask {
     }
 }
 
-/// Whether the history had another hash at the checkpoint's revision. The checkpoint is the
+/// Whether the state had another hash at the checkpoint's revision. The checkpoint is the
 /// reference, because every process that starts loads it.
-fn differs(history: &History, revision: Revision, hash: u64) -> bool {
-    let own = history.position().fingerprint;
+fn differs(watched: &WatchedState, revision: Revision, hash: u64) -> bool {
+    let own = watched.position().fingerprint;
     let reference = Position {
         revision,
         fingerprint: own.map(|own| Fingerprint { hash, ..own }),
     };
-    history.agrees_with(reference) == Some(false)
+    watched.agrees_with(reference) == Some(false)
 }
 
 fn batch_bytes(entry: &StreamEntry) -> usize {
@@ -439,7 +439,7 @@ fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Opti
                 );
                 return Some(ReadEnd::Gap);
             }
-            // The history is closed only when the store is.
+            // The state is closed only when the store is.
             Err(_) => return Some(ReadEnd::OpenAgain),
         }
     }

@@ -1,7 +1,7 @@
-//! One watch: the follower's history, served only while Redis confirms it.
+//! One watch: the follower's watched state, served only while Redis confirms it.
 
 use futures::stream::{self, StreamExt};
-use indexer_store::{History, IndexWatch, Position, WatchError, WatchItem, WatchStream};
+use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};
 use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -41,10 +41,10 @@ impl RedisWatcher {
             match &mut self.phase {
                 RedisWatchPhase::Start(after) => {
                     let after = *after;
-                    let history = self
-                        .history(after.map(|position| position.revision))
+                    let watched = self
+                        .watched(after.map(|position| position.revision))
                         .await?;
-                    self.phase = RedisWatchPhase::Live(history.watch_from(after));
+                    self.phase = RedisWatchPhase::Live(watched.watch_from(after));
                 }
                 RedisWatchPhase::Live(items) => {
                     let item = items.next().await.unwrap_or_else(|| Err(closed()))?;
@@ -56,27 +56,27 @@ impl RedisWatcher {
         }
     }
 
-    /// The history, once it has everything that Redis has and has reached `after`.
-    async fn history(&mut self, after: Option<Revision>) -> Result<History, WatchError> {
+    /// The watched state, once it has everything that Redis has and has reached `after`.
+    async fn watched(&mut self, after: Option<Revision>) -> Result<WatchedState, WatchError> {
         self.follower.start();
         let started_at = Instant::now();
         let limit = self.follower.settings().load_timeout;
         let silence_max = self.follower.settings().silence_max;
 
         let is_ready = |status: &FollowerStatus| {
-            let (Some(history), Some(confirmed)) = (&status.history, status.confirmed) else {
+            let (Some(watched), Some(confirmed)) = (&status.watched, status.confirmed) else {
                 return false;
             };
             // If Redis confirms a history without `after` during this wait, then `after` is from
             // another history, and waiting longer would not help.
-            let has_reached = after.is_none_or(|after| history.revision() >= after);
+            let has_reached = after.is_none_or(|after| watched.revision() >= after);
             confirmed.at.elapsed() < silence_max && (has_reached || confirmed.at > started_at)
         };
 
         let follower = self.follower.clone();
         let found = tokio::select! {
             waited = tokio::time::timeout(limit, self.status.wait_for(is_ready)) => match waited {
-                Ok(Ok(status)) => status.history.clone(),
+                Ok(Ok(status)) => status.watched.clone(),
                 Ok(Err(_)) => return Err(closed()),
                 Err(_) => None,
             },
@@ -126,7 +126,7 @@ impl RedisWatcher {
         Ok(Some(item))
     }
 
-    /// Backdates deltas to the last confirmation. The history stamps them when it applies them,
+    /// Backdates deltas to the last confirmation. The watched state stamps them when it applies them,
     /// which may be long after Redis had them.
     fn backdate_deltas(&self, mut item: WatchItem) -> WatchItem {
         if let WatchItem::Deltas { applied_at_ms, .. } = &mut item {

@@ -30,8 +30,8 @@ impl<T: Send + Sync + 'static> IndexWatch for On<T> {
 }
 
 pub(crate) fn set_up(options: &mut indexer_store_redis::RedisSettings, setup: Setup) {
-    if setup == Setup::ShortHistory {
-        options.history.ring_bytes = 1 << 14;
+    if setup == Setup::ShortRing {
+        options.state.ring_bytes = 1 << 14;
     }
     // Checkpoints come so often that every case meets some.
     options.checkpoint.stream_bytes_min = 1 << 12;

@@ -38,7 +38,7 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         }
         let mut settings = server.options();
         // Later formats have their own limit.
-        settings.history.limits.blocks = if format == 2 { 1000 } else { 1 };
+        settings.state.limits.blocks = if format == 2 { 1000 } else { 1 };
         let store = connect(settings).await;
         let last = append(&store, &batch(Vec::new())).await.revision;
         let (held, fingerprint) = found(&store, last).await;

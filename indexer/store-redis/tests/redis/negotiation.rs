@@ -18,8 +18,8 @@ const OLDER_OPEN: &str = include_str!("../../../../testdata/store/redis/open-of-
 fn settings(server: &Server, blocks: usize, keep_format: bool) -> RedisSettings {
     let mut settings = server.options();
     settings.registration = Duration::from_millis(1500);
-    settings.history.limits.blocks = blocks;
-    settings.history.keep_format = keep_format;
+    settings.state.limits.blocks = blocks;
+    settings.state.keep_format = keep_format;
     settings
 }
 

@@ -149,7 +149,7 @@ pub(crate) fn options(topology: Topology) -> RedisSettings {
         append_timeout: PATIENCE,
         ..RedisSettings::default()
     };
-    options.history.heartbeat = Duration::from_millis(50);
+    options.state.heartbeat = Duration::from_millis(50);
     options
 }
 

@@ -93,7 +93,7 @@ async fn a_commit_whose_answer_is_lost_is_a_duplicate_when_repeated() {
 async fn the_limit_on_publishers_holds_for_all_writers_together() {
     let server = Server::start().await;
     let mut options = server.options();
-    options.history.limits.publishers = 8;
+    options.state.limits.publishers = 8;
     let mut writers = Vec::new();
     for n in 0..4 {
         let store = connect(options.clone()).await;

@@ -60,7 +60,7 @@ pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + Ind
 pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWriter + IndexWatch) {
     const BATCHES: usize = 600;
     let store = Arc::new(store);
-    let history = Arc::new(Mutex::new(BTreeMap::<Revision, Replica>::new()));
+    let by_revision = Arc::new(Mutex::new(BTreeMap::<Revision, Replica>::new()));
     let mut workload = Workload::new(13, 6).with_routes();
     let mut oracle = empty_state();
     let mut replica = Replica::default();
@@ -74,12 +74,12 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
         }
         deltas.iter().for_each(|delta| replica.apply(delta));
         let revision = store.append(&batch).await.expect("appended").revision;
-        history.lock().insert(revision, replica.clone());
+        by_revision.lock().insert(revision, replica.clone());
         if count % 60 == 0 {
             readers.push(tokio::spawn(read_all(Arc::clone(&store), Arc::clone(&end))));
         }
     }
-    let last = *history.lock().last_key_value().expect("batches").0;
+    let last = *by_revision.lock().last_key_value().expect("batches").0;
     end.set(last).expect("set once");
     for reader in readers {
         let seen = reader.await.expect("a reader finishes");
@@ -88,14 +88,14 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
             Some(last)
         );
         for (revision, replica) in seen {
-            let history = history.lock();
+            let by_revision = by_revision.lock();
             // A node that follows may not have had the first batch yet.
-            let first = *history.first_key_value().expect("batches").0;
+            let first = *by_revision.first_key_value().expect("batches").0;
             if revision < first {
                 assert_eq!(replica, Replica::default(), "at {revision:?}");
                 continue;
             }
-            let was = history
+            let was = by_revision
                 .get(&revision)
                 .unwrap_or_else(|| panic!("{revision:?} is nobody's"));
             assert_eq!(&replica, was, "at {revision:?}");

@@ -94,7 +94,7 @@ pub async fn an_idle_watch_says_that_it_is_alive(store: impl IndexWriter + Index
 }
 
 /// A watch from before the oldest kept delta gets a snapshot and then the later changes, without a
-/// gap. Needs a short history.
+/// gap. Needs a short ring.
 pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
     let mut workload = Workload::new(9, 5).with_routes();
     let mut reader = Reader::new(&store);
@@ -116,7 +116,7 @@ pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexW
     reader.follow(&store, revision).await;
     assert!(
         reader.snapshots >= 2,
-        "the history is longer than the case needs"
+        "the ring is longer than the case needs"
     );
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, revision).await;

@@ -11,8 +11,8 @@ use proto_model::Revision;
 use super::files::{self, FileKind};
 use super::frame::{Frame, FrameReader, file_header, format_of, header_revision, write_frame};
 use super::{OpenError, io_error};
-use crate::history::History;
 use crate::settings::LoadProgress;
+use crate::watched_state::WatchedState;
 
 const MAGIC: &[u8; 8] = b"KVASNAP\n";
 
@@ -90,7 +90,7 @@ pub fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Res
     })
 }
 
-/// A copy of a history, encoded as a snapshot file. A directory with only that file is a valid
+/// A copy of a watched state, encoded as a snapshot file. A directory with only that file is a valid
 /// embedded store.
 #[derive(Debug)]
 pub struct Backup {
@@ -100,8 +100,8 @@ pub struct Backup {
 
 impl Backup {
     #[must_use]
-    pub fn of(history: &History) -> Self {
-        let (revision, state) = history.state();
+    pub fn of(watched: &WatchedState) -> Self {
+        let (revision, state) = watched.state();
         Self { revision, state }
     }
 

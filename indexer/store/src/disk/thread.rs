@@ -19,9 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::journal::{Journal, WriteError};
 use super::{OpenError, files, frame, io_error, load, snapshot};
-use crate::history::History;
 use crate::seam::{AppendError, Appended};
 use crate::settings::{EmbeddedSettings, JournalSettings};
+use crate::watched_state::WatchedState;
 
 /// Bytes after which a group takes no further batch.
 const GROUP_BYTES: usize = 16 << 20;
@@ -47,15 +47,15 @@ impl JournalHandle {
         directory: &Path,
         settings: EmbeddedSettings,
         disk: JournalSettings,
-    ) -> Result<(History, Self), OpenError> {
+    ) -> Result<(WatchedState, Self), OpenError> {
         let lock = files::lock(directory)?;
-        let loaded = load(directory, &settings.history, &disk.progress)?;
-        let history = loaded.history;
+        let loaded = load(directory, &settings.state, &disk.progress)?;
+        let watched = loaded.watched;
 
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
         let mut writer = JournalWriter {
             directory: directory.to_owned(),
-            history: history.clone(),
+            watched: watched.clone(),
             journal: loaded.journal,
             compactor: Compactor::new(snapshot::newest_bytes(directory)?),
             journal_bytes: disk.journal_bytes,
@@ -73,7 +73,7 @@ impl JournalHandle {
             jobs,
             thread: Arc::new(Mutex::new(Some(thread))),
         };
-        Ok((history, handle))
+        Ok((watched, handle))
     }
 
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
@@ -108,7 +108,7 @@ impl JournalHandle {
 
 struct JournalWriter {
     directory: PathBuf,
-    history: History,
+    watched: WatchedState,
     journal: Journal,
     compactor: Compactor,
     journal_bytes: u64,
@@ -135,7 +135,7 @@ impl JournalWriter {
             }
 
             if let Err(reason) = self.commit(group) {
-                self.history.close(&reason);
+                self.watched.close(&reason);
                 break;
             }
             if is_last {
@@ -143,7 +143,7 @@ impl JournalWriter {
             }
         }
 
-        self.history.close("the store was shut down");
+        self.watched.close("the store was shut down");
         self.compactor.wait();
     }
 
@@ -152,7 +152,7 @@ impl JournalWriter {
     /// # Errors
     /// If nothing more may be written.
     fn commit(&mut self, group: CommitGroup) -> Result<(), String> {
-        let first = Revision(self.history.revision().0 + 1);
+        let first = Revision(self.watched.revision().0 + 1);
         let encoded = group.encoded.iter().map(Vec::as_slice);
         let directory = self.directory.display();
 
@@ -174,7 +174,7 @@ impl JournalWriter {
         }
 
         for (batch, answer) in group.batches.iter().zip(group.answers) {
-            let _ = answer.send(self.history.apply(batch));
+            let _ = answer.send(self.watched.apply(batch));
         }
         self.compact_if_long()
     }
@@ -195,7 +195,7 @@ impl JournalWriter {
             return Ok(());
         }
 
-        let (revision, state) = self.history.state();
+        let (revision, state) = self.watched.state();
         let format = frame::format_of(state.configuration());
         self.journal = Journal::create(&self.directory, format, revision).map_err(|error| {
             format!(
@@ -204,7 +204,7 @@ impl JournalWriter {
             )
         })?;
         self.compactor
-            .start(&self.directory, &self.history, state, revision);
+            .start(&self.directory, &self.watched, state, revision);
         Ok(())
     }
 }
@@ -280,14 +280,20 @@ impl Compactor {
     /// Writes `state` as it was at `revision`, then removes everything older.
     ///
     /// A failure costs only space: the old files stay valid.
-    fn start(&mut self, directory: &Path, history: &History, state: State, revision: Revision) {
+    fn start(
+        &mut self,
+        directory: &Path,
+        watched: &WatchedState,
+        state: State,
+        revision: Revision,
+    ) {
         self.wait();
 
         let directory = directory.to_owned();
-        let history = history.clone();
+        let watched = watched.clone();
         let work = move || match compact(&directory, &state, revision) {
             Ok(snapshot_bytes) => {
-                history.shared.core.lock().compactions += 1;
+                watched.shared.core.lock().compactions += 1;
                 Some(snapshot_bytes)
             }
             Err(reason) => {

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use indexer_store::conformance::Setup;
-use indexer_store::{EmbeddedSettings, EmbeddedStore, HistorySettings};
+use indexer_store::{EmbeddedSettings, EmbeddedStore, StateSettings};
 
 fn options(setup: Setup) -> EmbeddedSettings {
-    let plain = HistorySettings {
+    let plain = StateSettings {
         heartbeat: Duration::from_millis(50),
         ..Default::default()
     };
-    let history = match setup {
+    let state = match setup {
         Setup::Plain => plain,
-        Setup::ShortHistory => HistorySettings {
+        Setup::ShortRing => StateSettings {
             ring_bytes: 1 << 14,
             ..plain
         },
     };
     EmbeddedSettings {
-        history,
+        state,
         ..Default::default()
     }
 }

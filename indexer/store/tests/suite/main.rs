@@ -3,4 +3,4 @@
 mod disk;
 mod embedded;
 mod grpc;
-mod history;
+mod watched_state;

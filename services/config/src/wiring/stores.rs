@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use common_server::config::Mistakes;
 use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 use indexer_store::grpc::RemoteSettings;
-use indexer_store::{HistorySettings, RedisMode, StoreSource, StoreTls};
+use indexer_store::{RedisMode, StateSettings, StoreSource, StoreTls};
 use indexer_store_raft::RaftSettings;
 use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
 
@@ -19,16 +19,16 @@ pub fn remote_settings(source: &StoreSource) -> Result<RemoteSettings> {
     Ok(settings)
 }
 
-/// The default history settings, with what the process asks of its store.
-pub fn history_settings(source: &StoreSource) -> HistorySettings {
-    let mut history = HistorySettings {
+/// The default settings of the state, with what the process asks of its store.
+pub fn state_settings(source: &StoreSource) -> StateSettings {
+    let mut state = StateSettings {
         keep_format: source.keep_format,
-        ..HistorySettings::default()
+        ..StateSettings::default()
     };
     if let Some(blocks) = source.blocks {
-        history.limits.blocks = blocks.get();
+        state.limits.blocks = blocks.get();
     }
-    history
+    state
 }
 
 pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
@@ -43,8 +43,8 @@ pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
     settings.peers = section.members().collect();
     settings.bootstrap = section.bootstrap;
     settings.member_pattern = section.member_pattern.clone();
-    settings.history = history_settings(&section.source());
-    settings.history.ring_bytes = section.history.as_usize();
+    settings.state = state_settings(&section.source());
+    settings.state.ring_bytes = section.history.as_usize();
     settings.tls = store_client_tls(&section.tls)?;
     settings.tuning = section.raft.clone();
     Ok(settings)
@@ -84,7 +84,7 @@ pub fn redis_settings(source: &StoreSource) -> Result<RedisSettings> {
         }),
         prefix: section.prefix.clone(),
         replicas_min: section.replicas_min,
-        history: history_settings(source),
+        state: state_settings(source),
         ..RedisSettings::default()
     })
 }

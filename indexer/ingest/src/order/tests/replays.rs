@@ -54,7 +54,7 @@ fn a_connection_asks_then_replays_even_if_the_engine_is_idle() {
 }
 
 #[test]
-fn an_idle_engine_with_less_history_than_the_state_has_restarted() {
+fn an_idle_engine_with_fewer_messages_than_the_state_has_restarted() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let order = replay(&mut sequencer, cursor(3, 5, 14));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use indexer_state::{State, StateLimits};
 use indexer_store::{
-    AppendError, Appended, History, HistorySettings, IndexWriter, configuring, stamped,
+    AppendError, Appended, IndexWriter, StateSettings, WatchedState, configuring, stamped,
 };
 use parking_lot::Mutex;
 use proto_model::{Batch, Configuration, HistoryId, Revision, Rules, Timestamp};
@@ -19,7 +19,7 @@ use crate::simulation::network::{Machine, Network};
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Store {
-    pub(super) history: History,
+    pub(super) history: WatchedState,
     began: Instant,
     /// The store's clock at `began`, in microseconds. It jumps when another node leads.
     pub(super) epoch: Mutex<u64>,
@@ -39,7 +39,7 @@ impl Store {
     pub(super) fn new(rules: Rules) -> Arc<Self> {
         let state = State::new(StateLimits::default());
         let store = Self {
-            history: History::new(state, Revision(1), HistorySettings::default()),
+            history: WatchedState::new(state, Revision(1), StateSettings::default()),
             began: Instant::now(),
             epoch: Mutex::new(1 << 50),
             applied_at: Mutex::default(),

@@ -27,12 +27,12 @@ fn change(setup: Setup) -> Change {
         // a busy machine.
         options.tuning.contact_max = Duration::from_secs(60);
     }
-    fn short_history(options: &mut RaftSettings) {
-        options.history.ring_bytes = 1 << 14;
+    fn short_ring(options: &mut RaftSettings) {
+        options.state.ring_bytes = 1 << 14;
     }
     match setup {
         Setup::Plain => short_log,
-        Setup::ShortHistory => short_history,
+        Setup::ShortRing => short_ring,
     }
 }
 

@@ -97,7 +97,7 @@ fn options(id: NodeId, address: &str, data: &Path) -> RaftSettings {
     options.tuning.election_timeout_min = Duration::from_millis(600);
     options.tuning.election_timeout_max = Duration::from_millis(1200);
     options.tuning.contact_max = Duration::from_secs(3);
-    options.history.heartbeat = Duration::from_millis(50);
+    options.state.heartbeat = Duration::from_millis(50);
     options
 }
 

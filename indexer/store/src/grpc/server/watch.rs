@@ -2,7 +2,7 @@
 //!
 //! The connection pulls: nothing is read from the store while the connection applies back-pressure,
 //! so a slow watcher has no queue that could grow. A watcher that reads nothing for `slow_after` is
-//! cut off. That frees its position in the history and any snapshot kept for it.
+//! cut off. That frees its position in the ring and any snapshot kept for it.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};

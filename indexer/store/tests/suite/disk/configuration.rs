@@ -26,14 +26,14 @@ fn formats(directory: &Path) -> Vec<u8> {
 #[tokio::test]
 async fn a_raised_limit_applies_to_later_batches_only() {
     let directory = tempfile::tempdir().expect("a directory");
-    let store = open_set(directory.path(), |history| history.limits.blocks = 3);
+    let store = open_set(directory.path(), |state| state.limits.blocks = 3);
     for sequence in 0..6 {
         append(&store, 1, sequence).await;
     }
     let (before, history) = (content(&store).await, append(&store, 1, 0).await);
     assert_eq!(store.stats().state.blocks, 3);
     store.close().await;
-    let store = open_set(directory.path(), |history| history.limits.blocks = 100);
+    let store = open_set(directory.path(), |state| state.limits.blocks = 100);
     assert_eq!(content(&store).await, before);
     assert_eq!(append(&store, 2, 0).await, history);
     assert_eq!(store.stats().state.blocks, 4);
@@ -58,7 +58,7 @@ async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
         let directory = tempfile::tempdir().expect("a directory");
         copy(&golden(format), directory.path());
 
-        let store = open_set(directory.path(), |history| history.keep_format = true);
+        let store = open_set(directory.path(), |state| state.keep_format = true);
         append(&store, 3, 0).await;
         let refused = store.append(&drains(&[], &[1])).await;
         assert!(matches!(refused, Err(AppendError::Refused { .. })));
@@ -78,7 +78,7 @@ async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
     let is_sweep = |command: &Command| matches!(command, Command::Sweep(_));
     outage.gap.commands.retain(|command| !is_sweep(command));
 
-    let store = open_set(directory.path(), |history| history.keep_format = true);
+    let store = open_set(directory.path(), |state| state.keep_format = true);
     for batch in [drains(&[], &[9]), lease(9, 1, Some(1), &[]), outage.gap] {
         store.append(&batch).await.expect("appended");
     }
@@ -100,7 +100,7 @@ async fn a_kept_format_5_takes_answers_and_no_sweep() {
     copy(&golden(5), directory.path());
     let outage = Outage::default();
 
-    let store = open_set(directory.path(), |history| history.keep_format = true);
+    let store = open_set(directory.path(), |state| state.keep_format = true);
     store.append(&outage.answers[0]).await.expect("appended");
     let refused = store.append(&outage.gap).await;
     assert!(matches!(refused, Err(AppendError::Refused { .. })));

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use indexer_store::{FORMAT, HistorySettings, IndexWriter, read_directory};
+use indexer_store::{FORMAT, IndexWriter, StateSettings, read_directory};
 use proto_model::Batch;
 
 use crate::disk::support::*;
@@ -56,7 +56,7 @@ fn a_journal_gives_the_hash_that_it_gave() {
 }
 
 fn fingerprint(format: u32) -> String {
-    let read = read_directory(&golden(format), &HistorySettings::default()).expect("read");
+    let read = read_directory(&golden(format), &StateSettings::default()).expect("read");
     let fingerprint = read.expect("a store").position().fingerprint;
     fingerprint.expect("configured").to_string()
 }
@@ -131,7 +131,7 @@ async fn write_newest_format() {
     drop(store);
 
     // The journal gets another limit, and commands after it. Drain 1 has ended, and stays so.
-    let store = open_set(directory.path(), |history| history.limits.blocks = 5000);
+    let store = open_set(directory.path(), |state| state.limits.blocks = 5000);
     let takeover = lease(3, 1, Some(1), &[(2, 1)]);
     for batch in [batch(0, 6), batch(1, 6), drains(&[2], &[1, 4]), takeover] {
         store.append(&batch).await.expect("appended");

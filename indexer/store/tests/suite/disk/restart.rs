@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use indexer_store::{
-    AppendError, HistorySettings, IndexWatch, IndexWriter, OpenError, WatchItem, read_directory,
+    AppendError, IndexWatch, IndexWriter, OpenError, StateSettings, WatchItem, read_directory,
 };
 
 use crate::disk::support::*;
@@ -166,7 +166,7 @@ async fn a_backup_of_any_name_is_read_and_restored() {
     std::fs::write(&file, pieces.expect("encoded").concat()).expect("written");
     assert!(matches!(open(&file), Err(OpenError::NotADirectory { .. })));
     for backup in [file.as_path(), directory.path()] {
-        let read = read_directory(backup, &HistorySettings::default()).expect("read");
+        let read = read_directory(backup, &StateSettings::default()).expect("read");
         assert_eq!(read.expect("a backup").revision(), store.revision());
     }
 
@@ -180,14 +180,14 @@ async fn a_backup_of_any_name_is_read_and_restored() {
     let of_store = source.path().join("snapshot-1.kva");
     std::fs::copy(&file, &of_store).expect("copied");
     for snapshot in [of_node, of_store] {
-        let read = read_directory(&snapshot, &HistorySettings::default());
+        let read = read_directory(&snapshot, &StateSettings::default());
         assert!(matches!(read, Err(OpenError::OwnSnapshot { .. })));
     }
 
     let archive = tempfile::tempdir().expect("a directory");
     std::fs::write(archive.path().join("snapshot-0.kva"), "older").expect("written");
     std::fs::copy(&file, archive.path().join("today.kva")).expect("copied");
-    let newest = read_directory(archive.path(), &HistorySettings::default()).expect("read");
+    let newest = read_directory(archive.path(), &StateSettings::default()).expect("read");
     assert_eq!(newest.expect("a backup").revision(), store.revision());
 
     let from_archive = open(archive.path()).expect("the newest backup opens");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use futures::StreamExt;
 pub(crate) use indexer_store::conformance::{Outage, drains, lease};
 use indexer_store::{
-    EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch, JournalSettings, OpenError,
+    EmbeddedSettings, EmbeddedStore, IndexWatch, JournalSettings, OpenError, StateSettings,
     WatchItem,
 };
 use proto_model::*;
@@ -100,9 +100,9 @@ pub(crate) fn open_with(directory: &Path, journal_bytes: u64) -> Result<Embedded
     EmbeddedStore::open(directory, EmbeddedSettings::default(), disk)
 }
 
-pub(crate) fn open_set(directory: &Path, set: impl FnOnce(&mut HistorySettings)) -> EmbeddedStore {
+pub(crate) fn open_set(directory: &Path, set: impl FnOnce(&mut StateSettings)) -> EmbeddedStore {
     let mut settings = EmbeddedSettings::default();
-    set(&mut settings.history);
+    set(&mut settings.state);
     EmbeddedStore::open(directory, settings, JournalSettings::default()).expect("opens")
 }
 

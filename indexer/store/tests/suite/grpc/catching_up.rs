@@ -1,4 +1,4 @@
-//! Readers whose snapshot takes longer than the history lasts, and writers of large batches.
+//! Readers whose snapshot takes longer than the ring lasts, and writers of large batches.
 
 use futures::FutureExt;
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWriter, WatchError};
@@ -8,12 +8,12 @@ use super::reader::Reader;
 
 const RING_BYTES: usize = 16 << 10;
 
-/// Blocks of one publisher, which fill one piece of a snapshot: twice the history.
+/// Blocks of one publisher, which fill one piece of a snapshot: twice the ring.
 const BLOCKS: u64 = 4_000;
 
 async fn filled() -> EmbeddedStore {
     let mut settings = EmbeddedSettings::default();
-    settings.history.ring_bytes = RING_BYTES;
+    settings.state.ring_bytes = RING_BYTES;
     let store = EmbeddedStore::in_memory(settings);
     for number in 1..=20 {
         let batch = stored(number, 0, BLOCKS);
@@ -43,7 +43,7 @@ async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
 }
 
 #[tokio::test]
-async fn a_reader_that_hangs_holds_a_bounded_history_and_cuts_off_no_later_one() {
+async fn a_reader_that_hangs_holds_a_bounded_ring_and_cuts_off_no_later_one() {
     let store = filled().await;
     let mut hung = Reader::new(&store);
     hung.step().await.expect("the snapshot begins");

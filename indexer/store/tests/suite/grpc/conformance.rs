@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use indexer_store::conformance::Setup;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store::{
-    AppendError, Appended, EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch,
-    IndexWriter, WatchStream,
+    AppendError, Appended, EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, StateSettings,
+    WatchStream,
 };
 use proto_model::Batch;
 
@@ -35,15 +35,15 @@ impl IndexWatch for OverLoopback {
 }
 
 fn store(setup: Setup) -> Arc<EmbeddedStore> {
-    let history = match setup {
+    let state = match setup {
         Setup::Plain => quick(),
-        Setup::ShortHistory => HistorySettings {
+        Setup::ShortRing => StateSettings {
             ring_bytes: 1 << 14,
             ..quick()
         },
     };
     Arc::new(EmbeddedStore::in_memory(EmbeddedSettings {
-        history,
+        state,
         ..Default::default()
     }))
 }

@@ -30,7 +30,7 @@ fn serve(routes: Routes) -> String {
 
 pub(crate) fn serve_store(keep_format: bool) -> String {
     let mut settings = EmbeddedSettings::default();
-    settings.history.keep_format = keep_format;
+    settings.state.keep_format = keep_format;
     let store = Arc::new(EmbeddedStore::in_memory(settings));
 
     let limits = StoreServiceSettings::default();

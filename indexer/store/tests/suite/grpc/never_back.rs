@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use indexer_state::{State, StateLimits};
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store::{
-    AppendError, Appended, History, HistorySettings, IndexWatch, IndexWriter, WatchError,
-    WatchItem, WatchStream,
+    AppendError, Appended, IndexWatch, IndexWriter, StateSettings, WatchError, WatchItem,
+    WatchStream, WatchedState,
 };
 use proto_model::{Batch, Revision};
 
@@ -18,12 +18,12 @@ use super::proxy::{Mode, Proxy};
 use super::reader::Reader;
 
 /// A node's own copy of the history.
-struct Copy(History);
+struct Copy(WatchedState);
 
 impl Copy {
-    fn at(revision: Revision, options: HistorySettings) -> Arc<Self> {
+    fn at(revision: Revision, options: StateSettings) -> Arc<Self> {
         let state = State::new(StateLimits::default());
-        Arc::new(Self(History::new(state, revision, options)))
+        Arc::new(Self(WatchedState::new(state, revision, options)))
     }
 }
 
@@ -66,7 +66,7 @@ fn apply(copies: &[&Arc<Copy>], sequences: std::ops::Range<u64>) -> Revision {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
-    let begin = History::fresh_revision();
+    let begin = WatchedState::fresh_revision();
     let (ahead, behind) = (Copy::at(begin, quick()), Copy::at(begin, quick()));
     let ((_a, to_ahead), (_b, to_behind)) = (node(&ahead).await, node(&behind).await);
     let client = client(&[&to_ahead, &to_behind]);
@@ -100,7 +100,7 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
-    let restored = Copy::at(History::fresh_revision(), quick());
+    let restored = Copy::at(WatchedState::fresh_revision(), quick());
     let (_node, proxy) = node(&restored).await;
     let older = apply(&[&restored], 0..3);
     let (client, ahead) = (client(&[&proxy]), Revision(older.0 + 5));
@@ -120,8 +120,8 @@ async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
-    let begin = History::fresh_revision();
-    let short = HistorySettings {
+    let begin = WatchedState::fresh_revision();
+    let short = StateSettings {
         ring_bytes: 1,
         ..quick()
     };
@@ -144,7 +144,7 @@ async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_history_is_passed_on_as_the_snapshot_it_is() {
-    let begin = History::fresh_revision();
+    let begin = WatchedState::fresh_revision();
     let old = Copy::at(begin, quick());
     let (_a, to_old) = node(&old).await;
     let new = Copy::at(Revision(begin.0 + 1_000_000), quick());

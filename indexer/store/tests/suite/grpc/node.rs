@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreService, StoreServiceSettings};
-use indexer_store::{EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch, IndexWriter};
+use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, StateSettings};
 use prometheus_client::registry::Registry;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -82,14 +82,14 @@ pub(crate) fn metric(registry: &Registry, name: &str) -> f64 {
 /// A store in memory with frequent heartbeats.
 pub(crate) fn embedded() -> Arc<EmbeddedStore> {
     let options = EmbeddedSettings {
-        history: quick(),
+        state: quick(),
         ..Default::default()
     };
     Arc::new(EmbeddedStore::in_memory(options))
 }
 
-pub(crate) fn quick() -> HistorySettings {
-    HistorySettings {
+pub(crate) fn quick() -> StateSettings {
+    StateSettings {
         heartbeat: Duration::from_millis(50),
         ..Default::default()
     }

@@ -7,15 +7,15 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::SharedHistory;
+use super::core::SharedState;
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
 use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
-pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Position>) -> WatchStream {
+pub(super) fn watch(shared: Arc<SharedState>, after: Option<Position>) -> WatchStream {
     let changed = shared.changed.subscribe();
-    let watcher = HistoryWatcher {
+    let watcher = StateWatcher {
         shared,
         changed,
         phase: WatchPhase::Start(after),
@@ -29,8 +29,8 @@ pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Position>) -> Watc
     }))
 }
 
-struct HistoryWatcher {
-    shared: Arc<SharedHistory>,
+struct StateWatcher {
+    shared: Arc<SharedState>,
     changed: watch::Receiver<()>,
     phase: WatchPhase,
     guard: Option<WatchGuard>,
@@ -51,7 +51,7 @@ enum WatchPhase {
 
 /// A snapshot that is being read.
 ///
-/// Held weakly: the history drops the snapshot when the ring has moved past it, so a
+/// Held weakly: the watched state drops the snapshot when the ring has moved past it, so a
 /// reader that hangs cannot keep a second copy of the state for ever.
 struct Snapshot {
     pinned: Weak<PinnedSnapshot>,
@@ -63,7 +63,7 @@ struct Snapshot {
 }
 
 /// Counts an open watch.
-struct WatchGuard(Arc<SharedHistory>);
+struct WatchGuard(Arc<SharedState>);
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
@@ -73,7 +73,7 @@ impl Drop for WatchGuard {
 
 /// Keeps the deltas after `at` in the ring.
 struct RingHold {
-    shared: Arc<SharedHistory>,
+    shared: Arc<SharedState>,
     at: Revision,
 }
 
@@ -92,7 +92,7 @@ impl Drop for RingHold {
 }
 
 /// Counts a reader of the pinned snapshot; the last one drops the snapshot.
-struct SnapshotGuard(Arc<SharedHistory>);
+struct SnapshotGuard(Arc<SharedState>);
 
 impl Drop for SnapshotGuard {
     fn drop(&mut self) {
@@ -109,7 +109,7 @@ impl Drop for SnapshotGuard {
     }
 }
 
-impl HistoryWatcher {
+impl StateWatcher {
     async fn next(&mut self) -> Result<WatchItem, WatchError> {
         loop {
             let item = match &mut self.phase {
@@ -265,7 +265,7 @@ enum RingRead {
     Closed(String),
 }
 
-fn read_ring(shared: &SharedHistory, at: Position) -> RingRead {
+fn read_ring(shared: &SharedState, at: Position) -> RingRead {
     let core = shared.core.lock();
     match core.ring.after(at) {
         After::Next(applied) => {

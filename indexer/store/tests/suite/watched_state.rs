@@ -1,23 +1,23 @@
-//! Guarantees of `History` beyond those of the store traits.
+//! Guarantees of `WatchedState` beyond those of the store traits.
 
 use std::time::Duration;
 
 use futures::StreamExt;
 use indexer_state::{State, StateLimits};
 use indexer_store::{
-    AppendError, History, HistorySettings, IndexWatch, WatchError, WatchItem, WatchStream,
+    AppendError, IndexWatch, StateSettings, WatchError, WatchItem, WatchStream, WatchedState,
 };
 use proto_model::{Batch, Command, Delta, Endpoint, Incarnation, Publisher, Rank, Revision};
 
 /// After this a test is taken to hang.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn history(revision: u64) -> History {
-    let options = HistorySettings {
+fn watched(revision: u64) -> WatchedState {
+    let options = StateSettings {
         heartbeat: Duration::from_millis(20),
-        ..HistorySettings::default()
+        ..StateSettings::default()
     };
-    History::new(
+    WatchedState::new(
         State::new(StateLimits::default()),
         Revision(revision),
         options,
@@ -50,8 +50,8 @@ async fn next(stream: &mut WatchStream) -> Result<WatchItem, WatchError> {
 }
 
 /// The publishers that a new reader learns of, and where it then stands.
-async fn read(history: &History, after: Option<Revision>) -> (Vec<Publisher>, Revision) {
-    let (mut stream, mut names) = (history.watch(after), Vec::new());
+async fn read(watched: &WatchedState, after: Option<Revision>) -> (Vec<Publisher>, Revision) {
+    let (mut stream, mut names) = (watched.watch(after), Vec::new());
     loop {
         let deltas = match next(&mut stream).await.expect("an item") {
             WatchItem::SnapshotBegin => continue,
@@ -74,7 +74,7 @@ async fn read(history: &History, after: Option<Revision>) -> (Vec<Publisher>, Re
 
 #[tokio::test]
 async fn equal_batches_give_equal_states_at_equal_revisions() {
-    let (one, two) = (history(7), history(7));
+    let (one, two) = (watched(7), watched(7));
     for number in [1, 2, 1, 3] {
         let outcomes = [&one, &two].map(|each| each.apply(&batch(number)).expect("open"));
         assert_eq!(outcomes[0], outcomes[1]);
@@ -90,7 +90,7 @@ async fn equal_batches_give_equal_states_at_equal_revisions() {
 
 #[tokio::test]
 async fn a_replaced_state_makes_watchers_start_anew() {
-    let (node, leader) = (history(100), history(100));
+    let (node, leader) = (watched(100), watched(100));
     node.apply(&batch(1)).expect("open");
     let mut behind = node.watch(Some(Revision(101)));
     let waiting = next(&mut behind).await.expect("at the head");
@@ -131,7 +131,7 @@ async fn a_replaced_state_makes_watchers_start_anew() {
         (all.clone(), revision)
     );
     assert_eq!(read(&node, None).await, (all, revision));
-    // A watcher at the new revision continues, and both histories stay equal.
+    // A watcher at the new revision continues, and both states stay equal.
     let appended = node.apply(&batch(5)).expect("open");
     assert_eq!(appended, leader.apply(&batch(5)).expect("open"));
     assert_eq!(
@@ -142,14 +142,14 @@ async fn a_replaced_state_makes_watchers_start_anew() {
 
 #[tokio::test]
 async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
-    let node = history(100);
+    let node = watched(100);
     node.apply(&batch(1)).expect("open");
     let mut reading = node.watch(None);
     assert_eq!(
         next(&mut reading).await.expect("an item"),
         WatchItem::SnapshotBegin
     );
-    let other = history(200);
+    let other = watched(200);
     other.apply(&batch(2)).expect("open");
     let (revision, state) = other.state();
     node.replace(state, revision);
@@ -173,21 +173,21 @@ async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
 
 #[tokio::test]
 async fn reached_waits_for_a_revision() {
-    let history = history(10);
-    history.reached(Revision(10)).await;
-    history.reached(Revision(3)).await;
+    let watched = watched(10);
+    watched.reached(Revision(10)).await;
+    watched.reached(Revision(3)).await;
     let waiting = tokio::spawn({
-        let history = history.clone();
+        let watched = watched.clone();
         async move {
-            history.reached(Revision(12)).await;
-            history.revision()
+            watched.reached(Revision(12)).await;
+            watched.revision()
         }
     });
     tokio::task::yield_now().await;
-    history.apply(&batch(1)).expect("open");
+    watched.apply(&batch(1)).expect("open");
     tokio::task::yield_now().await;
     assert!(!waiting.is_finished(), "11 is not 12");
-    history.apply(&batch(2)).expect("open");
+    watched.apply(&batch(2)).expect("open");
     let reached = tokio::time::timeout(PATIENCE, waiting).await;
     let at = reached.expect("woken").expect("no panic");
     assert!(at >= Revision(12), "woken at {at:?}");
@@ -195,44 +195,44 @@ async fn reached_waits_for_a_revision() {
 
 #[tokio::test]
 async fn reached_is_woken_by_another_state_and_by_the_end() {
-    let history = history(10);
+    let watched = watched(10);
     let wait = |revision| {
-        let history = history.clone();
-        tokio::spawn(async move { history.reached(Revision(revision)).await })
+        let watched = watched.clone();
+        tokio::spawn(async move { watched.reached(Revision(revision)).await })
     };
     let (by_state, by_end) = (wait(50), wait(60));
     tokio::task::yield_now().await;
-    history.replace(State::new(StateLimits::default()), Revision(50));
+    watched.replace(State::new(StateLimits::default()), Revision(50));
     tokio::time::timeout(PATIENCE, by_state)
         .await
         .expect("woken")
         .expect("no panic");
     assert!(!by_end.is_finished(), "50 is not 60");
-    history.close("the test ends");
+    watched.close("the test ends");
     tokio::time::timeout(PATIENCE, by_end)
         .await
         .expect("woken")
         .expect("no panic");
-    let refused = history.apply(&batch(1)).expect_err("closed");
+    let refused = watched.apply(&batch(1)).expect_err("closed");
     assert!(matches!(refused, AppendError::Closed { .. }), "{refused}");
 }
 
 #[tokio::test]
 async fn a_copy_of_the_state_stays_as_it_was() {
-    let history = history(0);
-    history.apply(&batch(1)).expect("open");
-    let (revision, state) = history.state();
+    let watched = watched(0);
+    watched.apply(&batch(1)).expect("open");
+    let (revision, state) = watched.state();
     let before = state.image().collect::<Vec<_>>();
-    history.apply(&batch(2)).expect("open");
+    watched.apply(&batch(2)).expect("open");
     let reset = Command::Reset {
         publisher: publisher(1),
         incarnation: Incarnation(1),
     };
-    history
+    watched
         .apply(&Batch {
             commands: vec![reset],
         })
         .expect("open");
     assert_eq!(state.image().collect::<Vec<_>>(), before);
-    assert_eq!((revision, history.revision()), (Revision(1), Revision(3)));
+    assert_eq!((revision, watched.revision()), (Revision(1), Revision(3)));
 }

@@ -1,4 +1,4 @@
-//! The data behind a history's locks: the state, the ring of deltas, the pinned snapshot.
+//! The data behind a watched state's locks: the state, the ring of deltas, the pinned snapshot.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::clocks::steady_ms;
-use crate::settings::HistorySettings;
+use crate::settings::StateSettings;
 
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
@@ -28,16 +28,16 @@ const HELD_BYTES_PER_KEY: u64 = 16;
 /// The same for each publisher's names, spaces and status.
 const HELD_BYTES_PER_PUBLISHER: u64 = 1024;
 
-/// Shared by a history, its writers and its watchers. No lock is held across an await.
+/// Shared by a watched state, its writers and its watchers. No lock is held across an await.
 #[derive(Debug)]
-pub(crate) struct SharedHistory {
+pub(crate) struct SharedState {
     /// Held while a batch is applied, so watchers that read deltas do without it. Taken before
     /// `core`. Its holder sees the state at the ring's head.
     pub(crate) state: Mutex<State>,
     pub(crate) core: Mutex<Core>,
     /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
-    pub(crate) settings: HistorySettings,
+    pub(crate) settings: StateSettings,
 }
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(crate) struct Core {
     /// The snapshot that watchers are reading, if any.
     pub(crate) pinned: Option<Arc<PinnedSnapshot>>,
     pub(crate) pinned_readers: usize,
-    /// Why batches are refused, once the history is closed.
+    /// Why batches are refused, once the watched state is closed.
     pub(crate) closed: Option<String>,
     pub(crate) batches: u64,
     pub(crate) watchers: usize,
@@ -66,7 +66,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn at(state: &State, revision: Revision, settings: &HistorySettings) -> Self {
+    pub(crate) fn at(state: &State, revision: Revision, settings: &StateSettings) -> Self {
         Self {
             ring: Ring::new(revision, state.fingerprint(), settings.ring_bytes),
             configuration: state.configuration(),

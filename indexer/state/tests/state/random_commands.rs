@@ -1,4 +1,4 @@
-//! Random histories: after every command the state, its deltas, its view and its
+//! Random commands: after every command the state, its deltas, its view and its
 //! image say what the naive model says.
 
 use std::collections::BTreeMap;

@@ -9,32 +9,32 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use proto_model::Rules;
 
-use super::History;
+use super::WatchedState;
 
-/// Adds metrics named `kvatlas_store_*`. They are left out while `history` returns `None`.
-pub fn register_history(
+/// Adds metrics named `kvatlas_store_*`. They are left out while `watched` returns `None`.
+pub fn register_state_metrics(
     registry: &mut Registry,
-    history: impl Fn() -> Option<History> + Send + Sync + 'static,
+    watched: impl Fn() -> Option<WatchedState> + Send + Sync + 'static,
 ) {
     let registry = registry.sub_registry_with_prefix("kvatlas_store");
-    registry.register_collector(Box::new(HistoryMetrics(Box::new(history))));
+    registry.register_collector(Box::new(StateMetrics(Box::new(watched))));
 }
 
-struct HistoryMetrics(Box<dyn Fn() -> Option<History> + Send + Sync>);
+struct StateMetrics(Box<dyn Fn() -> Option<WatchedState> + Send + Sync>);
 
-impl fmt::Debug for HistoryMetrics {
+impl fmt::Debug for StateMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HistoryMetrics")
+        f.write_str("StateMetrics")
     }
 }
 
-impl Collector for HistoryMetrics {
+impl Collector for StateMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(history) = (self.0)() else {
+        let Some(watched) = (self.0)() else {
             return Ok(());
         };
 
-        let counters = history.shared.core.lock().counters;
+        let counters = watched.shared.core.lock().counters;
         let counts = [
             (
                 "answers",
@@ -67,7 +67,7 @@ impl Collector for HistoryMetrics {
             )?)?;
         }
 
-        let rules = ConstGauge::new(u64::from(Rules::of(history.configuration()).0));
+        let rules = ConstGauge::new(u64::from(Rules::of(watched.configuration()).0));
         let help = "The rules version in force";
         rules.encode(encoder.encode_descriptor("rules_version", help, None, rules.metric_type())?)
     }

@@ -32,7 +32,7 @@ pub(crate) struct Ring {
     pub(crate) held_bytes_max: usize,
 }
 
-/// What comes after a position in the history.
+/// What comes after a position in the ring.
 #[derive(Debug)]
 pub(crate) enum After {
     Next(Applied),
@@ -40,7 +40,7 @@ pub(crate) enum After {
     AtHead,
     /// The position is older than the ring, or ahead of it.
     Unknown,
-    /// The history has another fingerprint at that revision.
+    /// The ring has another fingerprint at that revision.
     Diverged,
 }
 

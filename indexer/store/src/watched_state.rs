@@ -1,4 +1,4 @@
-//! A history: the state, its recent deltas, and its watchers.
+//! The state, its recent deltas, and its watchers.
 //!
 //! ```text
 //!  batches, in order ──▶ the state, a ring of deltas
@@ -34,25 +34,25 @@ use proto_model::{
 use tokio::sync::watch;
 
 pub use self::core::STORE_FULL;
-use self::core::{Core, SharedHistory};
-pub use self::metrics::register_history;
+use self::core::{Core, SharedState};
+pub use self::metrics::register_state_metrics;
 use self::ring::After;
 use crate::agreement::{configuring, negotiate};
 use crate::clocks::system_clock;
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
-use crate::settings::HistorySettings;
+use crate::settings::StateSettings;
 
 /// A fresh history starts at the time in milliseconds times this number, which puts it above the
 /// revisions of earlier histories.
 const REVISIONS_PER_MS: u64 = 1024;
 
-/// A state that batches are applied to and that watchers follow. Clones share one history.
+/// A state that batches are applied to and that watchers follow. Clones share one state.
 #[derive(Debug, Clone)]
-pub struct History {
-    pub(crate) shared: Arc<SharedHistory>,
+pub struct WatchedState {
+    pub(crate) shared: Arc<SharedState>,
 }
 
-impl History {
+impl WatchedState {
     /// The first revision of a new history. It is taken from the clock, so that a watcher of an
     /// earlier, lost history cannot resume in the new one by mistake.
     #[must_use]
@@ -62,7 +62,7 @@ impl History {
     }
 
     /// An empty state, at a revision above that of any earlier history.
-    pub(crate) fn fresh(settings: HistorySettings) -> Self {
+    pub(crate) fn fresh(settings: StateSettings) -> Self {
         let mut state = State::new(settings.limits.clone());
         let agreed = negotiate(HistoryId(rand::random()), None, &[Some(settings.offer())]);
         if let Some(configuration) = agreed {
@@ -75,9 +75,9 @@ impl History {
 
     /// Continues from `state` at `revision`.
     #[must_use]
-    pub fn new(state: State, revision: Revision, settings: HistorySettings) -> Self {
+    pub fn new(state: State, revision: Revision, settings: StateSettings) -> Self {
         Self {
-            shared: Arc::new(SharedHistory {
+            shared: Arc::new(SharedState {
                 core: Mutex::new(Core::at(&state, revision, &settings)),
                 state: Mutex::new(state),
                 changed: watch::Sender::new(()),
@@ -188,7 +188,7 @@ impl History {
         }
     }
 
-    /// Returns once this history has reached `revision`, or is closed.
+    /// Returns once the state has reached `revision`, or is closed.
     pub async fn reached(&self, revision: Revision) {
         let mut changed = self.shared.changed.subscribe();
         loop {
@@ -217,10 +217,10 @@ impl History {
     }
 
     #[must_use]
-    pub fn stats(&self) -> HistoryStats {
+    pub fn stats(&self) -> WatchedStateStats {
         let state = self.shared.state.lock();
         let core = self.shared.core.lock();
-        HistoryStats {
+        WatchedStateStats {
             revision: core.ring.head(),
             resumable: core.ring.floor(),
             batches: core.batches,
@@ -233,7 +233,7 @@ impl History {
         }
     }
 
-    /// Why batches are refused; `None` while the history is open.
+    /// Why batches are refused; `None` while it is open.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
         self.shared.core.lock().closed.clone()
@@ -261,19 +261,19 @@ fn likely_deltas(command: &Command) -> usize {
     1 + changes.sum::<usize>()
 }
 
-impl IndexWatch for History {
+impl IndexWatch for WatchedState {
     fn watch_from(&self, after: Option<Position>) -> WatchStream {
         watcher::watch(Arc::clone(&self.shared), after)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HistoryStats {
+pub struct WatchedStateStats {
     /// The position of the last batch applied.
     pub revision: Revision,
     /// The oldest position that a watcher can resume from.
     pub resumable: Revision,
-    /// Batches applied since the history was opened.
+    /// Batches applied since the store was opened.
     pub batches: u64,
     /// Bytes of recent deltas kept for watchers.
     pub ring_bytes: u64,
