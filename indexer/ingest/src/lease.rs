@@ -3,7 +3,7 @@
 //! ```text
 //!  connection ── sign of life ──▶ sequencer ── heard at ──▶ LeaseKeeper ── renewal ──▶ store
 //!                                     ▲                        │    ◀───── all leases ──
-//!                                     └──────── witness ───────┤
+//!                                     └──────── opinion ───────┤
 //!  pool ◀───────────────── engines that others keep ───────────┘
 //! ```
 //!
@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use self::clock::StoreClock;
 pub(crate) use self::others::Division;
 use self::others::OtherLeases;
-use crate::order::Witness;
+use crate::order::SecondOpinion;
 
 pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -202,10 +202,10 @@ impl LeaseKeeper {
     }
 
     /// What the other ingestors say of a publisher, for the time after `since`.
-    pub(crate) fn witness(&self, publisher: &Publisher, since: Instant) -> Witness {
+    pub(crate) fn second_opinion(&self, publisher: &Publisher, since: Instant) -> SecondOpinion {
         match self.clock {
-            Some(clock) => self.others.witness(publisher, since, clock),
-            None => Witness::Nobody,
+            Some(clock) => self.others.second_opinion(publisher, since, clock),
+            None => SecondOpinion::Nobody,
         }
     }
 
@@ -378,15 +378,15 @@ impl LeaseKeeper {
         }
     }
 
-    /// It takes a witness for the time after the disconnection. Otherwise two ingestors that lose an
+    /// It takes a second opinion for the time after the disconnection. Otherwise two ingestors that lose an
     /// engine together would each leave it to the other.
     fn release_taken_over(&mut self) -> Vec<Publisher> {
         let mut released = Vec::new();
         for (publisher, entry) in &self.entries {
-            let witness = entry
+            let opinion = entry
                 .disconnected_at
-                .map(|since| self.witness(publisher, since));
-            if witness == Some(Witness::Confirms) {
+                .map(|since| self.second_opinion(publisher, since));
+            if opinion == Some(SecondOpinion::Confirms) {
                 released.push(publisher.clone());
             }
         }

@@ -77,7 +77,7 @@ use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::translate::pending::PendingMessage;
 use doubt::Doubt;
-pub(crate) use doubt::Witness;
+pub(crate) use doubt::SecondOpinion;
 use hearing::Confirmation;
 use live_order::{LiveOrder, LiveVerdict};
 use recovery::ReplayRun;
@@ -97,7 +97,7 @@ pub(crate) struct SequencerSettings {
     pub(crate) attempts: u32,
     /// The most live messages that are held back during a replay.
     pub(crate) held_messages: usize,
-    /// Whether no other ingestor writes to the store, so that no doubt waits for a witness.
+    /// Whether no other ingestor writes to the store, so that no doubt waits for a second opinion.
     pub(crate) is_alone: bool,
 }
 
@@ -421,7 +421,7 @@ impl Sequencer {
 
     pub(crate) fn has_work(&self) -> bool {
         let has_step = !self.ready.is_empty() || self.asks_cursor();
-        has_step && !self.in_flight && !self.awaits_witness()
+        has_step && !self.in_flight && !self.awaits_second_opinion()
     }
 
     pub(crate) fn idle(&self) -> bool {

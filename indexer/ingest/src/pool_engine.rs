@@ -89,7 +89,7 @@ pub enum EventSocket {
     Elsewhere,
     /// Its events are off, or it connects to a host by name.
     Absent,
-    /// The engine does not answer this question.
+    /// The engine does not say.
     Unreported,
     /// The report is from an ingestor of another release.
     #[default]

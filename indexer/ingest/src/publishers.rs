@@ -20,7 +20,7 @@ use crate::address::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::lease::LeaseKeeper;
-use crate::order::{ReplayEnd, Witness, Work};
+use crate::order::{ReplayEnd, SecondOpinion, Work};
 use crate::receive::queue::{ConnectionId, LiveMessage};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayNews, Replayed, Replayer};
@@ -457,7 +457,7 @@ impl Publishers {
         if has_lease {
             self.wants_renewal |= known.has_news_for_lease();
         } else {
-            known.sequencer.witnessed(Witness::Nobody);
+            known.sequencer.take_second_opinion(SecondOpinion::Nobody);
         }
 
         let ready = known.sequencer.ready_bytes();

@@ -10,7 +10,7 @@
 //!
 //! A route first drops the table's keys that have expired at its time. Its own keys become the most
 //! recently used, the first block most of all, and keep the later of two expiries. Beyond the
-//! capacity the least recently used keys go, so tails of prompts go before heads.
+//! capacity the least recently used keys go, so a prompt goes from its end.
 //!
 //! - A confirmed key stays in the speculative table until it expires, because lookups need a chain
 //!   from the first block. Both tables end with the cache: at a restart, a reset, a removal, or a

@@ -30,13 +30,13 @@ pub fn http_routes(node: &Arc<RaftStore>) -> Router {
 
 /// The node as it sees itself, and where the leader is.
 #[derive(Serialize)]
-struct StatusAnswer {
+struct StatusReply {
     leader: Option<String>,
     node: NodeStatus,
 }
 
-async fn status(State(node): State<Arc<RaftStore>>) -> Json<StatusAnswer> {
-    Json(StatusAnswer {
+async fn status(State(node): State<Arc<RaftStore>>) -> Json<StatusReply> {
+    Json(StatusReply {
         leader: node.leader(),
         node: node.status(),
     })

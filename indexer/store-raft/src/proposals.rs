@@ -51,7 +51,7 @@ pub(crate) struct Proposals {
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
     pub(crate) first_release: FirstReleaseFilter,
-    /// Cancelled after this process's first round of negotiation. Appends wait for it, so that a new
+    /// Cancelled after this process's first negotiation. Appends wait for it, so that a new
     /// store's configuration precedes its first batch.
     pub(crate) negotiating: CancellationToken,
 }
@@ -85,7 +85,7 @@ impl Proposals {
         (proposals, proposer.run(waiting))
     }
 
-    /// Waits for this process's first round of negotiation, for half of an append's timeout at most.
+    /// Waits for this process's first negotiation, for half of an append's timeout at most.
     pub(crate) async fn negotiated(&self) {
         if !self.negotiating.is_cancelled() {
             let limit = self.cluster.settings.tuning.append_timeout / 2;

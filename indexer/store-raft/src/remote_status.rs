@@ -18,10 +18,10 @@ const LEARN_INTERVAL: Duration = Duration::from_secs(5);
 /// The other nodes are asked if the first has given no current status by then.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces [`ANSWER_TIMEOUT`] once a node has answered. A node waits 2 s for another that hangs.
-const BETTER_ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Replaces [`REPLY_TIMEOUT`] once a node has answered. A node waits 2 s for another that hangs.
+const BETTER_REPLY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Asks several nodes of one store for the store's status.
 pub struct StatusClient(Vec<AdminClient>);
@@ -46,7 +46,7 @@ impl StatusClient {
             let mut answers: FuturesUnordered<_> = requests.collect();
 
             let started_at = Instant::now();
-            let mut deadline = started_at + ANSWER_TIMEOUT;
+            let mut deadline = started_at + REPLY_TIMEOUT;
             let mut outdated = None;
             while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
                 let Ok(status) = answer else {
@@ -56,7 +56,7 @@ impl StatusClient {
                     return Some(status);
                 }
                 outdated = Some(status);
-                deadline = started_at + BETTER_ANSWER_TIMEOUT;
+                deadline = started_at + BETTER_REPLY_TIMEOUT;
             }
             outdated
         })
@@ -81,7 +81,7 @@ impl StatusClient {
 }
 
 async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {
-    let reason = match timeout(ANSWER_TIMEOUT, client.status()).await {
+    let reason = match timeout(REPLY_TIMEOUT, client.status()).await {
         Ok(answer) => with_causes(&answer.err()?),
         Err(_) => "no answer in time".to_owned(),
     };

@@ -133,7 +133,7 @@ async fn run(
 
         // The future is boxed because it holds a whole group.
         let committed = Box::pin(committer.commit_before(deadline, &encoded)).await;
-        answer_all(group, committed, &committer.metrics);
+        reply_to_all(group, committed, &committer.metrics);
     }
 }
 
@@ -160,7 +160,7 @@ async fn next_group(
     Some(group)
 }
 
-fn answer_all(
+fn reply_to_all(
     group: Vec<QueuedBatch>,
     committed: Result<Vec<Appended>, AppendError>,
     metrics: &RedisMetrics,

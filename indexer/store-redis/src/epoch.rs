@@ -89,8 +89,8 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
 }
 
 /// Reads the reply of `open.lua`. The fields are written in the order of the reply's items.
-fn read_opened(mut answer: ScriptReply, server: String) -> Result<Opened, LinkError> {
-    let began = match answer.text()?.as_str() {
+fn read_opened(mut reply: ScriptReply, server: String) -> Result<Opened, LinkError> {
+    let began = match reply.text()?.as_str() {
         "same" => EpochStart::Nothing,
         "fresh" => EpochStart::Fresh,
         "epoch" => EpochStart::Epoch,
@@ -102,18 +102,18 @@ fn read_opened(mut answer: ScriptReply, server: String) -> Result<Opened, LinkEr
 
     Ok(Opened {
         began,
-        epoch: answer.text()?,
+        epoch: reply.text()?,
         server,
-        revision: Revision(answer.number()?),
-        publishers: answer.number()?,
-        origin: Revision(answer.number()?),
-        total: answer.number()?,
+        revision: Revision(reply.number()?),
+        publishers: reply.number()?,
+        origin: Revision(reply.number()?),
+        total: reply.number()?,
         checkpoint: Checkpoint {
-            number: answer.number()?,
-            revision: Revision(answer.number()?),
-            pieces: answer.number()?,
-            bytes: answer.number()?,
-            total: answer.number()?,
+            number: reply.number()?,
+            revision: Revision(reply.number()?),
+            pieces: reply.number()?,
+            bytes: reply.number()?,
+            total: reply.number()?,
         },
     })
 }

@@ -430,38 +430,38 @@ async fn append(
     read_reply(committer.link.script(&mut invocation).await?)
 }
 
-fn read_reply(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
-    match answer.text()?.as_str() {
+fn read_reply(mut reply: ScriptReply) -> Result<AppendReply, LinkError> {
+    match reply.text()?.as_str() {
         "done" => Ok(AppendReply::Done(Done {
-            revision: answer.number()?,
-            publishers: answer.number()?,
-            total: answer.number()?,
-            checkpoint_total: answer.number()?,
-            checkpoint_bytes: answer.number()?,
+            revision: reply.number()?,
+            publishers: reply.number()?,
+            total: reply.number()?,
+            checkpoint_total: reply.number()?,
+            checkpoint_bytes: reply.number()?,
         })),
         "server" | "epoch" => Ok(AppendReply::AnotherEpoch),
         "full" => Ok(AppendReply::Full {
-            publishers: answer.number()?,
+            publishers: reply.number()?,
         }),
         "capped" => Ok(AppendReply::Capped {
-            bytes: answer.number()?,
-            most: answer.number()?,
+            bytes: reply.number()?,
+            most: reply.number()?,
         }),
-        "stale" => read_stale(answer).map(AppendReply::Stale),
+        "stale" => read_stale(reply).map(AppendReply::Stale),
         _ => Err(LinkError::Malformed {
             what: "the response to an append",
         }),
     }
 }
 
-fn read_stale(mut answer: ScriptReply) -> Result<Vec<(usize, Value)>, LinkError> {
+fn read_stale(mut reply: ScriptReply) -> Result<Vec<(usize, Value)>, LinkError> {
     let mut stale = Vec::new();
-    while let Some(Value::Int(number)) = answer.value() {
+    while let Some(Value::Int(number)) = reply.value() {
         // Lua counts from 1.
         let index = usize::try_from(number - 1).map_err(|_| LinkError::Malformed {
             what: "the number of an endpoint",
         })?;
-        stale.push((index, answer.value().unwrap_or_default()));
+        stale.push((index, reply.value().unwrap_or_default()));
     }
     Ok(stale)
 }

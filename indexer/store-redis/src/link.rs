@@ -4,7 +4,7 @@
 //! another server is the master, and the next one connects there. So a sequence of commands that all
 //! succeed has run on one connection.
 
-mod answer;
+mod reply;
 mod server;
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
-pub(crate) use answer::{HashFields, ScriptReply, flat_pairs};
+pub(crate) use reply::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use server::{ServerInfo, check_commands};
 
 use crate::connection::open_connection;

@@ -1,15 +1,15 @@
 //! Knows which server is the master: the one given, the Sentinels' master, or the slot's owner.
 //!
-//! A *witness* is a Sentinel or a node of the cluster. One task asks all witnesses twice a second,
+//! An *informant* is a Sentinel or a node of the cluster. One task asks all informants twice a second,
 //! each on its own connection, so a silent one delays nothing. It does not wait for an error,
 //! because after a planned failover the old master goes on taking writes for some seconds.
 //!
-//! The witnesses are those of the settings, and up to eight more that these name. The answer with
+//! The informants are those of the settings, and up to eight more that these name. The answer with
 //! the newest epoch counts. Without the right to `sentinel|master` or `cluster|info` the most frequent
 //! answer counts, and without `sentinel|sentinels` only the configured Sentinels are asked.
 
 mod ask;
-mod witnesses;
+mod informants;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::ask::Witness;
-use self::witnesses::Witnesses;
+use self::ask::Informant;
+use self::informants::Informants;
 use crate::connection::COMMAND_TIMEOUT;
 use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
 
-/// The pause between two queries to one witness.
+/// The pause between two queries to one informant.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Follows the master. Clones share one task, which ends with the last of them.
@@ -37,9 +37,9 @@ pub(crate) struct Master {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MasterView {
-    /// No witness has answered yet.
+    /// No informant has answered yet.
     Searching,
-    /// Every witness has failed so far, for these reasons.
+    /// Every informant has failed so far, for these reasons.
     NotFound(String),
     Found {
         address: String,
@@ -59,8 +59,8 @@ impl Master {
                 });
             }
             Topology::Sentinel { addresses, .. } | Topology::Cluster { addresses } => {
-                let witnesses = Witnesses::new(addresses, Instant::now());
-                tokio::spawn(keep_asking(Arc::clone(settings), witnesses, sender));
+                let informants = Informants::new(addresses, Instant::now());
+                tokio::spawn(keep_asking(Arc::clone(settings), informants, sender));
             }
         }
         Self { view }
@@ -102,34 +102,34 @@ impl Master {
 
 async fn keep_asking(
     settings: Arc<RedisSettings>,
-    mut witnesses: Witnesses,
+    mut informants: Informants,
     view: watch::Sender<MasterView>,
 ) {
-    let ask = async |mut witness: Witness, pause| {
+    let ask = async |mut informant: Informant, pause| {
         sleep(pause).await;
-        let report = witness.ask(&settings).await;
-        (witness, report)
+        let report = informant.ask(&settings).await;
+        (informant, report)
     };
     let mut queries = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
 
     while !view.is_closed() {
-        for address in witnesses.addresses() {
+        for address in informants.addresses() {
             if asked.insert(address.clone()) {
-                queries.push(ask(Witness::at(address), Duration::ZERO));
+                queries.push(ask(Informant::at(address), Duration::ZERO));
             }
         }
 
-        // The wait has a timeout, because reports also grow old while all witnesses are silent.
-        if let Ok(Some((witness, report))) = timeout(ASK_EVERY, queries.next()).await {
-            if witnesses.record(&witness.address, report, Instant::now()) {
-                queries.push(ask(witness, ASK_EVERY));
+        // The wait has a timeout, because reports also grow old while all informants are silent.
+        if let Ok(Some((informant, report))) = timeout(ASK_EVERY, queries.next()).await {
+            if informants.record(&informant.address, report, Instant::now()) {
+                queries.push(ask(informant, ASK_EVERY));
             } else {
-                asked.remove(&witness.address);
+                asked.remove(&informant.address);
             }
         }
 
-        let next = current_view(&mut witnesses, &settings.topology);
+        let next = current_view(&mut informants, &settings.topology);
         view.send_if_modified(|view| {
             let has_changed = *view != next;
             *view = next;
@@ -138,10 +138,10 @@ async fn keep_asking(
     }
 }
 
-fn current_view(witnesses: &mut Witnesses, topology: &Topology) -> MasterView {
+fn current_view(informants: &mut Informants, topology: &Topology) -> MasterView {
     let now = Instant::now();
-    let Some(address) = witnesses.choose(now) else {
-        return match witnesses.failures(now, COMMAND_TIMEOUT) {
+    let Some(address) = informants.choose(now) else {
+        return match informants.failures(now, COMMAND_TIMEOUT) {
             Some(reasons) => MasterView::NotFound(reasons),
             None => MasterView::Searching,
         };
@@ -151,6 +151,6 @@ fn current_view(witnesses: &mut Witnesses, topology: &Topology) -> MasterView {
     let needs_majority = matches!(topology, Topology::Sentinel { .. });
     MasterView::Found {
         address,
-        unconfirmed: needs_majority && !witnesses.majority_agrees(now),
+        unconfirmed: needs_majority && !informants.majority_agrees(now),
     }
 }

@@ -21,12 +21,12 @@ use crate::stored::{Keys, encode_batch};
 static CONFIGURE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/configure.lua")));
 
-/// Rounds within the time that a registration lasts.
-const ROUNDS_PER_REGISTRATION: u32 = 30;
+/// Polls within the time that a registration lasts.
+const POLLS_PER_REGISTRATION: u32 = 30;
 
-/// Rounds for which an offer still counts after its registration has gone. A step of the server's
+/// Polls for which an offer still counts after its registration has gone. A step of the server's
 /// clock makes all registrations look expired, and the format must not switch before they are renewed.
-const GRACE_ROUNDS: u32 = 5;
+const GRACE_POLLS: u32 = 5;
 
 pub(crate) struct Negotiator {
     settings: Arc<RedisSettings>,
@@ -43,7 +43,7 @@ pub(crate) struct Negotiator {
     needs_no_challenge: bool,
     /// The rules that were last seen in force. Redis may have lost them since.
     rules_seen: Option<Rules>,
-    /// The distinct offers that count, each with the rounds since it was last in `readers`.
+    /// The distinct offers that count, each with the polls since it was last in `readers`.
     offers: Vec<(Offer, u32)>,
     findings: AgreementFindings,
 }
@@ -73,24 +73,24 @@ impl Negotiator {
     }
 
     pub(crate) async fn run(mut self, closed: CancellationToken) {
-        let pause = self.settings.registration / ROUNDS_PER_REGISTRATION;
-        let rounds = async {
+        let pause = self.settings.registration / POLLS_PER_REGISTRATION;
+        let polls = async {
             loop {
                 sleep(pause).await;
                 self.negotiate().await;
             }
         };
-        let _: Option<()> = closed.run_until_cancelled(Box::pin(rounds)).await;
+        let _: Option<()> = closed.run_until_cancelled(Box::pin(polls)).await;
     }
 
-    /// Runs one round. An error is not returned, because appends and watches report a failing Redis.
+    /// Runs one poll. An error is not returned, because appends and watches report a failing Redis.
     pub(crate) async fn negotiate(&mut self) {
-        if let Err(error) = Box::pin(self.round()).await {
+        if let Err(error) = Box::pin(self.poll()).await {
             tracing::debug!(%error, "this process could not register in Redis");
         }
     }
 
-    async fn round(&mut self) -> Result<(), LinkError> {
+    async fn poll(&mut self) -> Result<(), LinkError> {
         let now_ms = self.link.server().await?.now().0 / 1000;
         let registered = self.register(now_ms).await?;
         self.note_offers(&registered);
@@ -153,9 +153,9 @@ impl Negotiator {
     }
 
     fn note_offers(&mut self, registered: &[Registration]) {
-        self.offers.retain_mut(|(_, rounds)| {
-            *rounds += 1;
-            *rounds <= GRACE_ROUNDS
+        self.offers.retain_mut(|(_, polls)| {
+            *polls += 1;
+            *polls <= GRACE_POLLS
         });
 
         for process in registered {

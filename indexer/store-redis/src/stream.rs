@@ -24,19 +24,19 @@ pub(crate) enum EntryPayload {
     Epoch { after: Revision },
 }
 
-/// The entries in an answer to XREAD of one stream, oldest first.
-pub(crate) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
+/// The entries in a reply to XREAD of one stream, oldest first.
+pub(crate) fn entries(reply: Value) -> Result<Vec<StreamEntry>, LinkError> {
     let malformed = || LinkError::Malformed {
         what: "the response to XREAD",
     };
 
-    let streams = match answer {
+    let streams = match reply {
         Value::Nil => return Ok(Vec::new()),
         Value::Array(streams) => streams,
         _ => return Err(malformed()),
     };
 
-    // A stream in the answer is its name, and then its entries.
+    // A stream in the reply is its name, and then its entries.
     let Some(Value::Array(stream)) = streams.into_iter().next() else {
         return Err(malformed());
     };

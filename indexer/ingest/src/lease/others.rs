@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::clock::StoreClock;
 use super::{FINAL_NUMBER, HEARD_WITHIN, RENEWAL_INTERVAL};
-use crate::order::Witness;
+use crate::order::SecondOpinion;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
 /// well before the lease lapses, and a needless takeover costs only a replay.
@@ -145,12 +145,12 @@ impl OtherLeases {
     }
 
     /// A time in a lease alone proves nothing, because the store's clock may have gone back since.
-    pub(super) fn witness(
+    pub(super) fn second_opinion(
         &self,
         publisher: &Publisher,
         since: Instant,
         clock: StoreClock,
-    ) -> Witness {
+    ) -> SecondOpinion {
         let confirms = |other: &OtherLease| {
             other.renewed_after >= Some(since)
                 && other.lease.term.heard_at > clock.at_most(since)
@@ -160,12 +160,12 @@ impl OtherLeases {
         let may_catch_up =
             |lease: &Lease| self.store_back_at.is_some() && lease.entry_of(publisher).is_some();
 
-        if self.witnesses().any(confirms) {
-            Witness::Confirms
+        if self.established().any(confirms) {
+            SecondOpinion::Confirms
         } else if self.hear(publisher) || self.running().any(may_catch_up) {
-            Witness::Undecided
+            SecondOpinion::Undecided
         } else {
-            Witness::Nobody
+            SecondOpinion::Nobody
         }
     }
 
@@ -185,13 +185,13 @@ impl OtherLeases {
         }
     }
 
-    fn witnesses(&self) -> impl Iterator<Item = &OtherLease> {
+    fn established(&self) -> impl Iterator<Item = &OtherLease> {
         let others = self.by_ingestor.values();
         others.filter(|other| !self.is_alone && !other.is_of_older_ingestors())
     }
 
     fn running(&self) -> impl Iterator<Item = &Lease> {
-        self.witnesses()
+        self.established()
             .filter(|other| other.silent_for < TAKE_OVER_AFTER)
             .map(|other| &other.lease)
     }

@@ -1,12 +1,12 @@
 //! One ingestor's doubt never overrules what another has heard without a gap.
 //!
 //! A step that would lower the trust or end an incarnation, on evidence that only this ingestor has,
-//! waits for a *witness*: another ingestor that has heard the publisher since the doubt arose. The
-//! step is dropped if there is one, and appended once no other ingestor hears the publisher.
+//! waits for a *second opinion*. The step is dropped if another ingestor has heard the publisher since
+//! the doubt arose, and appended once no other ingestor hears the publisher.
 //! Meanwhile this ingestor does not count as hearing it, so two that have the same doubt do not wait
 //! for each other.
 //!
-//! An ingestor that is starting or stopping is no witness, but may still deliver the missing messages.
+//! An ingestor that is starting or stopping gives no opinion, but may still deliver the missing messages.
 //! So the cursor is read once more before a `Gap`.
 
 use proto_model::Cursor;
@@ -17,8 +17,8 @@ use super::{Note, Sequencer, position};
 
 /// What the other ingestors' leases say of a publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Witness {
-    /// One has confirmed a time after the question arose.
+pub(crate) enum SecondOpinion {
+    /// One has confirmed a time after the opinion was sought.
     Confirms,
     /// One hears it, and has not confirmed such a time yet.
     Undecided,
@@ -27,7 +27,7 @@ pub(crate) enum Witness {
 
 #[derive(Debug, Default)]
 pub(super) struct Doubt {
-    /// When the open question was first put to the other ingestors.
+    /// When the other ingestors' opinion was first sought.
     asked_at: Option<Instant>,
     /// Whether nobody contradicts the step at the front of the queue.
     is_upheld: bool,
@@ -50,37 +50,37 @@ impl Sequencer {
         }
     }
 
-    /// A new connection is a new question.
+    /// A new connection needs a new opinion.
     pub(super) fn ask_again(&mut self) {
         self.doubt.asked_at = None;
     }
 
-    pub(crate) fn awaits_witness(&self) -> bool {
+    pub(crate) fn awaits_second_opinion(&self) -> bool {
         !self.doubt.is_upheld && self.ready.front().is_some_and(AppendStep::is_doubt)
     }
 
-    /// Whether a step waits for a witness, and the others have not been asked yet.
+    /// Whether a step waits for a second opinion, and the others have not been asked yet.
     pub(crate) fn has_new_doubt(&self) -> bool {
-        self.awaits_witness() && self.doubt.asked_at.is_none()
+        self.awaits_second_opinion() && self.doubt.asked_at.is_none()
     }
 
-    /// The other ingestors' leases are about to be read. Besides a doubt, a witness can settle
+    /// The other ingestors' leases are about to be read. Besides a doubt, a second opinion can settle
     /// whether the connection to an idle engine continues the stored messages.
-    pub(crate) fn ask_witnesses(&mut self, now: Instant) {
-        let has_question = self.awaits_witness() || (self.is_unverified() && self.idle());
-        self.doubt.asked_at = self.doubt.asked_at.or(Some(now)).filter(|_| has_question);
+    pub(crate) fn seek_second_opinion(&mut self, now: Instant) {
+        let is_wanted = self.awaits_second_opinion() || (self.is_unverified() && self.idle());
+        self.doubt.asked_at = self.doubt.asked_at.or(Some(now)).filter(|_| is_wanted);
     }
 
-    /// Since when a witness is wanted.
-    pub(crate) fn question(&self) -> Option<Instant> {
+    /// Since when a second opinion is wanted.
+    pub(crate) fn opinion_wanted_since(&self) -> Option<Instant> {
         self.doubt.asked_at
     }
 
-    pub(crate) fn witnessed(&mut self, witness: Witness) {
-        match witness {
-            Witness::Confirms => self.drop_doubt(),
-            Witness::Nobody if self.awaits_witness() => self.uphold_doubt(),
-            Witness::Nobody | Witness::Undecided => {}
+    pub(crate) fn take_second_opinion(&mut self, opinion: SecondOpinion) {
+        match opinion {
+            SecondOpinion::Confirms => self.drop_doubt(),
+            SecondOpinion::Nobody if self.awaits_second_opinion() => self.uphold_doubt(),
+            SecondOpinion::Nobody | SecondOpinion::Undecided => {}
         }
     }
 
@@ -116,7 +116,7 @@ impl Sequencer {
         self.confirmation.lacks_replay = false;
         self.doubt.asked_at = None;
 
-        if self.awaits_witness() {
+        if self.awaits_second_opinion() {
             self.doubt.note = None;
             if let Some(AppendStep::Reset(_)) = self.ready.pop_front() {
                 self.after_reset();

@@ -65,14 +65,14 @@ impl Sequencer {
     }
 
     /// Confirms the newest sign of life if the store is up to date, and returns the newest confirmed
-    /// time. A publisher that waits for a witness has none.
+    /// time. A publisher that waits for a second opinion has none.
     pub(crate) fn confirm(&mut self) -> Option<Instant> {
         if self.is_up_to_date() {
             self.confirmation.confirmed = self.confirmation.received;
         }
         self.confirmation
             .confirmed
-            .filter(|_| !self.awaits_witness())
+            .filter(|_| !self.awaits_second_opinion())
     }
 
     /// The time that the command in flight confirms, if the state is certain to take it as it is. A

@@ -43,7 +43,7 @@ impl Sequencer {
     /// The next command to append, within the limits `messages` and `bytes` but with at least one
     /// message. `None` while a command is in flight.
     pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<Work> {
-        if self.in_flight || self.awaits_witness() {
+        if self.in_flight || self.awaits_second_opinion() {
             return None;
         }
         let work = self.next_work(messages, bytes)?;

@@ -3,7 +3,7 @@
 //! At modest rates a replicated store pays for its log entries, not for their events, and most messages
 //! only add a block to a reply. These rules keep the wait from costing a cache hit or a link:
 //!
-//! - The parent must be the end of a recent store. A short question after a cached prefix goes at once,
+//! - The parent must be the end of a recent store. A short message after a cached prefix goes at once,
 //!   because the state may have to ask for its parent while a scorer still has the prompt.
 //! - That store must be older than the wait. So a conversation's next turn finds at most one step of the
 //!   reply missing, however fast the engine is.
@@ -27,13 +27,13 @@ const STORED_TOKENS_MAX: usize = 64;
 const REMOVED_BLOCKS_MAX: usize = 8;
 
 /// An engine with more running requests fills batches without waiting.
-const TAILS_MAX: usize = 64;
+const CHAIN_ENDS_MAX: usize = 64;
 
 /// The decode steps of one publisher.
 #[derive(Default)]
 pub(crate) struct DecodeSteps {
     /// The last block of each recent store that has not been continued, oldest first.
-    tails: VecDeque<(EngineHash, Instant)>,
+    chain_ends: VecDeque<(EngineHash, Instant)>,
     /// The sequences of the latest messages, as far as all of them may wait.
     waiting: Option<(u64, u64)>,
 }
@@ -76,12 +76,12 @@ impl DecodeSteps {
                         });
                     let parent_at = parent
                         .filter(|_| is_short)
-                        .and_then(|parent| self.take_tail(parent));
+                        .and_then(|parent| self.take_chain_end(parent));
                     is_step &=
                         parent_at.is_some_and(|stored_at| now - stored_at >= DECODE_BATCH_INTERVAL);
 
                     if let Some(last) = blocks.last() {
-                        self.add_tail(last.hash, now);
+                        self.add_chain_end(last.hash, now);
                     }
                 }
                 Change::Removed { hashes, .. } => removed += hashes.len(),
@@ -91,17 +91,20 @@ impl DecodeSteps {
         is_step && removed <= REMOVED_BLOCKS_MAX
     }
 
-    fn take_tail(&mut self, hash: EngineHash) -> Option<Instant> {
-        let position = self.tails.iter().rposition(|(tail, _)| *tail == hash)?;
-        let (_, stored_at) = self.tails.remove(position)?;
+    fn take_chain_end(&mut self, hash: EngineHash) -> Option<Instant> {
+        let position = self
+            .chain_ends
+            .iter()
+            .rposition(|(chain_end, _)| *chain_end == hash)?;
+        let (_, stored_at) = self.chain_ends.remove(position)?;
         Some(stored_at)
     }
 
-    fn add_tail(&mut self, hash: EngineHash, now: Instant) {
-        if self.tails.len() == TAILS_MAX {
-            self.tails.pop_front();
+    fn add_chain_end(&mut self, hash: EngineHash, now: Instant) {
+        if self.chain_ends.len() == CHAIN_ENDS_MAX {
+            self.chain_ends.pop_front();
         }
-        self.tails.push_back((hash, now));
+        self.chain_ends.push_back((hash, now));
     }
 }
 
@@ -147,7 +150,7 @@ mod tests {
             ("the next step", 300, 16, stored(11..13), Some(1)),
             ("a step of a fast engine", 10, 16, stored(13..14), None),
             (
-                "a question after a shared prefix",
+                "a message after a shared prefix",
                 300,
                 16,
                 stored(5..6),

@@ -55,7 +55,7 @@ impl Publishers {
             if with_batch.is_some() || sequencer.is_up_to_date() {
                 known.is_joining = false;
             }
-            sequencer.ask_witnesses(now);
+            sequencer.seek_second_opinion(now);
 
             standings.push(Standing {
                 publisher,
@@ -112,12 +112,12 @@ impl Publishers {
         let mut changed = Vec::new();
         for (publisher, known) in &mut self.known {
             known.is_leased = was_established && self.lease.names(publisher);
-            if known.sequencer.question().is_some() || known.sequencer.has_work() {
+            if known.sequencer.opinion_wanted_since().is_some() || known.sequencer.has_work() {
                 changed.push(Arc::clone(publisher));
             }
         }
         for publisher in changed {
-            self.hear_witnesses(&publisher);
+            self.read_second_opinion(&publisher);
         }
         self.release_waiting();
     }
@@ -179,14 +179,14 @@ impl Publishers {
         self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)
     }
 
-    fn hear_witnesses(&mut self, publisher: &Arc<Publisher>) {
+    fn read_second_opinion(&mut self, publisher: &Arc<Publisher>) {
         let known = self.known.get(publisher);
-        let since = known.and_then(|known| known.sequencer.question());
-        let witness = since.map(|since| self.lease.witness(publisher, since));
+        let since = known.and_then(|known| known.sequencer.opinion_wanted_since());
+        let opinion = since.map(|since| self.lease.second_opinion(publisher, since));
 
         self.update(publisher, |known, _| {
-            if let Some(witness) = witness {
-                known.sequencer.witnessed(witness);
+            if let Some(opinion) = opinion {
+                known.sequencer.take_second_opinion(opinion);
             }
         });
     }

@@ -37,7 +37,7 @@ impl Feed {
             replayable,
             attempts: 3,
             held_messages: 5,
-            // As at a store without leases, where no doubt waits for a witness.
+            // As at a store without leases, where no doubt waits for a second opinion.
             is_alone: true,
         };
         Self {

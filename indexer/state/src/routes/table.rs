@@ -127,7 +127,7 @@ impl RouteTable {
             deltas.removed(MEDIUM, key);
         }
         for key in new.into_iter().rev() {
-            // The tail of a prompt longer than the table has been evicted already.
+            // The end of a prompt longer than the table has been evicted already.
             if self.keys.announce(key) {
                 deltas.stored(MEDIUM, key);
             }

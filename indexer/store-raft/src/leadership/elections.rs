@@ -93,7 +93,7 @@ fn can_campaign(cluster: &Cluster) -> bool {
 
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
-pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
+pub(crate) fn reply_to_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
     let heard = cluster.health.leader_heard_at();
     let lease = cluster.settings.tuning.election_timeout_min;
 

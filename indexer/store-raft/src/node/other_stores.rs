@@ -37,9 +37,9 @@ const YIELD_FOR: Duration = Duration::from_secs(30);
 /// What a node knows of other stores.
 #[derive(Default)]
 pub(crate) struct OtherStores {
-    /// The addresses of other stores' nodes that have called this node since the last round.
+    /// The addresses of other stores' nodes that have called this node since the last search.
     callers: Mutex<BTreeSet<String>>,
-    /// The address of an older store's node that this node met itself in the last round. Passing on
+    /// The address of an older store's node that this node met itself in the last search. Passing on
     /// only these lets the news end with its cause.
     met_at: Mutex<Option<String>>,
     /// The store that this recovered store replaces. A backup does not name that store if the backup

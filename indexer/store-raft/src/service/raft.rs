@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Cluster;
-use crate::leadership::elections::{answer_pre_vote, take_over};
+use crate::leadership::elections::{reply_to_pre_vote, take_over};
 use crate::node::Node;
 use crate::rpc::client::{older_directory, other_directory};
 use crate::rpc::network::{receive_state, send_state};
@@ -236,7 +236,7 @@ impl StoreRaft for RaftService {
         let call = request.into_inner();
         self.check(call.header.as_ref())?;
         let last: Option<LogId<NodeId>> = wire::decode(&call.payload)?;
-        let answer = answer_pre_vote(&self.node.cluster, last);
+        let answer = reply_to_pre_vote(&self.node.cluster, last);
         Ok(self.reply(&answer))
     }
 

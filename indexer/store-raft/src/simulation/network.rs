@@ -50,12 +50,12 @@ pub(crate) struct Channel {
     pub(super) address: String,
 }
 
-type Answer = Result<http::Response<Body>, Status>;
+type Reply = Result<http::Response<Body>, Status>;
 
 impl Service<http::Request<Body>> for Channel {
     type Response = http::Response<Body>;
     type Error = Status;
-    type Future = BoxFuture<'static, Answer>;
+    type Future = BoxFuture<'static, Reply>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
@@ -73,7 +73,7 @@ impl Service<http::Request<Body>> for Channel {
 }
 
 impl Channel {
-    async fn deliver(self, request: http::Request<Body>) -> Answer {
+    async fn deliver(self, request: http::Request<Body>) -> Reply {
         let listener = world().network.lock().listeners.get(&self.address).cloned();
         let caller = self.caller.as_deref();
         let alive = caller.is_none_or(|caller| !caller.dead.is_cancelled());

@@ -26,19 +26,19 @@ use crate::node::Node;
 use crate::rpc::client::Member;
 use crate::tasks::repair::repair;
 
-const ROUND: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Rounds in which a majority differs from the leader before the leader steps down. If the
+/// Polls in which a majority differs from the leader before the leader steps down. If the
 /// followers also differ from each other, they take the leader's state before that.
-const OUTVOTED_ROUNDS: u32 = 3;
+const OUTVOTED_POLLS: u32 = 3;
 
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a round every [`ROUND`] and at each change of leader or members, until the node stops.
+/// Polls the members every [`POLL_INTERVAL`] and at each change of leader or members, until the node stops.
 pub(crate) async fn agree(node: Arc<Node>) {
     let cluster = &node.cluster;
     let watched = &node.machine.watched;
-    let mut outvoted_rounds = 0;
+    let mut outvoted_polls = 0;
     let mut changes = cluster.raft.server_metrics();
 
     watched.reached(Revision(1)).await;
@@ -57,18 +57,18 @@ pub(crate) async fn agree(node: Arc<Node>) {
             if cluster.leads() {
                 configure(&node, &reports).await;
                 if is_outvoted(&node, &reports).await {
-                    outvoted_rounds += 1;
+                    outvoted_polls += 1;
                 } else {
-                    outvoted_rounds = 0;
+                    outvoted_polls = 0;
                 }
             }
         } else if let Some(leader) = cluster.leader() {
-            outvoted_rounds = 0;
+            outvoted_polls = 0;
             Box::pin(compare_with_leader(&node, leader)).await;
         }
         node.proposals.negotiating.cancel();
 
-        if outvoted_rounds >= OUTVOTED_ROUNDS {
+        if outvoted_polls >= OUTVOTED_POLLS {
             tracing::warn!("most voters have another state than this leader; it steps down");
             Box::pin(node.transfer.step_down(STEP_DOWN_TIMEOUT, None)).await;
         }
@@ -78,7 +78,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
             findings.report(watched.configuration());
         }
 
-        if let Ok(Err(_)) = timeout(ROUND, changes.changed()).await {
+        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
             return;
         }
     }
@@ -119,7 +119,7 @@ async fn configure(node: &Node, reports: &Reports) {
     };
 
     // No node of an older release may join between the reports and the entry.
-    let Ok(_no_change) = timeout(ROUND, node.membership.permit.acquire()).await else {
+    let Ok(_no_change) = timeout(POLL_INTERVAL, node.membership.permit.acquire()).await else {
         return;
     };
     let identity = |member: &Member| (member.id, member.directory);
@@ -197,7 +197,9 @@ async fn agrees(node: &Node, report: &StoreNode) -> Option<bool> {
     let revision = Revision(report.revision?);
     let fingerprint = Some(report.fingerprint?.into());
 
-    timeout(ROUND, watched.reached(revision)).await.ok()?;
+    timeout(POLL_INTERVAL, watched.reached(revision))
+        .await
+        .ok()?;
     watched.agrees_with(Position {
         revision,
         fingerprint,

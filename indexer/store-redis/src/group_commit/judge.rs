@@ -241,9 +241,9 @@ impl<'a> Judge<'a> {
 /// The command without anything that is irrelevant to the order rules. A `Stored` change keeps one
 /// dummy block, because the first block in a key space announces that space.
 fn without_blocks(events: &EventsCommand) -> EventsCommand {
-    let mut hash = 0;
+    let mut dummies = 0;
     let messages = events.messages.iter().map(|message| Message {
-        changes: light_changes(&message.changes, &mut hash),
+        changes: light_changes(&message.changes, &mut dummies),
         ..without_changes(message)
     });
     EventsCommand {
@@ -300,16 +300,16 @@ fn without_changes(message: &Message) -> Message {
     }
 }
 
-/// The changes that matter to the order rules. `hash` counts the dummy blocks of the command.
-fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
+/// The changes that matter to the order rules. `dummies` counts the dummy blocks of the command.
+fn light_changes(changes: &[Change], dummies: &mut u64) -> Vec<Change> {
     let mut light: Vec<Change> = Vec::new();
     for change in changes {
         match change {
             Change::Stored { space, blocks, .. } if !blocks.is_empty() => {
-                push_dummy_block(&mut light, *space, hash);
+                push_dummy_block(&mut light, *space, dummies);
             }
             Change::StoredByHash { space, hashes, .. } if !hashes.is_empty() => {
-                push_dummy_block(&mut light, *space, hash);
+                push_dummy_block(&mut light, *space, dummies);
             }
             // An index beyond the command's spaces is refused even if no block
             // has it.
@@ -326,7 +326,7 @@ fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
 }
 
 /// Adds a `Stored` change with one dummy block, unless the last change is one in the same space.
-fn push_dummy_block(light: &mut Vec<Change>, space: u16, hash: &mut u64) {
+fn push_dummy_block(light: &mut Vec<Change>, space: u16, dummies: &mut u64) {
     if let Some(Change::Stored {
         space: last_space,
         blocks,
@@ -339,10 +339,10 @@ fn push_dummy_block(light: &mut Vec<Change>, space: u16, hash: &mut u64) {
     }
 
     // The hashes are distinct, so that no dummy block is a copy of another or conflicts with it.
-    *hash += 1;
+    *dummies += 1;
     let block = StoredBlock {
-        hash: EngineHash(*hash),
-        local: LocalHash(*hash),
+        hash: EngineHash(*dummies),
+        local: LocalHash(*dummies),
     };
     light.push(stored(space, vec![block]));
 }

@@ -16,7 +16,7 @@ use crate::stored::Keys;
 /// The oldest version that is known to work.
 const VERSION_MIN: u64 = 7;
 
-/// How old an answer to INFO may be. Behind a proxy the server can change without a new connection.
+/// How old a reply to INFO may be. Behind a proxy the server can change without a new connection.
 const INFO_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Replicas acknowledge every second. One that has not for this many seconds is left out.
@@ -113,8 +113,8 @@ fn replica_lag(line: &str) -> Option<u64> {
 }
 
 async fn time(connection: &mut MultiplexedConnection) -> Result<Timestamp, LinkError> {
-    let answer = redis::cmd("TIME").query_async(connection).await?;
-    let (seconds, micros): (u64, u64) = answer;
+    let reply = redis::cmd("TIME").query_async(connection).await?;
+    let (seconds, micros): (u64, u64) = reply;
     Ok(Timestamp(
         seconds.saturating_mul(1_000_000).saturating_add(micros),
     ))

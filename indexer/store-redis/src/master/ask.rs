@@ -12,17 +12,17 @@ use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
 use crate::stored::Keys;
 
-/// What one witness says.
+/// What one informant says.
 #[derive(Debug, Clone)]
 pub(super) struct Report {
     pub(super) master: String,
     /// Rises with every failover; 0 if this user may not ask for it.
     pub(super) epoch: u64,
-    /// Other witnesses, the most useful first.
-    pub(super) other_witnesses: Vec<String>,
+    /// Other informants, the most useful first.
+    pub(super) other_informants: Vec<String>,
 }
 
-pub(super) struct Witness {
+pub(super) struct Informant {
     pub(super) address: String,
     session: Option<Session>,
 }
@@ -35,7 +35,7 @@ struct Session {
 
 type Fields = BTreeMap<String, String>;
 
-impl Witness {
+impl Informant {
     pub(super) fn at(address: String) -> Self {
         Self {
             address,
@@ -93,7 +93,7 @@ impl Session {
         Ok(Report {
             master: joined(&host, port),
             epoch: epoch.unwrap_or(0),
-            other_witnesses: sentinels.iter().filter_map(sentinel_address).collect(),
+            other_informants: sentinels.iter().filter_map(sentinel_address).collect(),
         })
     }
 
@@ -130,7 +130,7 @@ impl Session {
         Ok(Report {
             master,
             epoch: epoch.unwrap_or(0),
-            other_witnesses: nodes.filter_map(address).collect(),
+            other_informants: nodes.filter_map(address).collect(),
         })
     }
 
@@ -147,7 +147,7 @@ impl Session {
 
         let command = command(first, second, argument);
         match command.query_async::<Value>(&mut self.connection).await {
-            Ok(answer) => Ok(T::from_redis_value(answer).unwrap_or_default()),
+            Ok(reply) => Ok(T::from_redis_value(reply).unwrap_or_default()),
             Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
                 self.refused.push(second);
                 Ok(T::default())

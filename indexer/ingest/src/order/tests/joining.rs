@@ -102,8 +102,8 @@ fn a_gap_that_a_stopping_ingestor_fills_costs_no_trust() {
         hear(&mut new, &mut state, first);
         hear(&mut old, &mut state, 1);
 
-        while new.awaits_witness() {
-            new.witnessed(Witness::Nobody);
+        while new.awaits_second_opinion() {
+            new.take_second_opinion(SecondOpinion::Nobody);
             settle(&mut new, &mut state);
         }
         assert_eq!(next_and_trust(&state), (first + 1, trust));

@@ -18,7 +18,7 @@ use crate::seam::{AppendError, Appended};
 const HINTS_MAX: usize = 4;
 
 /// The response to an append takes a few bytes per command.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// A shorter attempt would only time out, and hide why the previous one failed.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
@@ -174,7 +174,7 @@ impl Attempts<'_> {
         inject_current(head.metadata_mut().as_mut());
         let (metadata, ..) = head.into_parts();
 
-        let mut store = StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut store = StoreClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
         let Ok(answer) = timeout(limit, self.request.send(&mut store, metadata)).await else {
             nodes.disconnect(&self.target);
             return Err(unavailable(format!("no response within {limit:?}")));

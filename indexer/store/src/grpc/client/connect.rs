@@ -32,7 +32,7 @@ pub(super) async fn open(
 ) -> Result<NodeWatch, WatchError> {
     let begun = Instant::now();
     let until = begun + client.settings.watch_patience;
-    let mut rounds = 0;
+    let mut passes = 0;
     loop {
         let mut last = unavailable("no node was tried");
         let mut failed_node = String::new();
@@ -65,8 +65,8 @@ pub(super) async fn open(
         }
 
         client.warnings.warn(&failed_node, &last);
-        rounds += 1;
-        let delay = client.settings.backoff.delay(rounds);
+        passes += 1;
+        let delay = client.settings.backoff.delay(passes);
         if Instant::now() + delay >= until {
             let reason = format!("no node of the store serves a watch; last: {last}");
             return Err(WatchError::Unavailable { reason });

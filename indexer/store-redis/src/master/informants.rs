@@ -1,4 +1,4 @@
-//! Chooses the master from the witnesses' reports, which differ during a failover or a partition.
+//! Chooses the master from the informants' reports, which differ during a failover or a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,19 +11,19 @@ use crate::error::LinkError;
 /// How long a report counts.
 const REPORT_TTL: Duration = Duration::from_secs(2);
 
-/// How long the first choice waits for all configured witnesses. The quickest may be outdated.
+/// How long the first choice waits for all configured informants. The quickest may be outdated.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 
-/// Most witnesses that are asked besides the configured ones.
+/// Most informants that are asked besides the configured ones.
 const LEARNT_MAX: usize = 8;
 
-pub(super) struct Witnesses {
+pub(super) struct Informants {
     configured: BTreeSet<String>,
-    /// Addresses that other witnesses have named.
+    /// Addresses that other informants have named.
     learnt: BTreeSet<String>,
-    /// The last report of each witness that has ever answered.
+    /// The last report of each informant that has ever answered.
     reports: BTreeMap<String, ReceivedReport>,
-    /// The witnesses whose last query failed.
+    /// The informants whose last query failed.
     errors: BTreeMap<String, String>,
     /// The master, and the epoch in which it was last named.
     chosen: Option<(String, u64)>,
@@ -41,7 +41,7 @@ impl ReceivedReport {
     }
 }
 
-impl Witnesses {
+impl Informants {
     pub(super) fn new(configured: &[String], now: Instant) -> Self {
         Self {
             configured: configured.iter().cloned().collect(),
@@ -57,7 +57,7 @@ impl Witnesses {
         self.configured.union(&self.learnt).cloned().collect()
     }
 
-    /// Returns whether the witness is to be asked again.
+    /// Returns whether the informant is to be asked again.
     pub(super) fn record(
         &mut self,
         address: &str,
@@ -82,15 +82,16 @@ impl Witnesses {
             }
         }
 
-        let is_wanted =
-            |witness: &str| self.configured.contains(witness) || self.learnt.contains(witness);
-        self.reports.retain(|witness, _| is_wanted(witness));
-        self.errors.retain(|witness, _| is_wanted(witness));
+        let is_wanted = |informant: &str| {
+            self.configured.contains(informant) || self.learnt.contains(informant)
+        };
+        self.reports.retain(|informant, _| is_wanted(informant));
+        self.errors.retain(|informant, _| is_wanted(informant));
         is_wanted(address)
     }
 
     fn learn(&mut self, now: Instant) {
-        let named = self.recent(now).flat_map(|report| &report.other_witnesses);
+        let named = self.recent(now).flat_map(|report| &report.other_informants);
         // A Sentinel does not name itself, and those that named it may have gone silent.
         let answering = self
             .reports
@@ -107,12 +108,12 @@ impl Witnesses {
         self.learnt = learnt;
     }
 
-    /// The master of the newest epoch; within an epoch, the one that most witnesses name. An older
+    /// The master of the newest epoch; within an epoch, the one that most informants name. An older
     /// epoch than the chosen one needs a majority: Sentinels that are set up anew count from 0.
     pub(super) fn choose(&mut self, now: Instant) -> Option<String> {
         let current = self.chosen.as_ref().map(|(address, _)| address);
-        let has_responded = |witness: &String| {
-            self.reports.contains_key(witness) || self.errors.contains_key(witness)
+        let has_responded = |informant: &String| {
+            self.reports.contains_key(informant) || self.errors.contains_key(informant)
         };
         let is_too_early =
             now < self.started + FIRST_WAIT && !self.configured.iter().all(has_responded);
@@ -142,7 +143,7 @@ impl Witnesses {
         chosen.is_some_and(|(address, _)| self.has_majority(address, now))
     }
 
-    /// Why no master is known, once every configured witness has failed or been silent for `limit`.
+    /// Why no master is known, once every configured informant has failed or been silent for `limit`.
     pub(super) fn failures(&self, now: Instant, limit: Duration) -> Option<String> {
         let mut reasons = Vec::new();
         for address in &self.configured {
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
 
     struct Bench {
-        witnesses: Witnesses,
+        informants: Informants,
         now: Instant,
     }
 
@@ -191,22 +192,22 @@ mod tests {
         fn of(configured: &[&str]) -> Self {
             let configured: Vec<_> = configured.iter().map(|it| (*it).to_owned()).collect();
             let now = Instant::now();
-            let witnesses = Witnesses::new(&configured, now);
-            Self { witnesses, now }
+            let informants = Informants::new(&configured, now);
+            Self { informants, now }
         }
 
         /// Each of `a`, `b` and `c` names the other two. Returns the choice.
-        fn says(&mut self, witness: &str, master: &str, epoch: u64) -> String {
+        fn says(&mut self, informant: &str, master: &str, epoch: u64) -> String {
             let others = ["a", "b", "c"]
                 .into_iter()
-                .filter(|other| *other != witness);
+                .filter(|other| *other != informant);
             let report = Report {
                 master: master.to_owned(),
                 epoch,
-                other_witnesses: others.map(str::to_owned).collect(),
+                other_informants: others.map(str::to_owned).collect(),
             };
-            self.witnesses.record(witness, Ok(report), self.now);
-            self.witnesses.choose(self.now).unwrap_or_default()
+            self.informants.record(informant, Ok(report), self.now);
+            self.informants.choose(self.now).unwrap_or_default()
         }
     }
 
@@ -218,16 +219,16 @@ mod tests {
         assert_eq!(bench.says("c", "new", 1), "new");
         bench.now += REPORT_TTL;
         assert_eq!(bench.says("a", "old", 0), "new");
-        assert!(!bench.witnesses.majority_agrees(bench.now));
+        assert!(!bench.informants.majority_agrees(bench.now));
         assert_eq!(bench.says("b", "old", 0), "old");
-        assert!(bench.witnesses.majority_agrees(bench.now));
+        assert!(bench.informants.majority_agrees(bench.now));
     }
 
     #[test]
-    fn without_epochs_most_witnesses_decide_and_silent_ones_do_not_count() {
+    fn without_epochs_most_informants_decide_and_silent_ones_do_not_count() {
         let mut bench = Bench::of(&["a"]);
         assert_eq!(bench.says("a", "old", 0), "old");
-        assert_eq!(bench.witnesses.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
         assert_eq!(bench.says("b", "new", 0), "old", "a tie changes nothing");
         assert_eq!(bench.says("c", "new", 0), "new");
         bench.now += REPORT_TTL;
@@ -235,21 +236,24 @@ mod tests {
     }
 
     #[test]
-    fn a_learnt_witness_is_kept_when_those_that_named_it_go_silent() {
+    fn a_learnt_informant_is_kept_when_those_that_named_it_go_silent() {
         let mut bench = Bench::of(&["a"]);
         bench.says("a", "old", 0);
         bench.now += REPORT_TTL;
         bench.says("b", "old", 0);
-        assert_eq!(bench.witnesses.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
         assert_eq!(bench.says("b", "new", 1), "new");
     }
 
     #[test]
     fn the_search_fails_when_every_address_has_failed_or_stayed_silent() {
-        let Bench { mut witnesses, now } = Bench::of(&["a", "b"]);
-        witnesses.record("a", Err(LinkError::Redis("refused".to_owned())), now);
-        assert_eq!(witnesses.failures(now, REPORT_TTL), None);
-        let reasons = witnesses.failures(now + REPORT_TTL, REPORT_TTL);
+        let Bench {
+            mut informants,
+            now,
+        } = Bench::of(&["a", "b"]);
+        informants.record("a", Err(LinkError::Redis("refused".to_owned())), now);
+        assert_eq!(informants.failures(now, REPORT_TTL), None);
+        let reasons = informants.failures(now + REPORT_TTL, REPORT_TTL);
         assert_eq!(reasons.as_deref(), Some("a: refused; b: no response"));
     }
 }
