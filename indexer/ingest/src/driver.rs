@@ -13,14 +13,14 @@ use std::sync::atomic::Ordering;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use indexer_store::{AppendError, Appended, IndexWriter};
+use indexer_store::{AppendError, Appended, IndexWriter, RENEWAL_INTERVAL};
 use proto_model::{Batch, Command, LeaseTable, Publisher, Rules};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
-use crate::lease::{Division, RENEWAL_INTERVAL};
+use crate::lease::Division;
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
 use crate::publishers::{IdleCheck, PublisherView, PublisherWork, Publishers};

@@ -30,8 +30,6 @@ pub(crate) use self::others::Division;
 use self::others::OtherLeases;
 use crate::order::SecondOpinion;
 
-pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// A publisher stops being heard when its last confirmation is this old. That leaves time to
 /// connect again and read a replay.
 pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(5);

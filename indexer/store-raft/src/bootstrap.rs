@@ -1,7 +1,6 @@
 //! `store.bootstrap`: the first members create their store without an operator.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::sleep;
@@ -9,9 +8,7 @@ use tokio::time::sleep;
 use crate::admin::{AdminClient, AdminError, RefusalReason};
 use crate::settings::RaftSettings;
 use crate::store::RaftStore;
-
-/// The pause between attempts to create the cluster while members are unreachable.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+use crate::tasks::enrolment::ENROLMENT_INTERVAL;
 
 /// Creates the cluster if this node has the lowest id in `store.peers`. Returns when this node has a
 /// log, and at once on the other nodes.
@@ -46,7 +43,7 @@ pub fn bootstrap(node: Arc<RaftStore>, settings: RaftSettings) -> BoxFuture<'sta
                 last_logged = Some(error);
             }
             // Even an existing store is asked again, because the other members may be emptied too.
-            sleep(RETRY_INTERVAL).await;
+            sleep(ENROLMENT_INTERVAL).await;
         }
     })
 }

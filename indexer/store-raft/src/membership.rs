@@ -26,6 +26,9 @@ use crate::rpc::client::{Member, within};
 use crate::state_machine::MachineShared;
 use crate::types::{DirectoryId, NodeId, RaftNode, random_id};
 
+/// How often a node that hears no leader asks whether it is still a member.
+pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How long a change waits for a node to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -11,6 +11,7 @@ use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::admin::{AdminClient, ClusterStatus};
+use crate::rpc::client::INSPECT_TIMEOUT;
 use crate::status::Role;
 
 const LEARN_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,8 +21,8 @@ const HEDGE_AFTER: Duration = Duration::from_millis(250);
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces [`REPLY_TIMEOUT`] once a node has answered. A node waits 2 s for another that hangs.
-const BETTER_REPLY_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Replaces [`REPLY_TIMEOUT`] once a node has answered. A node may first wait for another that hangs.
+const BETTER_REPLY_TIMEOUT: Duration = INSPECT_TIMEOUT.saturating_add(Duration::from_millis(500));
 
 /// Asks several nodes of one store for the store's status.
 pub struct StatusClient(Vec<AdminClient>);

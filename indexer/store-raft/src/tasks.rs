@@ -15,6 +15,7 @@ use futures::stream::FuturesUnordered;
 use indexer_store::WatchedState;
 use openraft::{RaftMetrics, ServerState};
 
+use crate::membership::REMOVAL_CHECK_INTERVAL;
 use crate::node::Node;
 use crate::runtime;
 use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
@@ -24,9 +25,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How often the directory is measured.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
-
-/// How often a node that hears no leader asks whether it is still a member.
-const ASK_EVERY: Duration = Duration::from_secs(2);
 
 /// How often a leader looks for a joint configuration.
 const COMPLETE_EVERY: Duration = Duration::from_secs(1);
@@ -144,7 +142,8 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
     let cluster = &node.cluster;
     let silence = cluster.settings.tuning.election_timeout_max * 2;
     loop {
-        let notified = tokio::time::timeout(ASK_EVERY, node.removal_notice.notified()).await;
+        let notified =
+            tokio::time::timeout(REMOVAL_CHECK_INTERVAL, node.removal_notice.notified()).await;
         let asks = notified.is_ok() || cluster.health.leader_silent_for(silence);
         // The disk is asked, because a removed node may never learn that its log was committed.
         let has_belonged = node.machine.disk.cluster().is_some();

@@ -20,9 +20,7 @@ use proto_model::Revision;
 
 use crate::cluster::Cluster;
 use crate::health::millis;
-
-/// How long a quorum may take to confirm the leader.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::rpc::client::COMMITTED_TIMEOUT;
 
 /// How long a reader that is ahead of this node waits for the node to catch up.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
@@ -135,7 +133,7 @@ impl Watches {
     /// still leads.
     pub(crate) async fn confirmed_revision(&self) -> Result<Option<Revision>, String> {
         let confirmed = Box::pin(self.cluster.raft.ensure_linearizable());
-        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await;
+        let confirmed = tokio::time::timeout(COMMITTED_TIMEOUT, confirmed).await;
         let confirmed = confirmed.map_err(|_| "no quorum answers")?;
         confirmed.map_err(|error| error.to_string())?;
         Ok(self.revision())

@@ -20,8 +20,8 @@ pub const STORE_FORMAT: &str = "format of the store";
 /// The processes of a new store agree within this time, so an older format is no finding before.
 const AGREED_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a copy that was loaded again stays a finding, so that an operator can see it.
-const DIVERGENCE_SHOWN: Duration = Duration::from_secs(600);
+/// How long an incident that is over stays a finding, so that an operator can see it.
+pub(crate) const INCIDENT_SHOWN: Duration = Duration::from_secs(600);
 
 /// What one process can apply, and the limit that it is set to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,7 +164,7 @@ pub fn report_divergence(store: &str, revision: Revision) {
     }]);
 
     tokio::spawn(async move {
-        tokio::time::sleep(DIVERGENCE_SHOWN).await;
+        tokio::time::sleep(INCIDENT_SHOWN).await;
         diagnoses.clear();
     });
 }

@@ -35,7 +35,8 @@ pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
 pub use monitored_writer::MonitoredWriter;
 pub use seam::{
-    AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,
+    AppendError, Appended, IndexWatch, IndexWriter, Position, RENEWAL_INTERVAL, WatchError,
+    WatchItem, WatchStream,
 };
 pub use settings::{
     EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings, host_and_port,

@@ -9,10 +9,14 @@
 //! There is deliberately no lookup here: readers answer from their own replica.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Publisher, Revision};
+
+/// How often a writer renews its lease.
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Appends batches to the history.
 ///

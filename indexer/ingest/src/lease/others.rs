@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use indexer_store::RENEWAL_INTERVAL;
 use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank, Timestamp};
 use tokio::time::Instant;
 
 use super::clock::StoreClock;
-use super::{FINAL_NUMBER, HEARD_WITHIN, RENEWAL_INTERVAL};
+use super::{FINAL_NUMBER, HEARD_WITHIN};
 use crate::order::SecondOpinion;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
 /// well before the lease lapses, and a needless takeover costs only a replay.
-const TAKE_OVER_AFTER: Duration = Duration::from_secs(3);
+const TAKE_OVER_AFTER: Duration = RENEWAL_INTERVAL.saturating_mul(3);
 
 /// No engine ends, loads its model again and opens its sockets in less time.
 const ENGINE_RESTART_MIN: Duration = Duration::from_secs(15);

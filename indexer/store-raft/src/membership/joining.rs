@@ -14,12 +14,12 @@ use openraft::error::{InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::time::{sleep, timeout};
 
-use super::{Changed, MembershipChanges, check_member, refusal, refuse};
+use super::{Changed, MembershipChanges, REMOVAL_CHECK_INTERVAL, check_member, refusal, refuse};
 use crate::rpc::client::Member;
 use crate::types::{ClusterId, DirectoryId, NODES_MAX, NodeId, RaftNode};
 
 /// How long a join waits for a removed node to learn of its removal.
-const NOTICE_TIMEOUT: Duration = Duration::from_secs(6);
+const NOTICE_TIMEOUT: Duration = REMOVAL_CHECK_INTERVAL.saturating_mul(3);
 
 /// Who asks for a join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

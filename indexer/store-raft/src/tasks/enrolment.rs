@@ -13,13 +13,14 @@ use std::time::Duration;
 use crate::admin::{AdminClient, AdminError, RefusalReason};
 use crate::node::Node;
 
-const ASK_EVERY: Duration = Duration::from_secs(1);
+/// The pause between a node's attempts to join or create the cluster of its `peers`.
+pub(crate) const ENROLMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn enrol(node: Arc<Node>) {
     let cluster = &node.cluster;
 
     while cluster.health.ended().is_none() {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(ENROLMENT_INTERVAL).await;
         if !cluster.has_peers() {
             continue;
         }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::ASK_EVERY;
 use super::ask::Report;
 use crate::error::LinkError;
 
 /// How long a report counts.
-const REPORT_TTL: Duration = Duration::from_secs(2);
+const REPORT_TTL: Duration = ASK_EVERY.saturating_mul(4);
 
 /// How long the first choice waits for all configured informants. The quickest may be outdated.
 const FIRST_WAIT: Duration = Duration::from_millis(500);

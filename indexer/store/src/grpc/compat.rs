@@ -9,7 +9,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto_model::{
@@ -19,9 +18,7 @@ use proto_model::{
 use tokio::time::Instant;
 
 use crate::clocks::clock;
-use crate::seam::IndexWriter;
-
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::seam::{IndexWriter, RENEWAL_INTERVAL};
 
 #[derive(Debug, Default)]
 pub(super) struct OlderIngestors {

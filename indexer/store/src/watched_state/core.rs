@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
+use crate::agreement::INCIDENT_SHOWN;
 use crate::clocks::steady_ms;
 use crate::settings::StateSettings;
 
@@ -17,7 +18,7 @@ use crate::settings::StateSettings;
 pub const STORE_FULL: &str = "blocks of the store";
 
 /// How long that finding stays after blocks have given way, which frees much capacity at once.
-const GAVE_WAY_MS: u64 = 600_000;
+const GAVE_WAY_MS: u64 = INCIDENT_SHOWN.as_secs() * 1000;
 
 /// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
 /// reader that is faster than the changes reads a snapshot, the changes are smaller than it: 8
