@@ -161,7 +161,7 @@ impl OtherLeases {
         let may_catch_up =
             |lease: &Lease| self.store_back_at.is_some() && lease.entry_of(publisher).is_some();
 
-        if self.established().any(confirms) {
+        if self.with_opinions().any(confirms) {
             SecondOpinion::Confirms
         } else if self.hear(publisher) || self.running().any(may_catch_up) {
             SecondOpinion::Undecided
@@ -186,13 +186,13 @@ impl OtherLeases {
         }
     }
 
-    fn established(&self) -> impl Iterator<Item = &OtherLease> {
+    fn with_opinions(&self) -> impl Iterator<Item = &OtherLease> {
         let others = self.by_ingestor.values();
         others.filter(|other| !self.is_alone && !other.is_of_older_ingestors())
     }
 
     fn running(&self) -> impl Iterator<Item = &Lease> {
-        self.established()
+        self.with_opinions()
             .filter(|other| other.silent_for < TAKE_OVER_AFTER)
             .map(|other| &other.lease)
     }

@@ -57,7 +57,7 @@ impl LeadershipTransfer {
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
 
-        let mut attempt = 0_usize;
+        let mut tries = 0_usize;
         while self.cluster.leads() {
             let successors = self.successors(to);
             if successors.is_empty() {
@@ -65,13 +65,13 @@ impl LeadershipTransfer {
             }
 
             // Without heartbeats the followers' leases expire, so that they may vote.
-            if self.cluster.voters().len() > 3 || attempt > 0 {
+            if self.cluster.voters().len() > 3 || tries > 0 {
                 self.cluster.raft.runtime_config().heartbeat(false);
                 tokio::time::sleep(timeout).await;
             }
 
-            // Each attempt tries the next best successor.
-            let successor = &successors[attempt % successors.len()];
+            // Each try takes the next best successor.
+            let successor = &successors[tries % successors.len()];
             let address = successor.address.clone();
             self.cluster.health.set_successor(Some(address));
             match self.ask_to_campaign(successor).await {
@@ -81,7 +81,7 @@ impl LeadershipTransfer {
                     tracing::info!(successor = successor.id, "does not take over: {reason}");
                 }
             }
-            attempt += 1;
+            tries += 1;
         }
 
         // This node stops leading when the election begins. Callers need the winner's address.
