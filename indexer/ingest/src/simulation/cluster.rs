@@ -1,7 +1,7 @@
 //! Whole ingestors in virtual time, with their engines, a store and a scorer, under overlapping faults.
 //!
 //! ```text
-//!  engine ──ZMTP──▶ Ingestor ──▶ store: State, WatchedState ──▶ scorer
+//!  Engine, in a server ──ZMTP──▶ Ingestor ──────▶ Store ──────▶ Scorer
 //!         └─ network: any link may be cut, in one direction or in both ─┘
 //! ```
 //!
@@ -10,26 +10,27 @@
 //! repeat. `docs/contributing/testing.md` has the commands.
 
 mod checks;
-mod engine;
-mod scorer;
-mod store;
+mod server;
+mod store_link;
 mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use indexer_store::{StateSettings, configuring};
 use prometheus_client::registry::Registry;
-use proto_model::{Endpoint, Publisher, Rank, Rules};
+use proto_model::Rules;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::checks::UnbrokenHearing;
-use self::engine::Engine;
-use self::scorer::Scorer;
-use self::store::{Store, StoreLink};
-use super::Random;
+use self::server::EngineServer;
+use self::store_link::StoreLink;
 use super::network::{Machine, Network, address_of, events_port};
+use super::scorer::Scorer;
+use super::store::{Store, first_configuration};
+use super::{Random, publisher};
 use crate::expiry::Expiry;
 use crate::ingestor::Ingestor;
 use crate::pool_engine::{PoolEngine, RankSockets};
@@ -54,7 +55,7 @@ const START_TIME: Duration = Duration::from_secs(2);
 /// Each names an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Violation {
-    UntrueAnswer(usize),
+    UntrueScore(usize),
     Overruled(usize),
     NotHealed(usize),
 }
@@ -90,7 +91,7 @@ struct Cluster {
     ticks: u64,
     network: Arc<Network>,
     store: Arc<Store>,
-    engines: Vec<Engine>,
+    engines: Vec<EngineServer>,
     ingestors: [Option<RunningIngestor>; INGESTORS],
     /// The ingestors that hand over, and the expiry of each ingestor.
     tasks: JoinSet<()>,
@@ -110,18 +111,13 @@ struct RunningIngestor {
     ended: DropGuard,
 }
 
-fn publisher(engine: usize) -> Publisher {
-    let address = address_of(engine).to_string();
-    Publisher {
-        endpoint: Endpoint::new("default", &address).expect("a valid address"),
-        rank: Rank(0),
-    }
-}
-
 impl Cluster {
     /// The engines run, and no ingestor does yet.
     async fn new(seed: u64, rules: Rules) -> Self {
-        let store = Store::new(rules);
+        let store = Arc::new(Store::new(StateSettings::default()));
+        let configured = store.apply(&configuring(first_configuration(rules), false));
+        configured.expect("the store is open");
+
         let mut cluster = Self {
             random: Random(seed),
             began: Instant::now(),
@@ -129,20 +125,18 @@ impl Cluster {
             network: Network::install(),
             engines: (0..)
                 .zip(KEPT)
-                .map(|(number, kept)| Engine::new(number, kept))
+                .map(|(number, kept)| EngineServer::new(number, kept))
                 .collect(),
             ingestors: Default::default(),
             tasks: JoinSet::new(),
-            scorer: Scorer::new(&store),
-            observer: Scorer::new(&store),
+            scorer: Scorer::caught_up(&store),
+            observer: Scorer::caught_up(&store),
             unbroken: UnbrokenHearing::default(),
             is_busy: [false; KEPT.len()],
             trace: Vec::new(),
             store,
         };
 
-        cluster.scorer.read(&cluster.store).await;
-        cluster.observer.read(&cluster.store).await;
         for engine in &mut cluster.engines {
             engine.start(&cluster.network);
         }
@@ -167,7 +161,7 @@ impl Cluster {
             Step::StopEngine(engine) => self.engines[engine].stop(),
             Step::StartEngine(engine) => {
                 let engine = &mut self.engines[engine];
-                let changed_at = engine.history.last().map(|(began, _)| *began);
+                let changed_at = engine.contents.last().map(|(began, _)| *began);
                 let has_started = changed_at.is_some_and(|since| since.elapsed() >= START_TIME);
                 if !engine.is_running() && has_started {
                     engine.start(&self.network);
@@ -184,10 +178,7 @@ impl Cluster {
                     self.ingestors[ingestor] = Some(self.start_ingestor(ingestor).await);
                 }
             }
-            Step::SetStoreClock(seconds) => {
-                let mut epoch = self.store.epoch.lock();
-                *epoch = epoch.saturating_add_signed(seconds * 1_000_000);
-            }
+            Step::SetStoreClock(seconds) => self.store.shift_clock(seconds),
         }
     }
 
@@ -246,8 +237,7 @@ impl Cluster {
     }
 
     fn work(&mut self, engine: usize) {
-        let seconds = 1.7e9 + self.began.elapsed().as_secs_f64();
-        self.engines[engine].work(&mut self.random, seconds);
+        self.engines[engine].work(&mut self.random, self.began.elapsed());
     }
 
     /// Some ingestors learn of the engines that they reach.
@@ -277,14 +267,16 @@ impl Cluster {
     }
 
     async fn check(&mut self) -> Result<(), Violation> {
-        self.observer.read(&self.store).await;
+        self.observer.read(&self.store, usize::MAX).await;
         if self.network.joins(Machine::Scorer, Machine::Store) {
-            self.scorer.read(&self.store).await;
+            self.scorer.read(&self.store, usize::MAX).await;
         }
+        let ended_watches = self.observer.ended_watches + self.scorer.ended_watches;
+        assert_eq!(ended_watches, 0, "the ring has every change");
 
         let is_running = |ingestor: usize| self.ingestors[ingestor].is_some();
         for engine in &self.engines {
-            checks::answer_was_true(&self.scorer, engine)?;
+            checks::score_was_true(&self.scorer, engine)?;
             self.unbroken
                 .check(&self.observer, engine, &self.network, is_running)?;
         }
@@ -325,7 +317,7 @@ impl RunningIngestor {
     }
 }
 
-fn described(engine: &Engine, ingestor: usize) -> PoolEngine {
+fn described(engine: &EngineServer, ingestor: usize) -> PoolEngine {
     let port = events_port(ingestor);
     PoolEngine {
         nodes: Vec::new(),
@@ -336,11 +328,11 @@ fn described(engine: &Engine, ingestor: usize) -> PoolEngine {
             host: None,
             rank: 0,
             port,
-            replay_port: (engine.kept > 0).then_some(port + 1),
+            replay_port: (engine.kept() > 0).then_some(port + 1),
             topic: String::new(),
         }],
         ranks: vec![0],
-        run: engine.run,
+        run: engine.run(),
         condition: crate::EngineCondition::default(),
     }
 }

@@ -15,7 +15,7 @@ pub(super) enum Delivery {
     /// The store did not take it.
     Refused,
     /// The store took it, and nobody is told.
-    AnswerLost,
+    ReplyLost,
 }
 
 pub(super) struct Feed {
@@ -24,7 +24,7 @@ pub(super) struct Feed {
     connected: bool,
     on_the_way: VecDeque<PendingMessage>,
     /// A command whose outcome is not known: it is sent again.
-    unanswered: Option<(Command, Work)>,
+    unacknowledged: Option<(Command, Work)>,
     /// The pause before a replay.
     pause: Option<u64>,
     /// The replay under way, and the next message of it.
@@ -45,7 +45,7 @@ impl Feed {
             sequencer: Sequencer::new(settings),
             connected: false,
             on_the_way: VecDeque::new(),
-            unanswered: None,
+            unacknowledged: None,
             pause: None,
             replay: None,
         }
@@ -90,7 +90,7 @@ impl Feed {
     }
 
     pub(super) fn append(&mut self, delivery: Delivery, apply: impl FnOnce(&Command) -> Outcome) {
-        let next = self.unanswered.take().or_else(|| {
+        let next = self.unacknowledged.take().or_else(|| {
             let publisher = self.publisher.clone();
             self.sequencer.take_command(publisher, "m", 3, 1 << 20)
         });
@@ -98,13 +98,13 @@ impl Feed {
             return;
         };
         if delivery == Delivery::Refused {
-            self.unanswered = Some((command, work));
+            self.unacknowledged = Some((command, work));
             return;
         }
         let outcome = apply(&command);
         match delivery {
             Delivery::Acknowledged => self.sequencer.done(work, &outcome),
-            _ => self.unanswered = Some((command, work)),
+            _ => self.unacknowledged = Some((command, work)),
         }
     }
 
@@ -141,6 +141,6 @@ impl Feed {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.unanswered.is_none() && self.replay.is_none() && self.sequencer.idle()
+        self.unacknowledged.is_none() && self.replay.is_none() && self.sequencer.idle()
     }
 }

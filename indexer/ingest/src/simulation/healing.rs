@@ -1,9 +1,9 @@
-//! An index that joins running engines, misses events, and heals. One seed gives one history.
+//! An index that joins running engines, misses events, and heals. One seed gives one run.
 //!
 //! ```text
-//!  Workload ──▶ Engine ──MessagePack──▶ Ingestor ──▶ Store: State ──▶ Replica
+//!  Workload ──▶ Engine ──MessagePack──▶ Ingestor ──▶ Store: State ──▶ Scorer
 //!     │                                                ▲                 │
-//!     └──────────────── prompts ──▶ Scorer ── answers ─┘                 │
+//!     └──────────────── prompts ──▶ Linker ── answers ─┘                 │
 //!                                     ▲───────────── questions ──────────┘
 //! ```
 //!
@@ -11,18 +11,13 @@
 //! question's parent in a prompt, and the rule for sweeps.
 //! `scenario` lists what goes wrong, and `checks` what must hold.
 
-mod cache;
 mod checks;
-mod engine;
-mod hashes;
+mod index;
 mod ingestor;
-mod replica;
+mod linker;
 mod scenario;
-mod scorer;
-mod store;
 mod sweeper;
 mod tests;
-mod wire;
 mod workload;
 
 use std::rc::Rc;
@@ -30,12 +25,15 @@ use std::rc::Rc;
 use proto_model::{Command, Publisher};
 
 use self::checks::Checks;
-use self::engine::Engine;
+use self::index::Index;
 use self::ingestor::Ingestor;
-use self::scenario::{Design, EngineSetup, Incident, Scenario};
-use self::scorer::Scorer;
-use self::store::{AMPLE_BLOCKS, Store};
-use self::workload::{Request, Workload};
+use self::linker::Linker;
+use self::scenario::{EngineSetup, Incident, Scenario};
+use self::workload::Workload;
+use super::design::Design;
+use super::engine::Engine;
+use super::request::Request;
+use super::store::AMPLE_BLOCKS;
 use super::{Random, publisher};
 
 /// The limit of a full store, which is less than any engine's cache.
@@ -45,13 +43,14 @@ struct Fleet<'a> {
     scenario: &'a Scenario,
     random: Random,
     members: Vec<Member>,
-    store: Store,
-    scorer: Scorer,
+    index: Index,
+    linker: Linker,
 }
 
 /// An engine, and everything that exists once for each.
 struct Member {
     publisher: Publisher,
+    setup: EngineSetup,
     workload: Workload,
     engine: Engine,
     ingestor: Ingestor,
@@ -101,8 +100,8 @@ impl<'a> Fleet<'a> {
             members: setups
                 .map(|(number, setup)| Member::new(number, *setup, &mut random))
                 .collect(),
-            store: Store::new(scenario),
-            scorer: Scorer::new(scenario.has_unreliable_answers, random.fork()),
+            index: Index::new(scenario),
+            linker: Linker::new(scenario.has_unreliable_answers, random.fork()),
             random,
         }
     }
@@ -134,35 +133,35 @@ impl<'a> Fleet<'a> {
             }
             Incident::IngestorRestarts => {
                 for member in &mut self.members {
-                    member.ingestor = Ingestor::connected(&member.publisher, member.engine.setup);
+                    member.ingestor = Ingestor::connected(&member.publisher, member.setup);
                 }
             }
             Incident::StoreFull { steps } => {
-                self.store.limit_blocks(FEW_BLOCKS);
+                self.index.limit_blocks(FEW_BLOCKS);
                 for _ in 0..steps {
                     self.note_loss();
                     self.step(0);
                 }
-                self.store.limit_blocks(AMPLE_BLOCKS);
+                self.index.limit_blocks(AMPLE_BLOCKS);
             }
             Incident::StoreLost => {
-                self.store = Store::new(self.scenario);
+                self.index = Index::new(self.scenario);
                 self.verify_store();
             }
             Incident::StoreRestored { steps } => {
-                let backup = self.store.backup();
+                let backup = self.index.backup();
                 self.run_for(steps, 0);
-                self.store.restore(backup);
+                self.index.restore(backup);
                 self.verify_store();
             }
             Incident::Failover { steps } => {
-                let standby = self.store.backup();
+                let standby = self.index.backup();
                 self.run_for(steps, 0);
-                self.store.go_back_to(standby);
+                self.index.go_back_to(standby);
                 self.verify_store();
             }
             Incident::FormatSwitches => {
-                self.store.switch_format();
+                self.index.switch_format();
                 for member in &mut self.members {
                     member.checks = Checks::default();
                 }
@@ -221,49 +220,59 @@ impl<'a> Fleet<'a> {
 
             // Otherwise the ingestor lags, and answers overtake its messages.
             if member.ingestor.feed.is_connected() && self.random.chance(85) {
-                member.ingestor.catch_up(&member.engine, &mut self.store);
+                member.ingestor.catch_up(&member.engine, &mut self.index);
             }
         }
 
         self.exchange_answers();
         self.begin_sweeps();
         if self.random.chance(3) {
-            self.store.restart();
+            self.index.restart();
         }
     }
 
     fn score(&mut self, at: usize, request: &Rc<Request>) {
         let member = &mut self.members[at];
-        if let Some(known) = self.store.replica.publishers.get(&member.publisher) {
+        if let Some(known) = self.index.scorer.replica.publishers.get(&member.publisher) {
             member.checks.check_index(&member.engine, known, request);
         }
         if !self.random.chance(self.scenario.unseen_percent) {
-            self.scorer.see_prompt(request, &self.store.replica);
+            self.linker.see_prompt(request, &self.index.scorer.replica);
         }
     }
 
     fn begin_sweeps(&mut self) {
         for member in &self.members {
-            for sweep in self.store.sweeper.due(&member.publisher, &member.engine) {
-                self.store.append(&Command::Sweep(sweep));
+            let Member {
+                publisher,
+                engine,
+                setup,
+                ..
+            } = member;
+            for sweep in self
+                .index
+                .sweeper
+                .due(publisher, engine, setup.reports_size)
+            {
+                self.index.append(&Command::Sweep(sweep));
             }
         }
     }
 
     fn exchange_answers(&mut self) {
-        for question in std::mem::take(&mut self.store.new_questions) {
+        for question in std::mem::take(&mut self.index.new_questions) {
             let member = member_of(&mut self.members, &question.publisher);
             member.checks.note_question(&member.engine);
-            self.scorer.see_question(&question);
+            self.linker.see_question(&question);
         }
 
-        for answer in self.scorer.arriving_answers() {
+        for answer in self.linker.arriving_answers() {
             let member = member_of(&mut self.members, &answer.publisher);
-            self.store.append(&Command::Answer(answer));
-            if let Some(known) = self.store.replica.publishers.get(&member.publisher) {
+            self.index.append(&Command::Answer(answer));
+            if let Some(known) = self.index.scorer.replica.publishers.get(&member.publisher) {
                 member
                     .checks
-                    .check_links(&member.engine, known, &self.store.deltas);
+                    .check_links(&member.engine, known, &self.index.deltas);
             }
         }
     }
@@ -275,7 +284,8 @@ impl Member {
         let has_adapter = setup.design != Design::Sglang;
         let mut member = Self {
             workload: Workload::new(setup.traffic, has_adapter, random.fork()),
-            engine: Engine::new(setup),
+            engine: Engine::new(setup.design, setup.kept),
+            setup,
             ingestor: Ingestor::connected(&publisher, setup),
             checks: Checks::default(),
             lost: None,

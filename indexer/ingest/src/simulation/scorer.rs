@@ -1,67 +1,61 @@
-//! A scorer's copy of the index.
+//! A scorer: its watch of the store, its copy of the index, and the leases as it judges them.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use indexer_store::{IndexWatch, WatchItem, WatchStream};
-use proto_model::{Delta, Holder, Publisher, Revision, Trust};
+use proto_model::{Delta, Hearing, IngestorId, Lease, Medium, Publisher, Revision, Trust};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
+use tokio::time::Instant;
 
-use super::engine::keys;
+use super::replica::{Content, Known, Replica};
+use super::request::Request;
 use super::store::Store;
+
+/// The default of `scorer.stale_after`.
+const STALE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) struct Scorer {
     watch: WatchStream,
+    pub(super) ended_watches: usize,
     revision: Option<Revision>,
-    replica: Replica,
+    /// When it last had everything.
+    read_at: Instant,
     /// A snapshot that is not complete.
-    next: Option<Replica>,
-    /// The newest incarnation of each engine that was in an answer.
-    pub(super) incarnations: BTreeMap<usize, u64>,
-}
-
-struct Replica {
+    snapshot: Option<Vec<Arc<[Delta]>>>,
     index: PrefixIndex,
-    holders: BTreeMap<Holder, Publisher>,
-    trust: BTreeMap<Publisher, Trust>,
-}
-
-impl Replica {
-    fn new() -> Self {
-        Self {
-            index: PrefixIndex::new(IndexLimits::default()),
-            holders: BTreeMap::new(),
-            trust: BTreeMap::new(),
-        }
-    }
-
-    fn apply(&mut self, deltas: &[Delta]) {
-        self.index.apply_all(deltas);
-        for delta in deltas {
-            match delta {
-                Delta::HolderBegan {
-                    holder, publisher, ..
-                } => drop(self.holders.insert(*holder, publisher.clone())),
-                Delta::HolderEnded { holder } => drop(self.holders.remove(holder)),
-                Delta::Status(status) => {
-                    let publisher = status.publisher.clone();
-                    self.trust.insert(publisher, status.cursor.trust);
-                }
-                _ => {}
-            }
-        }
-    }
+    pub(super) replica: Replica,
+    /// What each publisher had on its GPU when a delta last said that it was `suspect`.
+    doubted: BTreeMap<Publisher, Content>,
+    /// Each with the time of its renewal. Snapshots add none.
+    leases: BTreeMap<IngestorId, (Lease, Instant)>,
 }
 
 impl Scorer {
+    /// Its first items will be a snapshot.
     pub(super) fn new(store: &Store) -> Self {
         Self {
-            watch: store.history.watch(None),
+            watch: store.watched.watch(None),
+            ended_watches: 0,
             revision: None,
-            replica: Replica::new(),
-            next: None,
-            incarnations: BTreeMap::new(),
+            read_at: Instant::now(),
+            snapshot: None,
+            index: PrefixIndex::new(IndexLimits::default()),
+            replica: Replica::default(),
+            doubted: BTreeMap::new(),
+            leases: BTreeMap::new(),
         }
+    }
+
+    /// It has its snapshot already.
+    pub(super) fn caught_up(store: &Store) -> Self {
+        let mut scorer = Self::new(store);
+        scorer.load(&[store.state().view().collect()]);
+        scorer.advance(store.watched.revision());
+        scorer.watch = store.watched.watch(scorer.revision);
+        scorer
     }
 
     /// The watch ends, and is made again from where the scorer stands.
@@ -69,40 +63,123 @@ impl Scorer {
         self.watch = futures::stream::empty().boxed();
     }
 
-    /// Reads at most so many items, and none when it has everything.
-    pub(super) async fn read(&mut self, store: &Store, items: usize) {
+    /// Reads at most so many items, and none when it has everything. Returns the deltas of the last
+    /// revision among them.
+    pub(super) async fn read(&mut self, store: &Store, items: usize) -> Arc<[Delta]> {
+        let mut latest = Arc::default();
         for _ in 0..items {
-            if self.next.is_none() && self.revision == Some(store.history.revision()) {
-                return;
+            if self.snapshot.is_none() && self.revision == Some(store.watched.revision()) {
+                self.read_at = Instant::now();
+                break;
             }
-            match self.watch.next().await {
-                Some(Ok(item)) => self.take(item),
-                None | Some(Err(_)) => {
-                    self.next = None;
-                    self.watch = store.history.watch(self.revision);
-                }
+
+            if let Some(Ok(item)) = self.watch.next().await {
+                latest = self.take(item, store).unwrap_or(latest);
+            } else {
+                self.ended_watches += 1;
+                self.snapshot = None;
+                self.watch = store.watched.watch(self.revision);
             }
+        }
+        latest
+    }
+
+    /// Reads everything, without a runtime.
+    pub(super) fn read_now(&mut self, store: &Store) -> Arc<[Delta]> {
+        let read = self.read(store, usize::MAX).now_or_never();
+        read.expect("the ring has every change")
+    }
+
+    /// How many blocks of the request each publisher has, by the real index.
+    pub(super) fn score(&self, request: &Request) -> BTreeMap<&Publisher, usize> {
+        let mut scratch = Scratch::new();
+        let mut scores = BTreeMap::new();
+        for found in self.index.lookup(&request.keys, &mut scratch, None).iter() {
+            scores.insert(&self.replica.holders[&found.holder], found.blocks as usize);
+        }
+        scores
+    }
+
+    pub(super) fn known(&self, publisher: &Publisher) -> &Known {
+        static NOTHING: LazyLock<Known> = LazyLock::new(Known::default);
+        self.replica.publishers.get(publisher).unwrap_or(&NOTHING)
+    }
+
+    /// The blocks on the GPU, but for those from before a loss that was noticed.
+    pub(super) fn undoubted(&self, publisher: &Publisher) -> Content {
+        let listed = self.known(publisher).listed(Medium::Gpu);
+        match self.doubted.get(publisher) {
+            Some(doubted) => listed - doubted,
+            None => listed.clone(),
         }
     }
 
-    fn take(&mut self, item: WatchItem) {
+    pub(super) fn is_live_and_exact(&self, publisher: &Publisher) -> bool {
+        self.live_trust(publisher) == Some(Trust::Exact)
+    }
+
+    /// `None` unless the publisher is answered as `live`.
+    pub(super) fn live_trust(&self, publisher: &Publisher) -> Option<Trust> {
+        let mut hearing = Hearing::default();
+        for (lease, renewed_at) in self.leases.values() {
+            if let Some(entry) = lease.entry_of(publisher) {
+                hearing.add(&lease.term, entry.unheard_since, renewed_at.elapsed());
+            }
+        }
+
+        let cursor = self.known(publisher).cursor?;
+        let is_live = self.read_at.elapsed() <= STALE_AFTER && hearing.unheard_for().is_none();
+        is_live.then_some(cursor.trust)
+    }
+
+    /// The number of leases that list the publisher as heard.
+    pub(super) fn hearing(&self, publisher: &Publisher) -> usize {
+        let leases = self.leases.values();
+        leases.filter(|(lease, _)| lease.hears(publisher)).count()
+    }
+
+    pub(super) fn leases(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Returns the deltas of a revision.
+    fn take(&mut self, item: WatchItem, store: &Store) -> Option<Arc<[Delta]>> {
         match item {
-            WatchItem::SnapshotBegin => self.next = Some(Replica::new()),
-            WatchItem::Snapshot(deltas) => {
-                let next = self.next.as_mut();
-                next.expect("a snapshot has begun").apply(&deltas);
+            WatchItem::SnapshotBegin => self.snapshot = Some(Vec::new()),
+            WatchItem::Snapshot(piece) => {
+                let pieces = self.snapshot.as_mut().expect("a snapshot has begun");
+                pieces.push(piece);
             }
             WatchItem::SnapshotEnd(revision, _) => {
-                self.replica = self.next.take().expect("a snapshot has begun");
+                let pieces = self.snapshot.take().expect("a snapshot has begun");
+                self.load(&pieces);
                 self.advance(revision);
             }
             WatchItem::Deltas {
                 revision, deltas, ..
             } => {
-                self.replica.apply(&deltas);
+                self.index.apply_all(&deltas[..]);
+                for delta in deltas.iter() {
+                    self.replica.apply(delta);
+                    self.note_trust(delta, || store.renewed_at(revision));
+                }
                 self.advance(revision);
+                return Some(deltas);
             }
             WatchItem::Heartbeat { revision, .. } => self.advance(revision),
+        }
+        None
+    }
+
+    fn load(&mut self, snapshot: &[Arc<[Delta]>]) {
+        self.index = PrefixIndex::new(IndexLimits::default());
+        self.replica = Replica::default();
+
+        for piece in snapshot {
+            self.index.apply_all(&piece[..]);
+            for delta in piece.iter() {
+                self.replica.apply(delta);
+            }
         }
     }
 
@@ -111,18 +188,24 @@ impl Scorer {
         self.revision = Some(revision);
     }
 
-    /// How many blocks of the prompt each publisher has.
-    pub(super) fn score(&self, prompt: u64) -> BTreeMap<Publisher, usize> {
-        let mut scratch = Scratch::new();
-        let matches = self.replica.index.lookup(&keys(prompt), &mut scratch, None);
-        let scored = matches.iter().map(|found| {
-            let publisher = self.replica.holders[&found.holder].clone();
-            (publisher, found.blocks as usize)
-        });
-        scored.collect()
-    }
-
-    pub(super) fn trust(&self, publisher: &Publisher) -> Option<Trust> {
-        self.replica.trust.get(publisher).copied()
+    fn note_trust(&mut self, delta: &Delta, renewed_at: impl FnOnce() -> Instant) {
+        match delta {
+            Delta::Status(status) if status.cursor.trust == Trust::Suspect => {
+                let listed = self.known(&status.publisher).listed(Medium::Gpu).clone();
+                self.doubted.insert(status.publisher.clone(), listed);
+            }
+            Delta::PublisherRemoved { publisher } => drop(self.doubted.remove(publisher)),
+            Delta::LeaseRenewed { term, publishers } => {
+                let before = self.leases.remove(&term.ingestor);
+                let before = before.map(|(lease, _)| lease.publishers);
+                let lease = Lease {
+                    term: *term,
+                    publishers: publishers.clone().or(before).expect("a lease has a list"),
+                };
+                self.leases.insert(term.ingestor, (lease, renewed_at()));
+            }
+            Delta::LeaseEnded { ingestor } => drop(self.leases.remove(ingestor)),
+            _ => {}
+        }
     }
 }

@@ -1,55 +1,96 @@
-//! A store that can be restarted.
+//! The real state with its watches, in a store that can be restarted and has a clock of its own.
 
-use indexer_state::{Restorer, State, StateLimits};
-use indexer_store::{StateSettings, WatchedState};
-use proto_model::{Batch, Command, Outcome, Revision, Rules};
+use std::collections::BTreeMap;
+
+use indexer_state::{Restorer, State};
+use indexer_store::{AppendError, Appended, StateSettings, WatchedState, stamped};
+use parking_lot::Mutex;
+use proto_model::{Batch, Command, Configuration, HistoryId, Outcome, Revision, Rules, Timestamp};
+use tokio::time::Instant;
+
+/// A limit on blocks that no run reaches.
+pub(super) const AMPLE_BLOCKS: u64 = 1 << 20;
 
 pub(super) struct Store {
-    pub(super) history: WatchedState,
-    limits: StateLimits,
+    pub(super) watched: WatchedState,
+    settings: StateSettings,
+    began: Instant,
+    /// The store's clock at `began`, in microseconds.
+    epoch: Mutex<u64>,
+    renewed_at: Mutex<BTreeMap<Revision, Instant>>,
 }
 
-fn settings() -> StateSettings {
-    StateSettings {
-        // Readers that sleep fall behind.
-        ring_bytes: 4 << 10,
-        ..StateSettings::default()
+pub(super) fn first_configuration(rules: Rules) -> Configuration {
+    Configuration {
+        history: HistoryId(1),
+        rules,
+        blocks: AMPLE_BLOCKS,
     }
 }
 
 impl Store {
-    pub(super) fn new(rules: Rules) -> Self {
-        let limits = StateLimits {
-            rules,
-            ..StateLimits::default()
-        };
-        let state = State::new(limits.clone());
+    /// Without a configuration.
+    pub(super) fn new(settings: StateSettings) -> Self {
+        let state = State::new(settings.limits.clone());
         Self {
-            history: WatchedState::new(state, Revision(1), settings()),
-            limits,
+            watched: WatchedState::new(state, Revision(1), settings.clone()),
+            settings,
+            began: Instant::now(),
+            epoch: Mutex::new(1 << 50),
+            renewed_at: Mutex::default(),
         }
     }
 
     pub(super) fn append(&self, command: &Command) -> Outcome {
         let commands = vec![command.clone()];
-        let appended = self.history.apply(&Batch { commands });
-        appended.expect("it is open").outcomes.remove(0)
+        let appended = self.apply(&Batch { commands });
+        appended.expect("the store is open").outcomes.remove(0)
+    }
+
+    pub(super) fn apply(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        let now = || Timestamp(*self.epoch.lock() + self.began.elapsed().as_micros() as u64);
+        let appended = self.watched.apply(&stamped(batch, now))?;
+
+        if appended.leases.is_some() {
+            self.renewed_at
+                .lock()
+                .insert(appended.revision, Instant::now());
+        }
+        Ok(appended)
+    }
+
+    /// The true time of a revision that has renewed a lease.
+    pub(super) fn renewed_at(&self, revision: Revision) -> Instant {
+        self.renewed_at.lock()[&revision]
+    }
+
+    /// The clock jumps, as it does when another node leads.
+    pub(super) fn shift_clock(&self, seconds: i64) {
+        let mut epoch = self.epoch.lock();
+        *epoch = epoch.saturating_add_signed(seconds * 1_000_000);
+    }
+
+    pub(super) fn state(&self) -> State {
+        let (_, state) = self.watched.state();
+        state
+    }
+
+    /// A copy of the state, read from its image.
+    pub(super) fn backup(&self) -> State {
+        let mut restorer = Restorer::new(self.settings.limits.clone());
+        for piece in self.state().image() {
+            restorer.push(piece).expect("a whole image");
+        }
+        restorer.finish().expect("a whole image")
     }
 
     /// Comes back with everything, read from its image, and without its readers.
     pub(super) fn restart(&mut self) {
-        let (revision, state) = self.history.state();
-        let state = from_image(&state, self.limits.clone());
-        self.history.close("restarted");
-        self.history = WatchedState::new(state, revision, settings());
+        self.restart_with(self.backup());
     }
-}
 
-/// A copy of the state, read from its image.
-pub(super) fn from_image(state: &State, limits: StateLimits) -> State {
-    let mut restorer = Restorer::new(limits);
-    for piece in state.image() {
-        restorer.push(piece).expect("a whole image");
+    pub(super) fn restart_with(&mut self, state: State) {
+        self.watched.close("restarted");
+        self.watched = WatchedState::new(state, self.watched.revision(), self.settings.clone());
     }
-    restorer.finish().expect("a whole image")
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto_model::{Incarnation, Lease, Trust};
+use proto_model::{Incarnation, Lease, Medium, Trust};
 use tokio::time::Instant;
 
-use super::engine::{Content, Engine, Subscription};
-use super::scorer::{Known, Scorer};
-use super::{Violation, publisher};
+use super::Violation;
+use super::server::{EngineServer, Subscription};
 use crate::simulation::network::{Machine, Network};
+use crate::simulation::replica::{Content, Known};
+use crate::simulation::scorer::Scorer;
 
 /// An engine that is heard this long after a connection was made has been heard since then.
 const SETTLING_TIME: Duration = Duration::from_secs(13);
@@ -19,42 +20,40 @@ const SETTLING_TIME: Duration = Duration::from_secs(13);
 ///
 /// An index without blocks is left out. It promises no hit, and nothing shows an ingestor that an
 /// idle engine without a replay has published before they met.
-pub(super) fn answer_was_true(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
-    let publisher = publisher(engine.number);
-    let Known {
-        content, doubted, ..
-    } = scorer.known(&publisher);
+pub(super) fn score_was_true(scorer: &Scorer, engine: &EngineServer) -> Result<(), Violation> {
+    let publisher = &engine.publisher;
+    let content = scorer.known(publisher).listed(Medium::Gpu);
     let mut recent = held_within(engine, Lease::DURATION);
-    let was_true = match scorer.live_trust(&publisher) {
-        Some(Trust::Exact) => content.is_empty() || recent.any(|held| *held == content),
-        Some(Trust::Partial) => recent.any(|held| held.is_superset(&(&content - &doubted))),
+    let was_true = match scorer.live_trust(publisher) {
+        Some(Trust::Exact) => content.is_empty() || recent.any(|held| held == content),
+        Some(Trust::Partial) => {
+            let undoubted = scorer.undoubted(publisher);
+            recent.any(|held| held.is_superset(&undoubted))
+        }
         _ => true,
     };
 
     if was_true {
         return Ok(());
     }
-    Err(Violation::UntrueAnswer(engine.number))
+    Err(Violation::UntrueScore(engine.number))
 }
 
 /// The contents that the engine has had lately, newest first.
-fn held_within(engine: &Engine, time: Duration) -> impl Iterator<Item = &Content> {
-    let history = &engine.history;
-    let later = history.iter().rev();
+fn held_within(engine: &EngineServer, time: Duration) -> impl Iterator<Item = &Content> {
+    let contents = &engine.contents;
+    let later = contents.iter().rev();
     let recent = later
         .take_while(|(began, _)| began.elapsed() < time)
         .count();
-    let contents = history.iter().rev().map(|(_, content)| content);
+    let contents = contents.iter().rev().map(|(_, content)| content);
     contents.take(recent + 1)
 }
 
 /// Whether the store has the engine as `exact`, and as it is or was a moment ago.
-fn is_right(known: &Known, engine: &Engine) -> bool {
-    let is_exact = known
-        .cursor
-        .is_some_and(|cursor| cursor.trust == Trust::Exact);
+fn is_right(known: &Known, engine: &EngineServer) -> bool {
     let mut recent = held_within(engine, Duration::from_secs(1));
-    is_exact && recent.any(|held| *held == known.content)
+    known.is_exact() && recent.any(|held| held == known.listed(Medium::Gpu))
 }
 
 /// One ingestor's doubt never overrules what another has heard without a gap: an index that is right
@@ -77,13 +76,13 @@ impl UnbrokenHearing {
     pub(super) fn check(
         &mut self,
         store: &Scorer,
-        engine: &Engine,
+        engine: &EngineServer,
         network: &Network,
         is_running: impl Fn(usize) -> bool,
     ) -> Result<(), Violation> {
-        let known = store.known(&publisher(engine.number));
+        let known = store.known(&engine.publisher);
         let incarnation = known.cursor.map(|cursor| cursor.incarnation);
-        let right = incarnation.filter(|_| is_right(&known, engine));
+        let right = incarnation.filter(|_| is_right(known, engine));
 
         for subscription in engine.subscriptions() {
             let key = (engine.number, subscription);
@@ -110,7 +109,7 @@ impl UnbrokenHearing {
                 return Err(Violation::Overruled(engine.number));
             }
             // An idle engine without a replay may have sent what nobody received.
-            if store.is_live_and_exact(&publisher(engine.number)) && !known.content.is_empty() {
+            if store.is_live_and_exact(&engine.publisher) && !known.listed(Medium::Gpu).is_empty() {
                 connection.right = right;
             }
         }
@@ -120,14 +119,14 @@ impl UnbrokenHearing {
 
 /// Once all has healed, an engine that keeps all its messages is `exact` and has one ingestor, even
 /// if it is idle. A stopped engine is forgotten.
-pub(super) fn has_healed(scorer: &Scorer, engine: &Engine) -> Result<(), Violation> {
-    let publisher = publisher(engine.number);
-    let known = scorer.known(&publisher);
+pub(super) fn has_healed(scorer: &Scorer, engine: &EngineServer) -> Result<(), Violation> {
+    let publisher = &engine.publisher;
+    let known = scorer.known(publisher);
 
     let has_healed = if !engine.is_running() {
         known.cursor.is_none()
-    } else if engine.kept == usize::MAX {
-        let is_exact = scorer.is_live_and_exact(&publisher) && is_right(&known, engine);
+    } else if engine.kept() == usize::MAX {
+        let is_exact = scorer.is_live_and_exact(publisher) && is_right(known, engine);
         let has_given_up = known
             .cursor
             .is_some_and(|cursor| cursor.trust < Trust::Exact);

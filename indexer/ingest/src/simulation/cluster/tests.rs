@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto_model::Rules;
+use proto_model::{Medium, Rules};
 
 use super::checks::has_healed;
 use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
@@ -79,8 +79,9 @@ impl Cluster {
     }
 
     fn is_right(&self, engine: usize) -> bool {
-        let held = self.engines[engine].history.last().map(|(_, held)| held);
-        self.is_exact(engine) && held == Some(&self.scorer.known(&publisher(engine)).content)
+        let held = self.engines[engine].contents.last().map(|(_, held)| held);
+        self.is_exact(engine)
+            && held == Some(self.scorer.known(&publisher(engine)).listed(Medium::Gpu))
     }
 
     async fn run_schedule(&mut self, random: &mut Random) -> Result<(), Violation> {
@@ -98,9 +99,9 @@ impl Cluster {
         }
         self.run_for(3 * FORGET_AFTER).await?;
 
-        let before = self.store.history.revision();
+        let before = self.store.watched.revision();
         self.run_for(seconds(3)).await?;
-        let appends = self.store.history.revision().0 - before.0;
+        let appends = self.store.watched.revision().0 - before.0;
         assert!(appends <= 4 * INGESTORS as u64, "one renewal a second");
 
         for engine in &self.engines {
@@ -167,14 +168,14 @@ fn many_seeds() {
 
 /// A store of an older format shows that the check can fail.
 #[tokio::test(start_paused = true)]
-async fn without_leases_a_dead_ingestor_leaves_untrue_answers() {
+async fn without_leases_a_dead_ingestor_leaves_untrue_scores() {
     let mut cluster = Cluster::settled(1, Rules::SECOND, 1).await;
     assert!(cluster.is_right(WHOLE_REPLAY));
 
     cluster.take(Step::KillIngestor(0)).await;
     cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
     let result = cluster.run_for(seconds(15)).await;
-    assert_eq!(result, Err(Violation::UntrueAnswer(WHOLE_REPLAY)));
+    assert_eq!(result, Err(Violation::UntrueScore(WHOLE_REPLAY)));
 }
 
 /// The faults that end the hearing of an engine by one ingestor.

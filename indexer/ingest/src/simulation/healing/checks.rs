@@ -16,10 +16,10 @@ use std::fmt;
 
 use proto_model::{BlockKey, Delta, Medium};
 
-use super::engine::Engine;
-use super::replica::Known;
-use super::scenario::Design;
-use super::workload::Request;
+use crate::simulation::design::Design;
+use crate::simulation::engine::Engine;
+use crate::simulation::replica::Known;
+use crate::simulation::request::Request;
 
 /// Turnovers after the last loss.
 const HEALED_AFTER: f64 = 2.0;
@@ -141,7 +141,7 @@ impl Checks {
         if engine.turnovers() >= self.lost_at + HEALED_AFTER {
             self.tally.predictions += 1;
             self.tally.exact += usize::from(predicted == hit);
-            if predicted < hit && engine.setup.design == Design::CpuTier {
+            if predicted < hit && engine.design == Design::CpuTier {
                 let on_gpu = request.hit(None, |_, key| engine.holds(Medium::Gpu, key));
                 self.tally.short_off_gpu += usize::from(predicted >= on_gpu);
             }
@@ -155,9 +155,14 @@ impl Checks {
             .next_sequence()
             .is_multiple_of(MESSAGES_PER_FULL_CHECK)
         {
-            let exists = |(key, medium): &(BlockKey, Medium)| engine.holds(*medium, *key);
+            let all_exist = |medium| {
+                known
+                    .listed(medium)
+                    .iter()
+                    .all(|key| engine.holds(medium, *key))
+            };
             self.require(
-                !known.is_exact() || known.listed.iter().all(exists),
+                !known.is_exact() || Medium::ALL.into_iter().all(all_exist),
                 Violation::ExactWithGhost,
             );
         }
@@ -175,7 +180,7 @@ impl Checks {
 
     pub(super) fn finish(&mut self, engine: &Engine) {
         assert!(self.tally.predictions > 0, "the index never catches up");
-        if engine.setup.design.is_linkable() {
+        if engine.design.is_linkable() {
             self.require(
                 self.tally.is_exact_on_gpu(EXACT_PERCENT_OF_A_RUN),
                 Violation::Inexact,
@@ -186,15 +191,14 @@ impl Checks {
 
     fn check_size(&mut self, engine: &Engine, known: &Known) {
         for medium in [Medium::Gpu, Medium::Cpu] {
-            let ratio =
-                known.listed_on(medium) as f64 / engine.cache(medium).capacity.max(1) as f64;
+            let ratio = known.listed(medium).len() as f64 / engine.capacity(medium).max(1) as f64;
             self.tally.listed_ratio = self.tally.listed_ratio.max(ratio);
             self.require(ratio <= 1.06, Violation::TooManyListed);
         }
     }
 
     fn is_learnt(&self, engine: &Engine) -> bool {
-        !engine.setup.design.can_be_learnt() || engine.turnovers() >= self.learning_at + 1.0
+        !engine.design.can_be_learnt() || engine.turnovers() >= self.learning_at + 1.0
     }
 
     fn require(&mut self, holds: bool, otherwise: Violation) {

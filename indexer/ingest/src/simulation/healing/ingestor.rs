@@ -5,13 +5,14 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use proto_model::Publisher;
 
-use super::engine::Engine;
-use super::scenario::{Design, EngineSetup};
-use super::store::Store;
+use super::index::Index;
+use super::scenario::EngineSetup;
 use crate::decode::Limits;
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
 use crate::settings::{MediumLifetimes, ModelSettings};
+use crate::simulation::design::Design;
+use crate::simulation::engine::Engine;
 use crate::simulation::feed::{Delivery, Feed};
 use crate::translate::models::Models;
 use crate::translate::pending::PendingMessage;
@@ -46,10 +47,10 @@ impl Ingestor {
     }
 
     /// Appends and replays until nothing is left to do.
-    pub(super) fn catch_up(&mut self, engine: &Engine, store: &mut Store) {
+    pub(super) fn catch_up(&mut self, engine: &Engine, index: &mut Index) {
         for _ in 0..1_000 {
             self.feed
-                .append(Delivery::Acknowledged, |command| store.append(command));
+                .append(Delivery::Acknowledged, |command| index.append(command));
             let read = |sequence| self.translation.read(engine, sequence);
             self.feed.replay(engine.replayable(), usize::MAX, read);
             if self.feed.is_idle() {

@@ -1,9 +1,10 @@
 //! What a seed draws: the engines, their traffic, and everything that goes wrong.
 
-use proto_model::{CacheGroup, GroupNeeds, Rules};
+use proto_model::Rules;
 
 use super::workload::Traffic;
 use crate::simulation::Random;
+use crate::simulation::design::Design;
 
 #[derive(Debug, Clone)]
 pub(super) struct Scenario {
@@ -30,26 +31,6 @@ pub(super) struct EngineSetup {
     pub(super) kept: usize,
     /// Whether scorers know the sizes of its caches.
     pub(super) reports_size: bool,
-}
-
-/// All but `Sglang` are vLLM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Design {
-    Vllm,
-    Sglang,
-    /// No scorer can compute its hashes.
-    RandomSeed,
-    /// Keeps a sliding window's blocks only at a prompt's end and where prompts part, as vLLM does
-    /// by default.
-    SparseWindow,
-    /// Keeps all blocks of a sliding window.
-    DenseWindow,
-    /// Keeps states where `SparseWindow` keeps windows.
-    Mamba,
-    /// Offloads what it computes, and loads what the tier has.
-    CpuTier,
-    /// Some requests announce their hits again.
-    ReportsReuse,
 }
 
 /// Durations are in steps of the engines. A cache is replaced in about 40 steps.
@@ -145,44 +126,12 @@ impl EngineSetup {
                 Traffic::Chats,
                 Traffic::Agents,
                 Traffic::Documents,
-                Traffic::ShortQuestions,
+                Traffic::ShortPrompts,
             ]),
             is_warm: random.chance(70),
             kept: random.pick(&[0, 8]),
             reports_size: random.chance(50),
         }
-    }
-}
-
-impl Design {
-    pub(super) const ALL: [Self; 8] = [
-        Self::Vllm,
-        Self::Sglang,
-        Self::RandomSeed,
-        Self::SparseWindow,
-        Self::DenseWindow,
-        Self::Mamba,
-        Self::CpuTier,
-        Self::ReportsReuse,
-    ];
-
-    pub(super) fn is_linkable(self) -> bool {
-        self != Self::RandomSeed
-    }
-
-    /// Whether its phase can become `done`.
-    pub(super) fn can_be_learnt(self) -> bool {
-        self.is_linkable() && self.group().is_none() && self != Self::CpuTier
-    }
-
-    /// The KV-cache group beside that of full attention.
-    pub(super) fn group(self) -> Option<CacheGroup> {
-        let needs = match self {
-            Self::SparseWindow | Self::DenseWindow => GroupNeeds::Window(8),
-            Self::Mamba => GroupNeeds::State,
-            _ => return None,
-        };
-        Some(CacheGroup { number: 1, needs })
     }
 }
 

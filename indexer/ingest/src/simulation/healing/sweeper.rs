@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proto_model::{CacheFill, Delta, FillSample, Medium, Publisher, PublisherStatus, Sweep};
 
-use super::engine::Engine;
-use super::replica::Replica;
+use crate::simulation::engine::Engine;
+use crate::simulation::replica::Replica;
 
 #[derive(Default)]
 pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFill, PublisherStatus)>);
@@ -39,17 +39,22 @@ impl Sweeper {
             fill.note(FillSample {
                 status,
                 learning: known.learning,
-                listed: Medium::ALL.map(|medium| known.listed_on(medium) as u64),
+                listed: Medium::ALL.map(|medium| known.listed(medium).len() as u64),
                 evicted,
             });
         }
     }
 
-    pub(super) fn due(&self, publisher: &Publisher, engine: &Engine) -> Vec<Sweep> {
+    pub(super) fn due(
+        &self,
+        publisher: &Publisher,
+        engine: &Engine,
+        reports_size: bool,
+    ) -> Vec<Sweep> {
         let sweep = |medium| {
-            let size = engine.cache(medium).capacity as u64;
+            let size = engine.capacity(medium) as u64;
             let (fill, _) = self.0.get(publisher)?;
-            let excess = fill.excess(medium, engine.setup.reports_size.then_some(size))?;
+            let excess = fill.excess(medium, reports_size.then_some(size))?;
             Some(Sweep {
                 publisher: publisher.clone(),
                 medium,

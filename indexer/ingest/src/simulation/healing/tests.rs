@@ -7,8 +7,9 @@ use proto_model::Rules;
 
 use super::checks::{Checks, Tally, Violation};
 use super::run;
-use super::scenario::{Design, EngineSetup, Incident, Scenario};
+use super::scenario::{EngineSetup, Incident, Scenario};
 use super::workload::Traffic;
+use crate::simulation::design::Design;
 
 const SEEDS_PER_SHORTFALL: usize = 100;
 

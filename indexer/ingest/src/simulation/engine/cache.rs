@@ -26,6 +26,8 @@ pub(super) struct Cache {
     /// The slots without a user, by the number of their release.
     unused: BTreeMap<u64, usize>,
     releases: u64,
+    /// The slots whose blocks a script has removed.
+    vacant: Vec<usize>,
 }
 
 struct Slot {
@@ -46,6 +48,10 @@ impl Cache {
         self.copies.get(&key).map_or(0, Vec::len)
     }
 
+    pub(super) fn keys(&self) -> impl Iterator<Item = BlockKey> {
+        self.copies.keys().copied()
+    }
+
     /// Uses the oldest copy of a block, as vLLM does.
     pub(super) fn reuse(&mut self, key: BlockKey) -> Option<UsedCopy> {
         let at = self.copies.get(&key)?[0];
@@ -64,7 +70,10 @@ impl Cache {
             users: 1,
             release: 0,
         };
-        let (at, evicted) = if self.slots.len() < self.capacity {
+        let (at, evicted) = if let Some(at) = self.vacant.pop() {
+            self.slots[at] = slot;
+            (at, None)
+        } else if self.slots.len() < self.capacity {
             self.slots.push(slot);
             (self.slots.len() - 1, None)
         } else {
@@ -87,6 +96,12 @@ impl Cache {
                 self.unused.insert(slot.release, at);
             }
         }
+    }
+
+    /// Removes a block whose copies were never released.
+    pub(super) fn remove(&mut self, key: BlockKey) {
+        self.vacant
+            .extend(self.copies.remove(&key).expect("it is held"));
     }
 
     fn evict(&mut self) -> usize {

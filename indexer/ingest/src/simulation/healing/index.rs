@@ -1,31 +1,31 @@
-//! The real state with one reader, and what can happen to a store.
+//! The store with a scorer that reads each command at once, and what can happen to the two.
+
+use std::sync::Arc;
 
 use indexer_state::{State, StateLimits};
-use proto_model::{Command, Configuration, Delta, HistoryId, Outcome, Question, Rules};
+use indexer_store::StateSettings;
+use proto_model::{Command, Configuration, Delta, Outcome, Question, Rules};
 
-use super::replica::Replica;
 use super::scenario::Scenario;
 use super::sweeper::Sweeper;
-use crate::simulation::store::from_image;
+use crate::simulation::replica::Replica;
+use crate::simulation::scorer::Scorer;
+use crate::simulation::store::{Store, first_configuration};
 
-/// A limit on blocks that no run reaches.
-pub(super) const AMPLE_BLOCKS: u64 = 1 << 20;
-
-pub(super) struct Store {
-    limits: StateLimits,
+pub(super) struct Index {
     configuration: Configuration,
-    state: State,
+    store: Store,
     /// A copy that was never read from an image. It must give the same deltas (I13).
     twin: State,
-    pub(super) replica: Replica,
+    pub(super) scorer: Scorer,
     pub(super) sweeper: Sweeper,
     /// Those of the latest command.
-    pub(super) deltas: Vec<Delta>,
-    /// The questions that the scorer has yet to see.
+    pub(super) deltas: Arc<[Delta]>,
+    /// The questions that the linker has yet to see.
     pub(super) new_questions: Vec<Question>,
 }
 
-impl Store {
+impl Index {
     pub(super) fn new(scenario: &Scenario) -> Self {
         let mut limits = StateLimits::default();
         if let Some(parked) = scenario.parked_max {
@@ -33,61 +33,59 @@ impl Store {
             limits.parked_per_publisher = parked;
         }
 
-        let mut store = Self {
-            configuration: Configuration {
-                history: HistoryId(1),
-                rules: scenario.rules,
-                blocks: AMPLE_BLOCKS,
-            },
-            state: State::new(limits.clone()),
-            twin: State::new(limits.clone()),
-            limits,
-            replica: Replica::default(),
+        let store = Store::new(StateSettings {
+            limits: limits.clone(),
+            ..StateSettings::default()
+        });
+        let mut index = Self {
+            configuration: first_configuration(scenario.rules),
+            twin: State::new(limits),
+            scorer: Scorer::caught_up(&store),
+            store,
             sweeper: Sweeper::default(),
-            deltas: Vec::new(),
+            deltas: Arc::default(),
             new_questions: Vec::new(),
         };
-        store.configure(false);
-        store
+        index.configure(false);
+        index
     }
 
     pub(super) fn append(&mut self, command: &Command) -> Outcome {
-        self.deltas.clear();
-        let outcome = self.state.apply(command, &mut self.deltas);
+        let outcome = self.store.append(command);
+        self.deltas = self.scorer.read_now(&self.store);
 
         let mut expected = Vec::new();
         assert_eq!(outcome, self.twin.apply(command, &mut expected));
-        assert_eq!(self.deltas, expected, "an image has changed the state");
+        assert_eq!(*self.deltas, *expected, "an image has changed the state");
 
-        for delta in &self.deltas {
-            self.replica.apply(delta);
+        for delta in self.deltas.iter() {
             if let Delta::QuestionAsked(question) = delta {
                 self.new_questions.push(Question::clone(question));
             }
         }
-        self.sweeper.follow(&self.deltas, &self.replica);
+        self.sweeper.follow(&self.deltas, &self.scorer.replica);
         outcome
     }
 
     /// Comes back from its image. A new reader must know what the old one does (I3).
     pub(super) fn restart(&mut self) {
-        self.state = self.backup();
+        self.store.restart();
         assert_eq!(
-            Replica::from_snapshot(&self.state),
-            self.replica,
+            Replica::from_snapshot(&self.store.state()),
+            self.scorer.replica,
             "a snapshot differs from the deltas"
         );
     }
 
     pub(super) fn backup(&self) -> State {
-        from_image(&self.state, self.limits.clone())
+        self.store.backup()
     }
 
     pub(super) fn go_back_to(&mut self, state: State) {
-        self.replica = Replica::from_snapshot(&state);
         self.sweeper = Sweeper::default();
         self.twin = state.clone();
-        self.state = state;
+        self.store.restart_with(state);
+        self.scorer = Scorer::caught_up(&self.store);
     }
 
     pub(super) fn restore(&mut self, backup: State) {

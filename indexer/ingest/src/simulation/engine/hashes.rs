@@ -5,8 +5,8 @@ use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::linking::HashScheme;
 use proto_model::{EngineHash, ExtraRef};
 
-use super::scenario::Design;
-use super::workload::{BLOCK_TOKENS, Request};
+use crate::simulation::design::Design;
+use crate::simulation::request::{BLOCK_TOKENS, Request};
 
 pub(super) enum BlockHasher {
     Vllm(EngineHasher),

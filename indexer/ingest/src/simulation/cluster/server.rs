@@ -1,38 +1,37 @@
-//! An engine with a cache, a PUB socket and perhaps a replay, as libzmq shows them on the wire.
+//! An engine behind a PUB socket and perhaps a replay, as libzmq shows them on the wire.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use proto_model::{ContentChain, LocalHash};
-use rmpv::Value;
+use proto_model::Publisher;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::simulation::Random;
+use crate::simulation::design::Design;
+use crate::simulation::engine::Engine;
 use crate::simulation::network::{Accepted, Network};
+use crate::simulation::replica::Content;
+use crate::simulation::request::Request;
+use crate::simulation::{Random, publisher};
 use crate::zmtp::{Decoder, Item, MessageLimits, encode_command, encode_message, opening};
-
-const BLOCK_TOKENS: u32 = 4;
 
 /// The most blocks in the cache. Each is a prompt of its own.
 const BLOCKS_MAX: usize = 12;
 
-/// The chain values of the blocks that an engine holds.
-pub(super) type Content = BTreeSet<u64>;
-
-pub(super) struct Engine {
+pub(super) struct EngineServer {
     pub(super) number: usize,
-    /// Messages kept for replays; 0 without a replay socket.
-    pub(super) kept: usize,
-    pub(super) run: u64,
+    pub(super) publisher: Publisher,
+    engine: Engine,
     /// Each content with the time at which it began.
-    pub(super) history: Vec<(Instant, Content)>,
-    held: Vec<u32>,
-    stored: u32,
+    pub(super) contents: Vec<(Instant, Content)>,
+    held: Vec<Rc<Request>>,
+    stored: usize,
     process: Option<Process>,
 }
 
@@ -44,7 +43,6 @@ struct Process {
 
 #[derive(Default)]
 struct Sockets {
-    next: u64,
     buffer: VecDeque<(u64, Vec<u8>)>,
     subscribers: Vec<Subscriber>,
     connections: u64,
@@ -60,21 +58,30 @@ struct Subscriber {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subscription {
     pub(super) ingestor: usize,
-    run: u64,
+    run: usize,
     number: u64,
 }
 
-impl Engine {
+impl EngineServer {
     pub(super) fn new(number: usize, kept: usize) -> Self {
         Self {
             number,
-            kept,
-            run: 0,
-            history: vec![(Instant::now(), Content::new())],
+            publisher: publisher(number),
+            engine: Engine::new(Design::Vllm, kept),
+            contents: vec![(Instant::now(), Content::new())],
             held: Vec::new(),
             stored: 0,
             process: None,
         }
+    }
+
+    /// Messages kept for replays; 0 without a replay socket.
+    pub(super) fn kept(&self) -> usize {
+        self.engine.kept
+    }
+
+    pub(super) fn run(&self) -> u64 {
+        self.engine.incarnation as u64
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -82,12 +89,16 @@ impl Engine {
     }
 
     pub(super) fn start(&mut self, network: &Network) {
-        self.run += 1;
+        self.engine.restart();
         let sockets = Arc::<Mutex<Sockets>>::default();
         let listener = network.listen(self.number);
 
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, Arc::clone(&sockets), self.run));
+        tasks.spawn(accept(
+            listener,
+            Arc::clone(&sockets),
+            self.engine.incarnation,
+        ));
         self.process = Some(Process {
             sockets,
             _tasks: tasks,
@@ -97,7 +108,7 @@ impl Engine {
     pub(super) fn stop(&mut self) {
         self.process = None;
         self.held.clear();
-        self.history.push((Instant::now(), Content::new()));
+        self.contents.push((Instant::now(), Content::new()));
     }
 
     /// Until the engine restarts, its replay socket is out of reach, as behind a network policy.
@@ -125,72 +136,51 @@ impl Engine {
         open.map(|subscriber| subscriber.id).collect()
     }
 
-    /// Stores or evicts a block. `seconds` is the engine's clock.
-    pub(super) fn work(&mut self, random: &mut Random, seconds: f64) {
+    /// Stores or evicts a block.
+    pub(super) fn work(&mut self, random: &mut Random, clock: Duration) {
         let Some(process) = &self.process else {
             return;
         };
 
-        let event = if random.below(BLOCKS_MAX) < self.held.len() {
-            let block = self.held.swap_remove(random.below(self.held.len()));
-            vec!["BlockRemoved".into(), list([block])]
+        self.engine.clock = clock;
+        let sequence = if random.below(BLOCKS_MAX) < self.held.len() {
+            let request = self.held.swap_remove(random.below(self.held.len()));
+            self.engine.evict_last(&request)
         } else {
             self.stored += 1;
-            self.held.push(self.stored);
-            let (hashes, tokens) = (list([self.stored]), list(tokens_of(self.stored)));
-            let size = BLOCK_TOKENS.into();
-            vec![
-                "BlockStored".into(),
-                hashes,
-                Value::Nil,
-                tokens,
-                size,
-                Value::Nil,
-            ]
+            let request = Request::numbered(self.stored, 1);
+            self.held.push(Rc::clone(&request));
+            self.engine.store_missing(&request)
         };
 
-        let chain_of =
-            |block: &u32| ContentChain::root().push(LocalHash::of(&tokens_of(*block), &[]));
-        let content = self.held.iter().map(chain_of).collect();
-        self.history.push((Instant::now(), content));
-
-        let batch = Value::Array(vec![seconds.into(), Value::Array(vec![event.into()])]);
-        let mut payload = Vec::new();
-        rmpv::encode::write_value(&mut payload, &batch).expect("written to memory");
-        process.sockets.lock().publish(payload, self.kept);
+        self.contents
+            .push((Instant::now(), self.engine.gpu_keys().collect()));
+        process.sockets.lock().publish(&self.engine, sequence);
     }
-}
-
-fn tokens_of(block: u32) -> [u32; BLOCK_TOKENS as usize] {
-    [block, 1, 2, 3]
-}
-
-fn list(numbers: impl IntoIterator<Item = u32>) -> Value {
-    numbers.into_iter().collect()
 }
 
 impl Sockets {
-    fn publish(&mut self, payload: Vec<u8>, kept: usize) {
-        let message = framed(self.next, &payload);
+    fn publish(&mut self, engine: &Engine, sequence: usize) {
+        let payload = engine.payload(sequence);
+        let message = framed(sequence as u64, &payload);
         self.subscribers
             .retain(|subscriber| subscriber.outgoing.send(message.clone()).is_ok());
 
-        self.buffer.push_back((self.next, payload));
-        if self.buffer.len() > kept {
+        self.buffer.push_back((sequence as u64, payload));
+        if self.buffer.len() > engine.kept {
             self.buffer.pop_front();
         }
-        self.next += 1;
     }
 
     fn replay_from(&self, first: u64) -> BytesMut {
-        let mut answer = BytesMut::new();
+        let mut reply = BytesMut::new();
         for (sequence, payload) in &self.buffer {
             if *sequence >= first {
-                answer.extend(framed(*sequence, payload));
+                reply.extend(framed(*sequence, payload));
             }
         }
-        answer.extend(framed(u64::MAX, &[]));
-        answer
+        reply.extend(framed(u64::MAX, &[]));
+        reply
     }
 }
 
@@ -204,7 +194,7 @@ fn framed(sequence: u64, payload: &[u8]) -> BytesMut {
 async fn accept(
     mut listener: mpsc::UnboundedReceiver<Accepted>,
     sockets: Arc<Mutex<Sockets>>,
-    run: u64,
+    run: usize,
 ) {
     let mut connections = JoinSet::new();
     while let Some(accepted) = listener.recv().await {
@@ -220,13 +210,13 @@ async fn accept(
     clippy::disallowed_methods,
     reason = "the simulated socket has no high-water mark"
 )]
-async fn serve(accepted: Accepted, sockets: Arc<Mutex<Sockets>>, run: u64) -> Option<()> {
+async fn serve(accepted: Accepted, sockets: Arc<Mutex<Sockets>>, run: usize) -> Option<()> {
     let mut stream = accepted.stream;
     let kind = if accepted.is_replay { "ROUTER" } else { "PUB" };
     shake_hands(&mut stream, kind).await?;
 
     let (outgoing, mut queue) = mpsc::unbounded_channel::<BytesMut>();
-    let answers = outgoing.downgrade();
+    let replies = outgoing.downgrade();
     let mut outgoing = Some(outgoing);
     let mut decoder = Decoder::new(MessageLimits::new(1024));
     decoder.greeted();
@@ -245,12 +235,12 @@ async fn serve(accepted: Accepted, sockets: Arc<Mutex<Sockets>>, run: u64) -> Op
                 Item::Command(body) if body.starts_with(b"\x04PING") => {
                     let mut pong = BytesMut::new();
                     encode_command(b"\x04PONG", &mut pong);
-                    answers.upgrade()?.send(pong).ok()?;
+                    replies.upgrade()?.send(pong).ok()?;
                 }
                 Item::Command(_) => {}
                 Item::Message(frames) if accepted.is_replay => {
                     let first = u64::from_be_bytes(frames[1][..].try_into().ok()?);
-                    answers.upgrade()?.send(sockets.replay_from(first)).ok()?;
+                    replies.upgrade()?.send(sockets.replay_from(first)).ok()?;
                 }
                 Item::Message(_) => {
                     sockets.connections += 1;

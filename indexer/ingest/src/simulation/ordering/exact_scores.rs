@@ -5,17 +5,20 @@
 
 use proto_model::Trust;
 
-use super::{World, publisher};
+use super::World;
 
 /// Returns the trust in each engine at each scorer.
 pub(super) fn check(world: &World) -> Vec<Trust> {
     let mut trusts = Vec::new();
     for scorer in &world.scorers {
         for (at, engine) in world.engines.iter().enumerate() {
-            let publisher = publisher(at);
-            let trust = scorer.trust(&publisher).expect("every engine is known");
+            let publisher = &engine.publisher;
+            let trust = scorer
+                .known(publisher)
+                .trust()
+                .expect("every engine is known");
             for (prompt, held) in engine.truth() {
-                let scored = scorer.score(prompt).get(&publisher).copied().unwrap_or(0);
+                let scored = scorer.score(prompt).get(publisher).copied().unwrap_or(0);
                 let right = match trust {
                     Trust::Exact => scored == held,
                     Trust::Partial => scored <= held,
@@ -23,8 +26,9 @@ pub(super) fn check(world: &World) -> Vec<Trust> {
                 };
                 assert!(
                     right,
-                    "engine {at} is {trust:?} and holds {held} blocks of prompt {prompt}; scored: \
-                     {scored}"
+                    "engine {at} is {trust:?} and holds {held} blocks of prompt {}; scored: \
+                     {scored}",
+                    prompt.tokens[0]
                 );
             }
             trusts.push(trust);

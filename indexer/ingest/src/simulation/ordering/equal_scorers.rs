@@ -1,10 +1,10 @@
 //! I3: a snapshot and the deltas after it equal the full history.
 //!
-//! So scorers that have read everything give equal answers, whenever they began and however often
+//! So scorers that have read everything give equal scores, whenever they began and however often
 //! their watches broke off, and so does one that begins now.
 
 use super::World;
-use super::scorer::Scorer;
+use crate::simulation::scorer::Scorer;
 
 pub(super) async fn check(world: &World) {
     let mut fresh = Scorer::new(&world.store);
@@ -13,7 +13,12 @@ pub(super) async fn check(world: &World) {
         for (prompt, _) in engine.truth() {
             let expected = fresh.score(prompt);
             for scorer in &world.scorers {
-                assert_eq!(scorer.score(prompt), expected, "prompt {prompt}");
+                assert_eq!(
+                    scorer.score(prompt),
+                    expected,
+                    "prompt {}",
+                    prompt.tokens[0]
+                );
             }
         }
     }

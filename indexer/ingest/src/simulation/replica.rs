@@ -8,11 +8,14 @@ use proto_model::{
     Publisher, Question, Trust,
 };
 
-use super::workload::Request;
+use super::request::Request;
+
+/// The blocks on one medium.
+pub(super) type Content = BTreeSet<BlockKey>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Replica {
-    holders: BTreeMap<Holder, Publisher>,
+    pub(super) holders: BTreeMap<Holder, Publisher>,
     pub(super) publishers: BTreeMap<Publisher, Known>,
 }
 
@@ -20,7 +23,7 @@ pub(super) struct Replica {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Known {
     pub(super) cursor: Option<Cursor>,
-    pub(super) listed: BTreeSet<(BlockKey, Medium)>,
+    listed: [Content; Medium::ALL.len()],
     pub(super) questions: BTreeMap<EngineHash, Question>,
     pub(super) learning: Option<Learning>,
     group: Option<CacheGroup>,
@@ -45,7 +48,7 @@ impl Replica {
             }
             Delta::HolderEnded { holder } => {
                 let known = self.known_by(*holder);
-                known.listed.clear();
+                known.listed = Default::default();
                 known.group = None;
                 self.holders.remove(holder);
             }
@@ -54,9 +57,9 @@ impl Replica {
                 medium,
                 keys,
             } => {
-                let listed = &mut self.known_by(*holder).listed;
+                let listed = &mut self.known_by(*holder).listed[*medium as usize];
                 for key in keys {
-                    assert!(listed.insert((*key, *medium)), "{key:?} is listed already");
+                    assert!(listed.insert(*key), "{key:?} is listed already");
                 }
             }
             Delta::Removed {
@@ -64,9 +67,9 @@ impl Replica {
                 medium,
                 keys,
             } => {
-                let listed = &mut self.known_by(*holder).listed;
+                let listed = &mut self.known_by(*holder).listed[*medium as usize];
                 for key in keys {
-                    assert!(listed.remove(&(*key, *medium)), "{key:?} is not listed");
+                    assert!(listed.remove(key), "{key:?} is not listed");
                 }
             }
             Delta::Space(announced) => {
@@ -86,6 +89,7 @@ impl Replica {
                 publisher,
                 learning,
             } => self.known(publisher).learning = *learning,
+            Delta::PublisherRemoved { publisher } => drop(self.publishers.remove(publisher)),
             _ => {}
         }
     }
@@ -105,18 +109,19 @@ impl Replica {
 
 impl Known {
     pub(super) fn predict(&self, request: &Request) -> usize {
-        request.hit(self.group, |medium, key| {
-            self.listed.contains(&(key, medium))
-        })
+        request.hit(self.group, |medium, key| self.listed(medium).contains(&key))
     }
 
-    pub(super) fn listed_on(&self, medium: Medium) -> usize {
-        self.listed.iter().filter(|(_, on)| *on == medium).count()
+    pub(super) fn listed(&self, medium: Medium) -> &Content {
+        &self.listed[medium as usize]
+    }
+
+    pub(super) fn trust(&self) -> Option<Trust> {
+        self.cursor.map(|cursor| cursor.trust)
     }
 
     pub(super) fn is_exact(&self) -> bool {
-        self.cursor
-            .is_some_and(|cursor| cursor.trust == Trust::Exact)
+        self.trust() == Some(Trust::Exact)
     }
 
     pub(super) fn next_sequence(&self) -> usize {
@@ -125,16 +130,14 @@ impl Known {
 
     /// Whether the index claims that nearly all listed blocks exist.
     pub(super) fn is_trusted(&self) -> bool {
-        self.cursor
-            .is_some_and(|cursor| cursor.trust >= Trust::Partial)
+        self.trust() >= Some(Trust::Partial)
     }
 
     /// Whether pickers route by the index alone.
     pub(super) fn is_complete(&self) -> bool {
-        let trust = self.cursor.map(|cursor| cursor.trust);
         let phase = self.learning.map(|learning| learning.phase);
         matches!(
-            (trust, phase),
+            (self.trust(), phase),
             (Some(Trust::Exact), None) | (Some(Trust::Partial), Some(LearningPhase::Done))
         )
     }

@@ -1,4 +1,4 @@
-//! A scorer that answers questions from its last few prompts and from later ones.
+//! The part of a scorer that answers questions from its last few prompts and from later ones.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -7,13 +7,13 @@ use std::rc::Rc;
 use proto_model::linking::{HashScheme, PromptChain};
 use proto_model::{Ancestry, Question};
 
-use super::replica::Replica;
-use super::workload::Request;
 use crate::simulation::Random;
+use crate::simulation::replica::Replica;
+use crate::simulation::request::Request;
 
 const RECENT_PROMPTS: usize = 8;
 
-pub(super) struct Scorer {
+pub(super) struct Linker {
     is_unreliable: bool,
     random: Random,
     /// Newest first.
@@ -29,7 +29,7 @@ struct SeenPrompt {
     chains: OnceCell<Vec<PromptChain>>,
 }
 
-impl Scorer {
+impl Linker {
     pub(super) fn new(is_unreliable: bool, random: Random) -> Self {
         Self {
             is_unreliable,
