@@ -87,10 +87,10 @@ async fn verify(
     as_json: bool,
 ) -> Result<()> {
     let config = services_config::load(source, flags, None)?;
-    let history = services_config::history_settings(&config.store.source());
+    let settings = services_config::state_settings(&config.store.source());
 
     let progress = Progress::of(format!("reading {}", backup.display()));
-    let summary = indexer_store_raft::check_backup(backup, &history).await?;
+    let summary = indexer_store_raft::check_backup(backup, &settings).await?;
     drop(progress);
 
     let text = format!(
