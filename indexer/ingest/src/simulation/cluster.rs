@@ -33,7 +33,7 @@ use super::store::{Store, first_configuration};
 use super::{Random, publisher};
 use crate::expiry::Expiry;
 use crate::ingestor::Ingestor;
-use crate::pool_engine::{PoolEngine, RankSockets};
+use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
 use crate::settings::{ConnectSettings, IngestSettings};
 
 const INGESTORS: usize = 3;
@@ -333,6 +333,6 @@ fn described(engine: &EngineServer, ingestor: usize) -> PoolEngine {
         }],
         ranks: vec![0],
         run: engine.run(),
-        condition: crate::EngineCondition::default(),
+        condition: EngineCondition::default(),
     }
 }
