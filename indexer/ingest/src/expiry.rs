@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use indexer_store::{AppendError, IndexWriter};
-use proto_model::{Batch, Command, Cursor, EventsCommand, Incarnation, Publisher};
+use proto_model::{Batch, Command, Cursor, Incarnation, Publisher};
 use tokio::time::Instant;
 
 use crate::append::cursors;
@@ -164,7 +164,7 @@ fn position(cursor: Cursor) -> (Incarnation, u64) {
 #[cfg(test)]
 mod tests {
     use indexer_store::{EmbeddedSettings, EmbeddedStore};
-    use proto_model::{Endpoint, Message, Rank, Timestamp};
+    use proto_model::{Endpoint, EventsCommand, Message, Rank, Timestamp};
 
     use super::*;
 

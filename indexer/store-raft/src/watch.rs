@@ -100,7 +100,7 @@ impl Watches {
 
         let settings = &self.cluster.settings;
         let fresh = settings
-            .watched
+            .state
             .heartbeat
             .max(settings.tuning.election_timeout_min);
         let age = self.cluster.health.caught_up_age();

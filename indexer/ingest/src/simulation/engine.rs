@@ -9,6 +9,7 @@ mod wire;
 
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use proto_model::{BlockKey, EngineHash, Medium};
 

@@ -25,7 +25,7 @@ pub(super) struct Scorer {
     read_at: Instant,
     /// A snapshot that is not complete.
     snapshot: Option<Vec<Arc<[Delta]>>>,
-    index: PrefixIndex,
+    index: Box<PrefixIndex>,
     pub(super) replica: Replica,
     /// What each publisher had on its GPU when a delta last said that it was `suspect`.
     doubted: BTreeMap<Publisher, Content>,
@@ -42,7 +42,7 @@ impl Scorer {
             revision: None,
             read_at: Instant::now(),
             snapshot: None,
-            index: PrefixIndex::new(IndexLimits::default()),
+            index: Box::new(PrefixIndex::new(IndexLimits::default())),
             replica: Replica::default(),
             doubted: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -172,7 +172,7 @@ impl Scorer {
     }
 
     fn load(&mut self, snapshot: &[Arc<[Delta]>]) {
-        self.index = PrefixIndex::new(IndexLimits::default());
+        *self.index = PrefixIndex::new(IndexLimits::default());
         self.replica = Replica::default();
 
         for piece in snapshot {

@@ -9,7 +9,7 @@ use redis::Script;
 use tokio::time::Instant;
 
 use super::position::{EntryOutcome, StreamPosition};
-use super::read::{self, CatchingUp, load};
+use super::read::{CatchingUp, load};
 use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
@@ -17,7 +17,7 @@ use crate::error::LinkError;
 use crate::link::{Link, ScriptReply, ServerInfo, millis};
 use crate::metrics::set;
 use crate::stored::Keys;
-use crate::stream::{EntryPayload, StreamEntry};
+use crate::stream::{self, EntryPayload, StreamEntry};
 
 static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/poll.lua")));
 
@@ -225,7 +225,7 @@ impl FollowerTask {
         command.arg("STREAMS").arg(self.keys.stream());
         command.arg(format!("{}-0", position.revision.0));
         let sent = Confirmed::now();
-        let entries = read::entries(self.link.command(&command).await?)?;
+        let entries = stream::entries(self.link.command(&command).await?)?;
 
         let found_nothing = entries.is_empty();
         if found_nothing && position.revision < self.polled_revision {

@@ -106,10 +106,12 @@ fn imported_paths<'a>(module: &[&'a str], text: &'a str) -> Vec<Vec<&'a str>> {
     while let Some(offset) = next_path(rest) {
         let (before, tree) = code.split_at(code.len() - rest.len() + offset);
         let is_comment = before.rsplit('\n').next().unwrap().contains("//");
+        // A macro names its own crate for its callers.
+        let is_for_callers = before.ends_with('$');
 
         let mut paths = Vec::new();
         rest = read_tree(tree, module.to_vec(), &mut paths);
-        if !is_comment {
+        if !is_comment && !is_for_callers {
             found.extend(paths);
         }
     }
