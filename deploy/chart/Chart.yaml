@@ -2,6 +2,6 @@ apiVersion: v2
 name: kvatlas
 description: A KV-cache-aware router for LLM inference engines such as vLLM and SGLang
 type: application
-version: 0.1.0
-appVersion: 0.1.0
+version: 0.2.0
+appVersion: 0.2.0
 kubeVersion: ">=1.28.0-0"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks deploy/chart without a cluster: Helm's linter for every size, front end and gateway, and
-# single values. Then compares this folder with what the chart gives.
+# Checks deploy/chart without a cluster: its version, Helm's linter for every size, front end and
+# gateway, and single values. Then compares this folder with what the chart gives.
 #
 # Needs helm; HELM names another. loadtest/cluster tries the chart on a cluster.
 set -euo pipefail
@@ -9,6 +9,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # ./test.sh installs helm there.
 PATH="$PATH:$PWD/../../target/tools/bin"
 command -v "${HELM:-helm}" >/dev/null || { echo "${HELM:-helm} is missing; ./test.sh --prepare installs helm" >&2; exit 1; }
+
+../release/version.sh
 
 for size in small replicated; do
   for front_end in picker gateway none; do

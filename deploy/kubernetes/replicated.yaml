@@ -323,7 +323,7 @@ spec:
             app.kubernetes.io/component: ingestor
       containers:
       - name: kvatlas
-        image: kvatlas:0.1.0
+        image: kvatlas:0.2.0
         imagePullPolicy: IfNotPresent
         args:
         - ingestor
@@ -410,7 +410,7 @@ spec:
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
-        image: kvatlas:0.1.0
+        image: kvatlas:0.2.0
         imagePullPolicy: IfNotPresent
         args:
         - epp
@@ -501,7 +501,7 @@ spec:
             app.kubernetes.io/component: scorer
       containers:
       - name: kvatlas
-        image: kvatlas:0.1.0
+        image: kvatlas:0.2.0
         imagePullPolicy: IfNotPresent
         args:
         - scorer
@@ -587,7 +587,7 @@ spec:
             app.kubernetes.io/component: store
       containers:
       - name: kvatlas
-        image: kvatlas:0.1.0
+        image: kvatlas:0.2.0
         imagePullPolicy: IfNotPresent
         args:
         - store

@@ -44,7 +44,7 @@ gives size=replicated,events.atEpp=true 'targetPort: http-router'
 gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
 gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \
   'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: "high"'
-gives "image.digest=sha256:$(printf '%064d' 0)" 'image: kvatlas:0.1.0@sha256:0'
+gives "image.digest=sha256:$(printf '%064d' 0)" "image: kvatlas:$(../release/version.sh)@sha256:0"
 gives 'networkPolicy.engines[0].ipBlock.cidr=10.0.0.0/8' 'cidr: 10.0.0.0/8'
 gives size=replicated 'epp.pick_grpc=":50051"' 'port: 50051, targetPort: grpc-pick' 'name: q-pick' '{port: grpc-pick}]'
 gives size=replicated,frontEnd=gateway,config.epp.pick_grpc=:7000 'grpc-pick, containerPort: 7000' '!epp.pick_grpc='
