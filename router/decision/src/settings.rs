@@ -111,7 +111,7 @@ pub struct PickerSettings {
     #[serde(with = "human_duration")]
     pub departure_grace: Duration,
     /// How long a response may be without output while its engine shows no work. A stream gets a
-    /// quarter of this time if its engine is [lost](../concepts/routing.md#lost-engines).
+    /// quarter of this time if its engine is [lost](api/gateway.md#lost-engines).
     #[serde(with = "human_duration")]
     pub response_patience: Duration,
     /// The minimum number of uncached tokens for which a request uses [disaggregated
