@@ -13,7 +13,7 @@ size: small
 
 # picker: KVAtlas is the endpoint picker (EPP) of your Gateway API gateway.
 # gateway: clients send requests directly to KVAtlas, on port 80 of its Service.
-# none: only the index, whose Score API your scheduler calls (docs/guides/integrations/index-service.md).
+# none: only the index, whose Score API your scheduler calls (docs/get-started/index-quickstart.md).
 frontEnd: picker
 
 # Your gateway's implementation, for which the chart adds the resources that it needs:

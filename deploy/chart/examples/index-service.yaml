@@ -1,4 +1,4 @@
-# The replicated index without a router (docs/guides/integrations/index-service.md).
+# The replicated index without a router (docs/get-started/index-quickstart.md).
 size: replicated
 frontEnd: none
 modelServers:
