@@ -177,6 +177,21 @@ download_helm() {
     tar -xzf "$archive" -C "$tools/bin" --strip-components=1 "$platform/helm"
 }
 
+# Debian has no package of actionlint.
+download_actionlint() {
+  local platform checksum archive="$tools/actionlint.tar.gz"
+  case "$(uname -sm)" in
+    "Linux x86_64") platform=linux_amd64 checksum=8aca8db96f1b94770f1b0d72b6dddcb1ebb8123cb3712530b08cc387b349a3d8 ;;
+    "Linux aarch64") platform=linux_arm64 checksum=325e971b6ba9bfa504672e29be93c24981eeb1c07576d730e9f7c8805afff0c6 ;;
+    *) return 1 ;;
+  esac
+
+  curl --fail --silent --show-error --location --output "$archive" \
+    "https://github.com/rhysd/actionlint/releases/download/v1.7.12/actionlint_1.7.12_$platform.tar.gz" &&
+    sha256sum --check --quiet <<<"$checksum  $archive" &&
+    tar -xzf "$archive" -C "$tools/bin" actionlint
+}
+
 # Installing Debian's package would also start a Prometheus. From Debian 13 on, promtool has its own.
 unpack_promtool() (
   local folder="$tools/promtool"
@@ -216,6 +231,7 @@ prepare_tools() {
   prepare_tool helm kubernetes-helm=4.2 download_helm
   prepare_tool promtool "" unpack_promtool
   prepare_tool buf buf=1.66 install_buf
+  prepare_tool actionlint actionlint=1.7 download_actionlint
   prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
 }
 
@@ -264,6 +280,7 @@ lint_all() {
   lint_rust
   lint_protos
   lint_scripts
+  actionlint .github/workflows/*.yml
   cargo deny --locked check --hide-inclusion-graph licenses bans sources
 }
 

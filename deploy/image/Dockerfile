@@ -12,7 +12,7 @@
 #   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg BINARY=target/dist/kvatlas .
 #
 # BUILDER may then be any image with a shell.
-ARG BUILDER=docker.io/library/rust:1.90-trixie
+ARG BUILDER=docker.io/library/rust:1.95-trixie
 ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 FROM ${BUILDER} AS build
@@ -32,7 +32,8 @@ FROM ${BASE}
 COPY --from=build /kvatlas /usr/local/bin/kvatlas
 COPY --from=build --chown=65532:0 /writable/ /var/lib/
 COPY --from=build --chown=65532:0 /writable/ /var/cache/
-COPY LICENSE /usr/share/doc/kvatlas/LICENSE
+# deploy/release/image.sh puts the licences of the crates beside our own.
+COPY *LICENSE* /usr/share/doc/kvatlas/
 # The root file system may be read-only: models of the hub and temporary files go to
 # /var/cache/kvatlas, the index to /var/lib/kvatlas.
 ENV HF_HOME=/var/cache/kvatlas TMPDIR=/var/cache/kvatlas

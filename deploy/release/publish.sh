@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Pushes the images of both architectures under one name, and makes a draft of the GitHub release with
+# all files. podman and gh must be logged in. No other script uploads anything.
+#
+#   deploy/release/publish.sh REGISTRY/kvatlas
+
+# shellcheck source=deploy/release/common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
+
+repository="$(image_repository "$@")"
+tag="v$version"
+
+require "$licenses" licenses.sh
+require "$client_wheel" client.sh
+require "$chart" chart.sh
+require "$packages/SHA256SUMS" checksums.sh
+(cd "$packages" && sha256sum --check --quiet SHA256SUMS)
+
+images=()
+for each in x86_64 aarch64; do
+  select_architecture "$each"
+  require "$wheel" wheel.sh
+  require "$archive" archive.sh
+  require "$image_file" image.sh
+
+  podman load --quiet --input "$image_file"
+  images+=("containers-storage:$image")
+done
+
+manifest="localhost/kvatlas-manifest:$$"
+podman manifest create "$manifest" "${images[@]}"
+podman manifest push --all --rm "$manifest" "docker://$repository:$version"
+
+# The notes are this version's section of the changelog. Its links must work outside the repository.
+url="$(gh repo view --json url --jq .url)"
+awk -v version="$version" '/^## / { wanted = ($2 == version); next } wanted' CHANGELOG.md |
+  sed "s|](docs/|]($url/blob/$tag/docs/|g" >"$scratch/notes.md"
+printf '\nThe container image is %s.\n' "\`$repository:$version\`" >>"$scratch/notes.md"
+
+gh release create "$tag" --draft --verify-tag --title "KVAtlas $version" --notes-file "$scratch/notes.md" "$packages"/*
