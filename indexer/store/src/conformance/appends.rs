@@ -2,7 +2,7 @@
 
 use proto_model::{Command, Incarnation, SequenceGap, Trust};
 
-use super::make::{batch, events, message, one, publisher, stored};
+use super::make::{batch, events, message, one, publisher, stored, too_many_blocks};
 use super::reader::Reader;
 use crate::seam::{AppendError, IndexWatch, IndexWriter};
 
@@ -163,10 +163,9 @@ pub async fn a_too_large_batch_changes_nothing(store: impl IndexWriter + IndexWa
         .await
         .expect("appended")
         .revision;
-    let hashes: Vec<u64> = (0..8_000_000).collect();
     let large = batch(vec![events(
         &publisher(1),
-        vec![message(1, 2, vec![stored(None, &hashes)])],
+        vec![message(1, 2, vec![too_many_blocks()])],
     )]);
     let error = store
         .append(&large)

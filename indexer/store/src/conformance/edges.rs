@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_model::{Batch, Change, Command, Incarnation, Medium, Publisher, Trust};
 
 use super::append;
-use super::make::{batch, events, message, one, publisher, stored};
+use super::make::{batch, events, message, one, publisher, stored, too_many_blocks};
 use super::reader::Reader;
 use crate::batch::batch_weight;
 use crate::seam::{AppendError, IndexWatch, IndexWriter};
@@ -13,14 +13,16 @@ use crate::seam::{AppendError, IndexWatch, IndexWriter};
 /// A batch just below the limit is accepted and reaches readers whole. So do the many deltas of a
 /// small command that clears its blocks.
 pub async fn a_batch_near_the_limit_arrives_whole(store: impl IndexWriter + IndexWatch) {
-    let large = |blocks: u64| {
-        let hashes: Vec<u64> = (0..blocks).collect();
+    let batch_of = |change| {
         batch(vec![events(
             &publisher(1),
-            vec![message(0, 1, vec![stored(None, &hashes)])],
+            vec![message(0, 1, vec![change])],
         )])
     };
-    let Err(AppendError::TooLarge { limit, .. }) = store.append(&large(8_000_000)).await else {
+    let large = |blocks: u64| batch_of(stored(None, &Vec::from_iter(0..blocks)));
+
+    let Err(AppendError::TooLarge { limit, .. }) = store.append(&batch_of(too_many_blocks())).await
+    else {
         panic!("8,000,000 blocks are too many")
     };
     let each = batch_weight(&large(1_001)) - batch_weight(&large(1));

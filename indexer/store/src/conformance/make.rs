@@ -100,6 +100,16 @@ pub(super) fn stored(parent: Option<u64>, hashes: &[u64]) -> Change {
     }
 }
 
+/// More than any store takes in one batch. It repeats one block, which is far cheaper than making
+/// each.
+pub(super) fn too_many_blocks() -> Change {
+    let mut change = stored(None, &[u64::MAX]);
+    if let Change::Stored { blocks, .. } = &mut change {
+        *blocks = blocks.repeat(8_000_000);
+    }
+    change
+}
+
 pub(super) fn removed(hashes: &[u64]) -> Change {
     let hashes = hashes.iter().copied().map(EngineHash).collect();
     Change::Removed {

@@ -14,7 +14,7 @@ use proto_model::{Batch, Revision};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
-use tokio_stream::wrappers::TcpListenerStream;
+use tonic::transport::server::TcpIncoming;
 
 use crate::raft::net::Net;
 
@@ -71,7 +71,8 @@ impl TestNode {
                     inside
                 }
             };
-            let incoming = TcpListenerStream::new(listener);
+            // As the program does. Otherwise replies wait for delayed acknowledgements.
+            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             let routes = store.services();
             tokio::spawn(server().add_routes(routes).serve_with_incoming(incoming));
             store
