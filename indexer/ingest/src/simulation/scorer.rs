@@ -1,5 +1,6 @@
 //! A scorer: its watch of the store, its copy of the index, and the leases as it judges them.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -25,7 +26,9 @@ pub(super) struct Scorer {
     read_at: Instant,
     /// A snapshot that is not complete.
     snapshot: Option<Vec<Arc<[Delta]>>>,
-    index: Box<PrefixIndex>,
+    /// `None` until a watch has brought a snapshot, because even an empty one is costly.
+    index: Option<Box<PrefixIndex>>,
+    scratch: RefCell<Scratch>,
     pub(super) replica: Replica,
     /// What each publisher had on its GPU when a delta last said that it was `suspect`.
     doubted: BTreeMap<Publisher, Content>,
@@ -42,17 +45,18 @@ impl Scorer {
             revision: None,
             read_at: Instant::now(),
             snapshot: None,
-            index: Box::new(PrefixIndex::new(IndexLimits::default())),
+            index: None,
+            scratch: RefCell::new(Scratch::new()),
             replica: Replica::default(),
             doubted: BTreeMap::new(),
             leases: BTreeMap::new(),
         }
     }
 
-    /// It has its snapshot already.
+    /// It has its replica already, and no index for [`Self::score`].
     pub(super) fn caught_up(store: &Store) -> Self {
         let mut scorer = Self::new(store);
-        scorer.load(&[store.state().view().collect()]);
+        scorer.replica = Replica::from_snapshot(&store.state());
         scorer.advance(store.watched.revision());
         scorer.watch = store.watched.watch(scorer.revision);
         scorer
@@ -92,9 +96,13 @@ impl Scorer {
 
     /// How many blocks of the request each publisher has, by the real index.
     pub(super) fn score(&self, request: &Request) -> BTreeMap<&Publisher, usize> {
-        let mut scratch = Scratch::new();
+        let Some(index) = &self.index else {
+            return BTreeMap::new();
+        };
+
+        let mut scratch = self.scratch.borrow_mut();
         let mut scores = BTreeMap::new();
-        for found in self.index.lookup(&request.keys, &mut scratch, None).iter() {
+        for found in index.lookup(&request.keys, &mut scratch, None).iter() {
             scores.insert(&self.replica.holders[&found.holder], found.blocks as usize);
         }
         scores
@@ -158,7 +166,9 @@ impl Scorer {
             WatchItem::Deltas {
                 revision, deltas, ..
             } => {
-                self.index.apply_all(&deltas[..]);
+                if let Some(index) = &self.index {
+                    index.apply_all(&deltas);
+                }
                 for delta in deltas.iter() {
                     self.replica.apply(delta);
                     self.note_trust(delta, || store.renewed_at(revision));
@@ -172,15 +182,14 @@ impl Scorer {
     }
 
     fn load(&mut self, snapshot: &[Arc<[Delta]>]) {
-        *self.index = PrefixIndex::new(IndexLimits::default());
+        let index = PrefixIndex::new(IndexLimits::default());
         self.replica = Replica::default();
 
-        for piece in snapshot {
-            self.index.apply_all(&piece[..]);
-            for delta in piece.iter() {
-                self.replica.apply(delta);
-            }
+        for delta in snapshot.iter().flat_map(|piece| piece.iter()) {
+            index.apply(delta);
+            self.replica.apply(delta);
         }
+        self.index = Some(Box::new(index));
     }
 
     fn advance(&mut self, revision: Revision) {
