@@ -160,7 +160,7 @@ pub struct Message {
 /// |---|---|
 /// | made | `indexer/ingest/src/translate.rs`, and `translate/hashed.rs`, which joins equal stores |
 /// | sent | `store.proto`, `proto/api/src/store/batch/read.rs` and `write.rs` |
-/// | weighed | `indexer/ingest/src/pending.rs`, `indexer/store/src/batch.rs` |
+/// | weighed | `indexer/ingest/src/translate/pending.rs`, `indexer/store/src/batch.rs` |
 /// | applied | `indexer/state/src/changes.rs` and `stored.rs` |
 /// | kept | there `table.rs` and `parked.rs` by block, `publisher.rs` by stream, `groups.rs` by group |
 /// | in snapshots | `image.rs` and `restore.rs`; they lose it otherwise |
