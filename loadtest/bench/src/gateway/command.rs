@@ -6,7 +6,6 @@ mod clusters;
 mod conversations;
 mod cost;
 mod engine_faults;
-mod engine_states;
 mod failures;
 mod flood;
 mod healthy;
@@ -52,7 +51,7 @@ enum Command {
     Burst(burst::Args),
     /// What one tenant's flood does to another, with flow control and without.
     Flood,
-    /// Engines that are killed, hung, broken, asleep, paused, stalled or only busy.
+    /// Engines that are broken, asleep, paused, stalled or only busy.
     EngineFaults(engine_faults::Args),
     /// Healthy engines under bursts, long prompts and slow media: none may be ejected.
     Healthy(healthy::Args),

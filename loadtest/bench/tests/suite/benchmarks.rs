@@ -135,16 +135,8 @@ fn a_gateway_holds_many_streams_in_little_memory() {
 }
 
 #[test]
-fn requests_survive_engines_that_die_and_hang() {
-    let arguments = "gateway engine-faults --seconds 5 --connections 16 --outages --troubles";
-    let row = &tables(arguments)[0]["rows"][0];
-    assert!(row["killed"].as_u64() > Some(0), "{row}");
-}
-
-#[test]
 fn a_client_with_only_bad_requests_takes_no_engine_out() {
-    let arguments = "gateway engine-faults --seconds 0 --outages --troubles bad-requests \
-                     --front-ends gateway";
+    let arguments = "gateway engine-faults --outages --troubles bad-requests --front-ends gateway";
     let row = &tables(arguments)[1]["rows"][0];
     assert_eq!(row["states"], "up", "{row}");
 }

@@ -66,6 +66,7 @@ impl<'a> Inference<'a> {
         let mut trace = world.trace(number);
         let visit = Visit {
             engine: engine.spec,
+            arrived_at: world.now(),
             crossing: trace
                 .crossings
                 .iter()

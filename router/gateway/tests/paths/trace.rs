@@ -27,6 +27,7 @@ pub(crate) struct Crossing {
 #[derive(Clone, Copy)]
 pub(crate) struct Visit {
     pub(crate) engine: EngineSpec,
+    pub(crate) arrived_at: Duration,
     /// The position of the crossing that led here.
     pub(crate) crossing: Option<usize>,
     /// The prefill engine or P2P source from which the engine is to read.

@@ -1,380 +1,326 @@
-//! Engines behind `kvatlas gateway` are killed, started again and hung at random, under load.
+//! Engines whose HTTP server keeps answering, behind both front ends: outages that must be noticed,
+//! and trouble that must not be taken for an outage.
 //!
-//! While another engine works, no request may fail before its first byte, unless its engine hangs
-//! for too long. A request may be computed twice only if its engine died. A hung engine keeps its
-//! requests and gets no new ones.
+//! An engine that is out gets only trials after 5 s (stalled: 20 s), and is used again afterwards.
+//! Behind the gateway at most three requests may get an error. In trouble, all engines must stay up.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use http::{HeaderValue, Request, Response, StatusCode};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use loadtest_engines::{free_port, loopback};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
-use tokio::net::TcpListener;
-use tokio::sync::watch::{self, error::RecvError};
+use anyhow::{Result, ensure};
+use clap::ValueEnum;
+use serde_json::json;
+use simulator::{EngineSim, Faults};
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::Report;
-use crate::gateway::client::full;
-use crate::gateway::command::engine_states;
-use crate::gateway::command::world::{CHAT, HOST, said};
-use crate::gateway::echo::serve;
-use crate::gateway::{
-    Answer, Body, Client, Failure, Feeder, GatewayProcess, Programs, lock, post, with_header,
-};
+use crate::gateway::command::world::{CHAT, HOST, MODEL, raw, text};
+use crate::gateway::{Client, FrontEnd, Outage, Programs, Stack, eventually, post, with_header};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    #[arg(long, default_value_t = 4)]
-    engines: usize,
-    /// Connections, each with a request under way all the time.
-    #[arg(long, default_value_t = 64)]
-    connections: usize,
-    /// How long engines are killed and hung; 0 leaves this part out.
-    #[arg(long, default_value_t = 60)]
-    seconds: u64,
-    /// Decides which faults there are, and when.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    #[command(flatten)]
-    states: engine_states::Args,
+    /// The outages of one engine, each in a run of its own. Without a value: none.
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Outage::value_variants().to_vec())]
+    outages: Vec<Outage>,
+    /// Trouble that must take no engine out, each in a run of its own. Without a value: none.
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Trouble::value_variants().to_vec())]
+    troubles: Vec<Trouble>,
+    /// What outages and troubles are tried with.
+    #[arg(long, value_delimiter = ',', value_enum, default_values_t = [FrontEnd::Gateway, FrontEnd::Envoy])]
+    front_ends: Vec<FrontEnd>,
 }
 
-/// The gateway's limit on silence. Some engines hang for longer.
-const SILENCE: &str = "gateway.silence_timeout=9s";
-const HANG_MS: std::ops::Range<u64> = 100..15_000;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Trouble {
+    /// A client sends only requests that engines refuse with 400 or 404.
+    BadRequests,
+    /// A client sends only requests that every engine fails with 500.
+    FailingRequests,
+    /// An engine computes one prompt for half a minute.
+    LongPrompt,
+}
 
-/// Between two faults, in milliseconds.
-const PAUSE_MS: std::ops::Range<u64> = 20..600;
+const ENGINES: usize = 3;
+const CONNECTIONS: u64 = 6;
 
-/// Further mistakes are only counted.
-const FINDINGS_MAX: usize = 5;
+/// Between an answer and the connection's next request.
+const THINKING: Duration = Duration::from_millis(200);
 
-/// Time to the head of an answer, and to each of its events.
-const STEP: Duration = Duration::from_millis(20);
+/// After this time a client gives its request and its connection up.
+const PATIENCE: Duration = Duration::from_secs(8);
 
-/// Events of an answer before the last one.
-const EVENTS: usize = 3;
+/// How long an engine is watched after the time to notice its outage, and how long bad clients send.
+const WATCHED: Duration = Duration::from_secs(10);
 
-/// How long after an engine has begun to hang it may get requests: the gateway looks at
-/// engines every 2 s, and waits 3 s for an answer.
-const NOTICED_WITHIN: Duration = Duration::from_secs(7);
+/// Single requests that may try a failing or stalled engine during [`WATCHED`].
+const PROBES_MAX: u64 = 3;
+
+/// Requests that may get an error for each engine that breaks.
+const FAILED_MAX: u64 = 3;
+
+const POISON: &str = "poison";
+const LONG_PROMPT_TOKENS: usize = 50_000;
+const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let mut reports = Vec::new();
-    if args.seconds > 0 {
-        reports.push(kill_and_hang(args, programs).await?);
-    }
-    reports.extend(engine_states::run(&args.states, programs).await?);
-    Ok(reports)
-}
-
-async fn kill_and_hang(args: &Args, programs: &Programs) -> Result<Report> {
-    let computations = SharedComputations::default();
-    let mut engines = Vec::new();
-    for number in 0..args.engines {
-        engines.push(Engine::start(number, &computations).await?);
-    }
-    let addresses: Vec<_> = engines.iter().map(|engine| engine.address).collect();
-    let gateway = GatewayProcess::start(&programs.kvatlas, &addresses, &[], &[SILENCE]).await?;
-    let stop = Arc::new(AtomicBool::new(false));
-    let mut clients = JoinSet::new();
-    for connection in 0..args.connections {
-        let (computations, stop) = (Arc::clone(&computations), Arc::clone(&stop));
-        let address = gateway.address;
-        clients.spawn(async move {
-            let (mut client, mut number) = (None, 0);
-            while !stop.load(Ordering::Relaxed) {
-                let request = format!("{connection}-{number}");
-                number += 1;
-                let asked = ask(&mut client, address, &request).await;
-                record_outcome(&mut lock(&computations), &request, &asked);
-            }
-        });
-    }
-    let faults = faults(args, &mut engines).await?;
-    stop.store(true, Ordering::Relaxed);
-    clients.join_all().await;
-    let columns = ["complete", "broken off", "given up", "killed", "hung"];
-    let mut report = Report::new(format!("{} engines with faults", args.engines), &columns);
-    let computations = lock(&computations);
-    let ended = [
-        computations.complete,
-        computations.broken_off,
-        computations.silent,
+    let title = format!("One of {ENGINES} engines is out, {CONNECTIONS} kept connections");
+    let columns = [
+        "front end",
+        "outage",
+        "state",
+        "noticed s",
+        "requests before",
+        "requests after",
+        "answered",
+        "failed",
+        "given up",
+        "back s",
     ];
-    report.row(ended.iter().chain(&faults).map(u64::to_string));
-    report.check(computations.complete > 0, || {
-        "nothing was answered".to_owned()
-    });
-    let mistakes = &computations.mistakes;
-    for mistake in mistakes.iter().take(FINDINGS_MAX) {
-        report.finding(mistake);
+    let mut outages = Report::new(title, &columns);
+    let columns = [
+        "front end",
+        "trouble",
+        "seconds",
+        "states",
+        "answered",
+        "failed",
+        "given up",
+    ];
+    let mut troubles = Report::new("No engine is out", &columns);
+    for front_end in &args.front_ends {
+        for outage in &args.outages {
+            measure_outage(programs, *front_end, *outage, &mut outages).await?;
+        }
+        for trouble in &args.troubles {
+            measure_trouble(programs, *front_end, *trouble, &mut troubles).await?;
+        }
     }
-    report.check(mistakes.len() <= FINDINGS_MAX, || {
-        format!("{} in all", mistakes.len())
-    });
-    Ok(report)
+    Ok(vec![outages, troubles])
 }
 
-/// Kills and hangs engines, but never the last working one. Returns the numbers of kills and hangs,
-/// with all engines working again.
-async fn faults(args: &Args, engines: &mut [Engine]) -> Result<[u64; 2]> {
-    let mut random = SmallRng::seed_from_u64(args.seed);
-    let until = Instant::now() + Duration::from_secs(args.seconds);
-    let (mut killed, mut hung) = (0, 0);
-    let mut hang_ends = vec![Instant::now(); engines.len()];
-    while Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
-        for (engine, end) in engines.iter().zip(&hang_ends) {
-            if engine.hangs() && *end <= Instant::now() {
-                engine.set_hangs(false);
-            }
+async fn measure_outage(
+    programs: &Programs,
+    front_end: FrontEnd,
+    outage: Outage,
+    report: &mut Report,
+) -> Result<()> {
+    let (stack, load) = under_load(programs, front_end, outage.needs_development()).await?;
+    let busiest = stack.engines.iter().max_by_key(|engine| requests(engine));
+    let engine = busiest.unwrap_or(&stack.engines[0]);
+    let limit = Duration::from_secs(if outage == Outage::Stalled { 20 } else { 5 });
+    outage.begin(engine).await?;
+    let (began, at_first) = (Instant::now(), requests(engine));
+    let (mut noticed, mut at_limit) = (None, at_first);
+    while began.elapsed() < limit + WATCHED {
+        let arrived = requests(engine);
+        if began.elapsed() < limit {
+            at_limit = arrived;
         }
-        let works = |engine: &Engine| !engine.is_dead() && !engine.hangs();
-        let working = engines.iter().filter(|engine| works(engine)).count();
-        let chosen = random.random_range(0..engines.len());
-        let engine = &mut engines[chosen];
-        if working == 1 && works(engine) {
-            continue;
+        if noticed.is_none() && stack.state(engine).await? != "up" {
+            noticed = Some(began.elapsed());
         }
-        if engine.is_dead() {
-            engine.start_again().await?;
-        } else if engine.hangs() || random.random_ratio(2, 3) {
-            engine.kill().await;
-            killed += 1;
-        } else {
-            engine.set_hangs(true);
-            hang_ends[chosen] =
-                Instant::now() + Duration::from_millis(random.random_range(HANG_MS));
-            hung += 1;
-        }
+        sleep(POLL).await;
     }
-    for engine in engines {
-        engine.set_hangs(false);
-        if engine.is_dead() {
-            engine.start_again().await?;
-        }
-    }
-    Ok([killed, hung])
-}
-
-/// Returns the status, and whether the answer was complete.
-async fn ask(
-    client: &mut Option<Client>,
-    address: SocketAddr,
-    id: &str,
-) -> Result<(StatusCode, bool)> {
-    let request = with_header(post(HOST, CHAT, &said(id)), "x-request-id", id);
-    let mut connection = match client.take() {
-        Some(connection) => connection,
-        None => Client::connect(address).await?,
+    let (state, at_last) = (stack.state(engine).await?, requests(engine));
+    outage.end(engine).await?;
+    let ended = Instant::now();
+    let is_back = async || {
+        let is_used = requests(engine) > at_last;
+        Ok((is_used && stack.state(engine).await? == "up").then_some(()))
     };
-    let response = connection.send(request).await?;
-    let status = response.status();
-    let answer = Answer::read(response).await;
-    let is_whole = answer.is_ok_and(|answer| answer.text().ends_with("[DONE]\n\n"));
-    if is_whole {
-        *client = Some(connection);
-    }
-    Ok((status, is_whole))
+    let back = eventually("the engine's return", is_back).await;
+    let back = back.ok().map(|()| ended.elapsed());
+    let [answered, failed, given_up] = load.counts();
+    let (names, late) = ([name(&front_end), name(&outage)], at_last - at_limit);
+    let run = names.join(", ");
+    let counts = [at_limit - at_first, late, answered, failed, given_up];
+    let row = names.into_iter().chain([state, seconds(noticed)]);
+    report.row(
+        row.chain(counts.map(|count| count.to_string()))
+            .chain([seconds(back)]),
+    );
+    report.check(noticed.is_some_and(|after| after <= limit), || {
+        format!("{run}: not noticed within {limit:?}")
+    });
+    let allowed = if outage.is_announced() { 0 } else { PROBES_MAX };
+    report.check(late <= allowed, || {
+        format!("{run}: the engine got {late} requests after {limit:?}")
+    });
+    // Envoy does not send a request again after a 500, so each probe fails there.
+    report.check(front_end == FrontEnd::Envoy || failed <= FAILED_MAX, || {
+        format!("{run}: {failed} requests failed")
+    });
+    report.check(back.is_some(), || {
+        format!("{run}: the engine was not used again")
+    });
+    Ok(())
 }
 
-/// Counts a request, or notes what is wrong with its answer.
-fn record_outcome(
-    computations: &mut Computations,
-    request: &str,
-    asked: &Result<(StatusCode, bool)>,
-) {
-    let computation = computations.by_request.get(request).copied();
-    let computation = computation.unwrap_or_default();
-    match asked {
-        Ok((StatusCode::OK, true)) => computations.complete += 1,
-        Ok((StatusCode::OK, false)) if computation.was_killed || computation.has_hung => {
-            computations.broken_off += 1;
-        }
-        Ok((StatusCode::GATEWAY_TIMEOUT, _)) if computation.has_hung => computations.silent += 1,
-        _ => {
-            let mistake = format!("{request} ended with {asked:?}: {computation:?}");
-            computations.mistakes.push(mistake);
-        }
-    }
-}
-
-/// What became of a request at the engine that got it last.
-#[derive(Debug, Clone, Copy, Default)]
-struct Computation {
-    engine: usize,
-    is_over: bool,
-    was_killed: bool,
-    has_hung: bool,
-}
-
-/// What engines have computed, how requests ended, and what went wrong.
-#[derive(Debug, Default)]
-struct Computations {
-    by_request: HashMap<String, Computation>,
-    mistakes: Vec<String>,
-    /// Requests that were answered.
-    complete: u64,
-    /// Requests that broke off after the first byte, because their engine was killed or hung.
-    broken_off: u64,
-    /// Requests that the gateway timed out on a hung engine.
-    silent: u64,
-}
-
-impl Computations {
-    fn begin(&mut self, request: &str, engine: usize, hangs_since: Option<Instant>) {
-        let hangs_for = hangs_since.map(|since| since.elapsed());
-        if hangs_for.is_some_and(|time| time > NOTICED_WITHIN) {
-            let mistake = format!("{request} was sent to engine {engine}, which hangs");
-            self.mistakes.push(mistake);
-        }
-        let computation = Computation {
-            engine,
-            has_hung: hangs_since.is_some(),
-            ..Computation::default()
-        };
-        let before = self.by_request.insert(request.to_owned(), computation);
-        if let Some(before) = before.filter(|before| !before.was_killed) {
-            let mistake = format!("{request} was computed twice: {before:?}, {computation:?}");
-            self.mistakes.push(mistake);
-        }
-    }
-
-    fn change(&mut self, engine: usize, change: impl Fn(&mut Computation)) {
-        let all = self.by_request.values_mut();
-        all.filter(|computation| computation.engine == engine && !computation.is_over)
-            .for_each(change);
-    }
-}
-
-type SharedComputations = Arc<Mutex<Computations>>;
-
-/// An engine that can be killed, started again and hung. Ends when dropped.
-struct Engine {
-    number: usize,
-    address: SocketAddr,
-    computations: SharedComputations,
-    hangs_since: watch::Sender<Option<Instant>>,
-    /// Empty while the engine is dead.
-    serving: JoinSet<()>,
-}
-
-impl Engine {
-    async fn start(number: usize, computations: &SharedComputations) -> Result<Self> {
-        let mut engine = Self {
-            number,
-            address: loopback(free_port().await?),
-            computations: Arc::clone(computations),
-            hangs_since: watch::Sender::new(None),
-            serving: JoinSet::new(),
-        };
-        engine.start_again().await?;
-        Ok(engine)
-    }
-
-    async fn start_again(&mut self) -> Result<()> {
-        let listener = TcpListener::bind(self.address).await?;
-        let process = Process {
-            number: self.number,
-            computations: Arc::clone(&self.computations),
-            hangs_since: self.hangs_since.subscribe(),
-        };
-        let answer = move |request| process.clone().answer(request);
-        self.serving.spawn(serve(listener, answer));
-        Ok(())
-    }
-
-    /// Cuts all connections and refuses new ones.
-    async fn kill(&mut self) {
-        {
-            let mut computations = lock(&self.computations);
-            computations.change(self.number, |computation| computation.was_killed = true);
-            // Dropping the old sender keeps the `Process` from recording anything more.
-            self.hangs_since = watch::Sender::new(None);
-        }
-        self.serving.shutdown().await;
-    }
-
-    /// A hung engine accepts requests but makes no progress.
-    fn set_hangs(&self, hangs: bool) {
-        if hangs {
-            let mut computations = lock(&self.computations);
-            computations.change(self.number, |computation| computation.has_hung = true);
-        }
-        self.hangs_since.send_replace(hangs.then(Instant::now));
-    }
-
-    fn is_dead(&self) -> bool {
-        self.serving.is_empty()
-    }
-
-    fn hangs(&self) -> bool {
-        self.hangs_since.borrow().is_some()
-    }
-}
-
-/// One run of an engine, until it is killed.
-#[derive(Clone)]
-struct Process {
-    number: usize,
-    computations: SharedComputations,
-    /// Closed when the engine is killed.
-    hangs_since: watch::Receiver<Option<Instant>>,
-}
-
-impl Process {
-    async fn answer(mut self, request: Request<Incoming>) -> Result<Response<Body>, Failure> {
-        let id = request.headers().get("x-request-id").cloned();
-        let id = id.and_then(|id| Some(id.to_str().ok()?.to_owned()));
-        let is_chat = request.method() == http::Method::POST;
-        if request.into_body().collect().await.is_err() || !is_chat {
-            self.wait_while_hung().await?;
-            return Ok(Response::new(full("{}")));
-        }
-        let id = id.unwrap_or_default();
-        {
-            let mut computations = lock(&self.computations);
-            self.hangs_since.has_changed()?;
-            let hangs_since = *self.hangs_since.borrow();
-            computations.begin(&id, self.number, hangs_since);
-        }
-        self.step().await?;
-        let (feeder, body) = Feeder::body();
-        tokio::spawn(async move {
-            for event in 0..EVENTS {
-                let event = format!("data: {{\"event\":{event},\"choices\":[]}}\n\n");
-                if self.step().await.is_err() || feeder.send(event).await.is_err() {
-                    return;
-                }
-            }
-            if feeder.send("data: [DONE]\n\n").await.is_ok()
-                && let Some(done) = lock(&self.computations).by_request.get_mut(&id)
-            {
-                done.is_over = true;
-            }
+async fn measure_trouble(
+    programs: &Programs,
+    front_end: FrontEnd,
+    trouble: Trouble,
+    report: &mut Report,
+) -> Result<()> {
+    let (stack, load) = under_load(programs, front_end, false).await?;
+    for engine in &stack.engines {
+        engine.set_faults(Faults {
+            fail_containing: Some(POISON.to_owned()),
+            ..Faults::default()
         });
-        let mut response = Response::new(body);
-        let events = HeaderValue::from_static("text/event-stream");
-        response.headers_mut().insert("content-type", events);
-        Ok(response)
+    }
+    let (began, mut states) = (Instant::now(), BTreeSet::new());
+    let mut causing = JoinSet::from_iter([cause(trouble, stack.address)]);
+    let caused = loop {
+        for engine in &stack.engines {
+            states.insert(stack.state(engine).await?);
+        }
+        if let Ok(Some(caused)) = timeout(POLL, causing.join_next()).await {
+            break caused?;
+        }
+    };
+    let (names, counts @ [_, failed, _]) = ([name(&front_end), name(&trouble)], load.counts());
+    let (run, states) = (names.join(", "), Vec::from_iter(states).join(" "));
+    if let Err(error) = caused {
+        report.finding(format!("{run}: {error:#}"));
+    }
+    report.check(states == "up", || format!("{run}: engines were {states}"));
+    report.check(failed == 0, || {
+        format!("{run}: {failed} good requests failed")
+    });
+    let row = names
+        .into_iter()
+        .chain([seconds(Some(began.elapsed())), states]);
+    report.row(row.chain(counts.map(|count| count.to_string())));
+    Ok(())
+}
+
+async fn cause(trouble: Trouble, address: SocketAddr) -> Result<()> {
+    if trouble == Trouble::LongPrompt {
+        let request = Stack::question(&text(LONG_PROMPT_TOKENS, 0));
+        let answer = Client::once(address, request).await?;
+        ensure!(
+            answer.status == 200,
+            "the long prompt got {}",
+            answer.status
+        );
+        return Ok(());
+    }
+    let (began, mut number) = (Instant::now(), 0);
+    while began.elapsed() < WATCHED {
+        number += 1;
+        let messages = json!([{"role": "user", "content": text(20, number)}]);
+        let request = match (trouble, number % 4) {
+            (Trouble::FailingRequests, _) => Stack::question(&format!("{number} {POISON}")),
+            (_, 0) => raw("{\"messages\": ["),
+            (_, 1) => post(
+                HOST,
+                CHAT,
+                &json!({"model": "nobody", "messages": messages}),
+            ),
+            (_, 2) => post(
+                HOST,
+                CHAT,
+                &json!({"model": MODEL, "messages": messages, "max_tokens": 1 << 30}),
+            ),
+            _ => with_header(Stack::question("Hi"), "x-data-parallel-rank", "9"),
+        };
+        let answer = Client::once(address, request).await?;
+        ensure!(answer.status != 200, "bad request {number} was served");
+        sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+/// Returns when all engines are up and conversations have found their engines.
+async fn under_load(
+    programs: &Programs,
+    front_end: FrontEnd,
+    development: bool,
+) -> Result<(Stack, Load)> {
+    let stack = Stack::start(programs, front_end, ENGINES, |config| {
+        (config.speed, config.development) = (1.0, development);
+    });
+    let stack = stack.await?;
+    for engine in &stack.engines {
+        let is_up = async || Ok((stack.state(engine).await? == "up").then_some(()));
+        eventually("an engine that is up", is_up).await?;
+    }
+    let load = Load::start(stack.address);
+    let is_warm = async || Ok((load.counts()[0] >= 5 * CONNECTIONS).then_some(()));
+    eventually("the first answers", is_warm).await?;
+    Ok((stack, load))
+}
+
+/// Clients that ask a question of their own conversation and a new one by turns, until dropped.
+struct Load {
+    /// Answered, failed, given up.
+    counts: Arc<[AtomicU64; 3]>,
+    _clients: JoinSet<()>,
+}
+
+impl Load {
+    fn start(address: SocketAddr) -> Self {
+        let counts = Arc::<[AtomicU64; 3]>::default();
+        let client = |connection| keep_asking(address, connection, Arc::clone(&counts));
+        Self {
+            _clients: (0..CONNECTIONS).map(client).collect(),
+            counts,
+        }
     }
 
-    async fn step(&mut self) -> Result<(), RecvError> {
-        tokio::time::sleep(STEP).await;
-        self.wait_while_hung().await
+    fn counts(&self) -> [u64; 3] {
+        self.counts
+            .each_ref()
+            .map(|count| count.load(Ordering::Relaxed))
     }
+}
 
-    /// Waits while the engine hangs. Fails once it is dead.
-    async fn wait_while_hung(&mut self) -> Result<(), RecvError> {
-        self.hangs_since.wait_for(Option::is_none).await.map(drop)
+async fn keep_asking(address: SocketAddr, connection: u64, counts: Arc<[AtomicU64; 3]>) {
+    let [answered, failed, given_up] = &*counts;
+    let mut kept = None;
+    for number in 0.. {
+        let context = match number % 2 {
+            0 => text(500, connection + 1),
+            _ => text(100, rand::random()),
+        };
+        let asked = timeout(PATIENCE, async {
+            let mut client = match kept.take() {
+                Some(client) => client,
+                None => Client::connect(address).await?,
+            };
+            let answer = client
+                .ask(Stack::question(&format!("{context} {number}")))
+                .await?;
+            kept = Some(client);
+            anyhow::Ok(answer.status == 200)
+        });
+        let count = match asked.await {
+            Ok(Ok(true)) => answered,
+            Ok(_) => failed,
+            Err(_) => given_up,
+        };
+        count.fetch_add(1, Ordering::Relaxed);
+        sleep(THINKING).await;
     }
+}
+
+fn requests(engine: &EngineSim) -> u64 {
+    engine.stats().requests
+}
+
+fn name(value: &impl ValueEnum) -> String {
+    let value = value.to_possible_value();
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
+fn seconds(time: Option<Duration>) -> String {
+    time.map_or_else(
+        || "never".to_owned(),
+        |time| format!("{:.1}", time.as_secs_f64()),
+    )
 }
