@@ -8,12 +8,14 @@ mod affinity;
 mod chats;
 mod chunks;
 mod events;
-mod gateway;
 mod ratio;
 mod round;
+mod routers;
 mod scorer_events;
 mod scores;
+pub(crate) mod smg;
 mod tables;
+mod traffic;
 mod workload;
 
 use std::num::NonZeroUsize;
@@ -23,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum as _;
-use loadtest_engines::until_interrupted;
+use loadtest_testbed::LIMIT;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -31,7 +33,8 @@ use self::round::{Costs, Round};
 use self::scorer_events::PromptShape;
 use self::workload::Workload;
 use crate::Report;
-use crate::gateway::LIMIT;
+use crate::measure::parse_seconds;
+use crate::report::name_of;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -72,14 +75,7 @@ struct Measured {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
-    if !args.all_cores {
-        affinity::pin_to_current_core().context("cannot pin the comparison to one core")?;
-    }
-
-    // With more threads, the load generator would take cores from the measured processes.
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build()?;
-    runtime.block_on(until_interrupted(Box::pin(compare(args))))
+    affinity::block_on(args.all_cores, Box::pin(compare(args)))
 }
 
 #[expect(clippy::print_stderr, reason = "the progress of a run of minutes")]
@@ -109,15 +105,11 @@ async fn compare(args: &Args) -> Result<Vec<Report>> {
 
         for (prepared, Measured { workload, rounds }) in prepared.iter().zip(&mut results) {
             let costs = Box::pin(prepared.measure(&round)).await;
-            rounds.push(costs.with_context(|| workload.name())?);
+            rounds.push(costs.with_context(|| name_of(workload))?);
         }
     }
 
     Ok(tables::reports(&results, f64::from(args.threshold) / 100.0))
-}
-
-fn parse_seconds(text: &str) -> Result<Duration> {
-    Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
 /// The absolute path of a binary whose `--version` says that it is kvatlas.

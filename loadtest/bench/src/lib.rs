@@ -4,11 +4,12 @@
 //! subcommand starts the real processes on loopback, compares what they answer with what
 //! simulated engines hold, and gives its figures as a [`Report`].
 
+mod baseline;
 mod compare;
-mod credentials;
 mod fleet;
 pub mod gateway;
 mod healing;
+mod measure;
 mod page;
 mod publishers;
 mod quantiles;
@@ -17,6 +18,8 @@ mod savings;
 mod score;
 mod soak;
 mod store;
+#[cfg(test)]
+mod tests;
 mod usage;
 
 use std::path::{Path, PathBuf};
@@ -24,10 +27,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
-use loadtest_engines::until_interrupted;
+use loadtest_testbed::until_interrupted;
 use tokio::runtime::Runtime;
 
 pub use report::Report;
+
+/// As in the released binary.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Measures KVAtlas, and tests it behind a real Envoy.
 #[derive(Parser)]
@@ -49,11 +56,13 @@ enum Benchmark {
     ///
     /// The exit status is 1 if NEW is worse in any row, and 2 if the comparison fails.
     Compare(compare::Args),
+    /// Requests per CPU second of the gateway, with and without KV events, and of smg.
+    CompareSmg(compare::smg::Args),
     /// Engines' events through each store into a scorer: rate, delay, cold start.
     Store(store::Args),
     /// Steady churn of a large index: memory and disk over time, and a scorer that starts late.
     Soak(soak::Args),
-    /// Score over the wire, alone and while events are applied.
+    /// Score over the wire, alone, while events are applied, and with TLS.
     Score(score::Args),
     /// The endpoint picker behind a real Envoy: what it costs, and what must hold.
     Gateway(gateway::command::Args),
@@ -65,28 +74,22 @@ enum Benchmark {
     Healing(healing::Args),
     /// Routing strategies on a simulated fleet, in virtual time.
     Fleet(Box<fleet::Args>),
-    /// A server of the Score API that does no work; started by `score`.
+    /// A server that does no work; started by `score` and `gateway cost`.
     #[command(hide = true)]
-    ScoreEcho(score::EchoArgs),
-    /// An endpoint picker that does no work; started by `gateway cost`.
-    #[command(hide = true)]
-    PickInTurn(gateway::PickInTurnArgs),
+    Baseline,
 }
 
 /// Runs the subcommand of the command line. The status is 1 if a report has a finding.
 pub fn run() -> Result<ExitCode> {
-    let args = Args::parse();
-    let reports = match &args.benchmark {
-        Benchmark::Fleet(fleet) => fleet::run(fleet)?,
-        Benchmark::Compare(compare) => match compare::run(compare) {
-            Ok(reports) => reports,
-            Err(error) => return Ok(comparison_failed(&error)),
-        },
-        others => {
-            let work = Box::pin(reports(others, args.kvatlas.as_deref()));
-            Runtime::new()?.block_on(until_interrupted(work))?
-        }
+    run_with(&Args::parse())
+}
+
+fn run_with(args: &Args) -> Result<ExitCode> {
+    let reports = match (reports(args), &args.benchmark) {
+        (Err(error), Benchmark::Compare(_)) => return Ok(comparison_failed(&error)),
+        (reports, _) => reports?,
     };
+
     print(&reports, args.json);
     let clean = reports.iter().all(Report::is_clean);
     Ok(if clean {
@@ -96,7 +99,20 @@ pub fn run() -> Result<ExitCode> {
     })
 }
 
-async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Report>> {
+fn reports(args: &Args) -> Result<Vec<Report>> {
+    let kvatlas = args.kvatlas.as_deref();
+    match &args.benchmark {
+        Benchmark::Fleet(args) => fleet::run(args),
+        Benchmark::Compare(args) => compare::run(args),
+        Benchmark::CompareSmg(args) => compare::smg::run(args, &binary(kvatlas)?),
+        others => {
+            let work = Box::pin(run_on_all_cores(others, kvatlas));
+            Runtime::new()?.block_on(until_interrupted(work))
+        }
+    }
+}
+
+async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Report>> {
     match benchmark {
         Benchmark::Store(args) => store::run(args, &binary(kvatlas)?).await,
         Benchmark::Soak(args) => Box::pin(soak::run(args, &binary(kvatlas)?)).await,
@@ -105,9 +121,8 @@ async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Re
         Benchmark::Healing(args) => Box::pin(healing::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
-        Benchmark::ScoreEcho(args) => score::serve_echo(args).await.map(|()| Vec::new()),
-        Benchmark::PickInTurn(args) => gateway::pick_in_turn(args).await.map(|()| Vec::new()),
-        Benchmark::Fleet(_) | Benchmark::Compare(_) => Ok(Vec::new()),
+        Benchmark::Baseline => baseline::serve().await.map(|()| Vec::new()),
+        Benchmark::Fleet(_) | Benchmark::Compare(_) | Benchmark::CompareSmg(_) => Ok(Vec::new()),
     }
 }
 

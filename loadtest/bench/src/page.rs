@@ -6,7 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::{Feed, Prompt, loopback, payload};
+use loadtest_engines::{Feed, Prompt, payload};
+use loadtest_testbed::{Port, eventually};
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, ReportDecisionsRequest};
 use simulator::unix_time;
@@ -16,7 +17,6 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::Report;
-use crate::gateway::{Client, eventually, get};
 use crate::publishers::now_micros;
 use crate::store::Deployment;
 use crate::usage::{machine, processor_seconds};
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     }
     report_decisions(&deployment, &engines).await?;
     wait_for_blocks(&deployment, engines.len()).await?;
-    let url = format!("http://127.0.0.1:{}/", deployment.http);
+    let url = deployment.scorer().url(Port::Http) + "/";
     let columns = ["engines", "load ms", "page open %", "no page %"];
     let title = format!("The page for operators ({})", machine());
     let mut report = Report::new(title, &columns);
@@ -97,7 +97,7 @@ async fn engine(subscriber: &str, number: usize) -> Result<Feed> {
 
 /// Reports made-up decisions, as pickers would.
 async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<()> {
-    let url = format!("http://127.0.0.1:{}", deployment.grpc);
+    let url = deployment.scorer().url(Port::Grpc);
     let mut routes = RoutesClient::connect(url).await?;
     let address = |at: usize| engines[at % engines.len()].address.clone();
     let decisions = (1..200_usize).map(|number| {
@@ -143,18 +143,17 @@ async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<(
 }
 
 async fn wait_for_blocks(deployment: &Deployment, engines: usize) -> Result<()> {
-    let address = loopback(deployment.http);
     let held = (engines * BLOCKS as usize) as u64;
     eventually("all blocks in the index", async || {
-        let answer = Client::once(address, get("127.0.0.1", "/v1/stats")).await?;
-        Ok((answer.json()?["memberships"] == held).then_some(()))
+        let stats = deployment.scorer().get_json("/v1/stats").await?;
+        Ok((stats["memberships"] == held).then_some(()))
     })
     .await
 }
 
 /// Processor time of the process that serves the page, in percent of a core.
 async fn processor_share(deployment: &Deployment, time: Duration) -> Result<f64> {
-    let process = deployment.scorer()?;
+    let process = deployment.scorer().id()?;
     let before = processor_seconds(process)?;
     sleep(time).await;
     let used = processor_seconds(process)? - before;

@@ -1,6 +1,7 @@
 //! Nearest-rank quantiles.
 
 /// Sorted samples.
+#[derive(Default)]
 pub(crate) struct Quantiles(Vec<f64>);
 
 impl Quantiles {

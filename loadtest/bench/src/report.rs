@@ -95,6 +95,12 @@ impl fmt::Display for Report {
     }
 }
 
+/// A flag's value as the command line spells it.
+pub(crate) fn name_of(value: &impl clap::ValueEnum) -> String {
+    let value = value.to_possible_value();
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,24 +9,22 @@
 pub(crate) mod traffic;
 mod truth;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed, eventually, loopback, raft_store, start_all};
 use serde_json::{Value, json};
 use simulator::engine::{CacheEvent, Generation};
 use simulator::{EngineSim, EventsEndpoint};
-use tempfile::TempDir;
 use tokio::task::JoinSet;
+use traffic::Traffic;
+use truth::{CAUSES, Truth};
 
 use crate::Report;
 use crate::fleet::Trace;
 use crate::gateway::command::world::{HOST, MODEL};
-use crate::gateway::{Client, LIMIT, TOKENIZER, eventually, get, post, start_engines};
-use traffic::Traffic;
-use truth::{CAUSES, Truth};
+use crate::gateway::{Client, TOKENIZER, post, start_engines};
 
 const BLOCK_TOKENS: usize = 16;
 const ENGINES: usize = 4;
@@ -70,25 +68,15 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     })
 }
 
-/// Engines, and the processes around them. All end when it is dropped.
-struct Setup<'a> {
-    kvatlas: &'a Path,
+/// Engines, and the test bed of the processes around them.
+struct Setup {
     engines: Vec<EngineSim>,
     truth: Arc<Mutex<Truth>>,
-    processes: Vec<Process>,
-    folder: TempDir,
+    bed: Testbed,
 }
 
-/// Where a process listens.
-#[derive(Clone, Copy)]
-struct Ports {
-    http: SocketAddr,
-    grpc: SocketAddr,
-    clients: SocketAddr,
-}
-
-impl<'a> Setup<'a> {
-    async fn new(kvatlas: &'a Path, engines: usize, tokens: usize, speed: f64) -> Result<Self> {
+impl Setup {
+    async fn new(kvatlas: &Path, engines: usize, tokens: usize, speed: f64) -> Result<Self> {
         let truth = Arc::<Mutex<Truth>>::default();
         let engines = start_engines(engines, MODEL, |config| {
             let truth = Arc::clone(&truth);
@@ -107,64 +95,38 @@ impl<'a> Setup<'a> {
             (config.replay, config.has_topic, config.speed) = (Some(loopback(0)), false, speed);
         });
         Ok(Self {
-            kvatlas,
             engines: engines.await?,
             truth,
-            processes: Vec::new(),
-            folder: tempfile::tempdir()?,
+            bed: Testbed::new(kvatlas)?,
         })
     }
 
-    /// Starts a store of one node, and returns the flags of its users.
-    async fn start_store(&mut self) -> Result<String> {
-        let ([address, http], folder) = (free_ports().await?.map(loopback), self.folder.path());
-        let settings = json!({"store": {
-            "node_id": 1, "listen": address, "advertise": address, "http": http,
-            "data": folder.join("store"), "peers": {"1": address}, "bootstrap": true,
-        }});
-        let mut process =
-            Program::role(self.kvatlas, folder, "store", "store", &settings)?.start()?;
-        process.ready(http.port(), LIMIT).await?;
-        self.processes.push(process);
-        Ok(format!(
-            "--set=store.backend=raft --set=store.addresses=[{address}]"
-        ))
+    /// Starts a store of one node.
+    async fn start_store(&self) -> Result<Vec<Server>> {
+        let mut nodes = self.bed.raft_nodes(1).await?;
+        start_all(&mut nodes).await?;
+        Ok(nodes)
     }
 
-    /// Starts a role, with `flags` beside its ports, the model and the engines.
-    async fn start(&mut self, role: &str, flags: &str) -> Result<Ports> {
-        let [http, grpc, clients, other, health] = free_ports().await?.map(loopback);
-        let mut line = format!("{role} --http={http} --grpc={grpc} {flags}");
-        if role != "scorer" {
-            line += &format!(
-                " --bind=tcp://{other} --set=epp.grpc={clients} --set=epp.health={health}"
-            );
+    /// Starts a role, with `settings` beside the model and the engines.
+    async fn start(&self, name: &str, role: Role, settings: Value) -> Result<Server> {
+        let mut server = self.bed.server(name, role).await?;
+        server.args([format!("--model={MODEL}={TOKENIZER}")]);
+        if role != Role::Scorer {
+            server.flags("--endpoint", self.engines.iter().map(EngineSim::address));
             // A busy machine then decides as an idle one.
-            line += " --set=epp.scorer_timeout=60s --set=epp.serve.decision_timeout=90s";
-            line.extend(
-                self.engines
-                    .iter()
-                    .map(|it| format!(" --endpoint={}", it.address())),
+            server.flags(
+                "--set",
+                ["epp.scorer_timeout=60s", "epp.serve.decision_timeout=90s"],
             );
         }
-        if role == "gateway" {
-            line += &format!(" --listen={clients}");
-        }
-        let args = line.split_whitespace().map(str::to_owned);
-        let args = args.chain([format!("--model={MODEL}={TOKENIZER}")]);
-        let name = format!("{role}-{}", self.processes.len());
-        let mut process = Program::new(self.kvatlas, self.folder.path(), &name, args).start()?;
-        process.ready(http.port(), LIMIT).await?;
-        self.processes.push(process);
-        Ok(Ports {
-            http,
-            grpc,
-            clients,
-        })
+
+        server.set(settings).start().await?;
+        Ok(server)
     }
 
     /// Sends each engine new prompts until the scorer counts one of them.
-    async fn until_counted(&self, scorer: Ports) -> Result<()> {
+    async fn until_counted(&self, scorer: &Server) -> Result<()> {
         let mut token = 0;
         for engine in &self.engines {
             let before = settled(scorer).await?["events"]["computed_tokens"].take();
@@ -184,16 +146,12 @@ impl<'a> Setup<'a> {
     }
 }
 
-async fn read(scorer: Ports, path: &str) -> Result<Value> {
-    Client::once(scorer.http, get(HOST, path)).await?.json()
-}
-
 /// The fleet's sums, once they have stayed the same for a moment.
-async fn settled(scorer: Ports) -> Result<Value> {
+async fn settled(scorer: &Server) -> Result<Value> {
     let mut last = Value::Null;
     eventually("sums that stay", async || {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        let fleet = read(scorer, "/v1/savings").await?["fleet"].take();
+        let fleet = scorer.get_json("/v1/savings").await?["fleet"].take();
         let before = std::mem::replace(&mut last, fleet["events"].clone());
         Ok((before == last).then_some(fleet))
     })
@@ -201,7 +159,7 @@ async fn settled(scorer: Ports) -> Result<Value> {
 }
 
 /// The fleet's sums with so many requests.
-async fn counted(scorer: Ports, requests: usize) -> Result<Value> {
+async fn counted(scorer: &Server, requests: usize) -> Result<Value> {
     let has_all = |fleet: &Value| fleet["requests"] == requests;
     eventually("all requests", async || {
         Ok(Some(settled(scorer).await?).filter(has_all))
@@ -225,26 +183,38 @@ fn number(value: &Value) -> f64 {
 }
 
 async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
-    let mut setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 4.0).await?;
+    let setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 4.0).await?;
     let store = setup.start_store().await?;
-    let first = setup.start("standalone", &store).await?;
-    let second = setup.start("scorer", &store).await?;
-    let (scorers, mut gateways) = (
-        format!("--scorer={} --scorer={}", first.grpc, second.grpc),
-        Vec::new(),
-    );
-    for _ in 0..2 {
-        gateways.push(setup.start("gateway", &scorers).await?.clients);
+    let first = &setup
+        .start("first", Role::StandaloneWithPicker, raft_store(&store))
+        .await?;
+    let second = &setup
+        .start("second", Role::Scorer, raft_store(&store))
+        .await?;
+
+    let scorers = [first, second].map(|scorer| scorer.address(Port::Grpc));
+    let mut gateways = Vec::new();
+    for name in ["gateway-1", "gateway-2"] {
+        let settings = json!({"epp": {"scorers": scorers}});
+        gateways.push(
+            setup
+                .start(name, Role::GatewayWithoutIndex, settings)
+                .await?,
+        );
     }
+    let entrances = gateways.iter().map(|gateway| gateway.address(Port::Listen));
+
     setup.until_counted(second).await?;
-    let requests = Traffic::run(gateways, &setup.truth, args, true).await?;
+    let requests = Traffic::run(entrances.collect(), &setup.truth, args, true).await?;
     let sums = [
         counted(first, requests.len()).await?,
         counted(second, requests.len()).await?,
     ];
     let [mut all, mut said, mut right] = [[0.0; CAUSES.len()]; 3];
     for (id, truth) in &requests {
-        let found = read(second, &format!("/v1/decisions?request_id={id}")).await?;
+        let found = second
+            .get_json(&format!("/v1/decisions?request_id={id}"))
+            .await?;
         for (at, cause) in CAUSES.iter().enumerate() {
             let tokens = number(&found["decisions"][0]["causes"][*cause]);
             all[at] += truth[at] as f64;
@@ -290,15 +260,23 @@ async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
 }
 
 async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
-    let mut setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 0.0).await?;
+    let setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 0.0).await?;
     let store = setup.start_store().await?;
-    let listener = setup.start("standalone", &store).await?;
+    let listener = &setup
+        .start("listener", Role::StandaloneWithPicker, raft_store(&store))
+        .await?;
     setup.until_counted(listener).await?;
     let engines = setup.engines.iter().map(EngineSim::address).collect();
     let requests = Traffic::run(engines, &setup.truth, args, false).await?;
     let truth: usize = requests.iter().map(|(_, causes)| causes[1]).sum();
     settled(listener).await?;
-    let command = ["report", "--json", "--http", &listener.http.to_string()].map(str::to_owned);
+    let command = [
+        "report",
+        "--json",
+        "--http",
+        &listener.address(Port::Http).to_string(),
+    ]
+    .map(str::to_owned);
     let output = tokio::process::Command::new(kvatlas)
         .args(command)
         .output()
@@ -307,14 +285,18 @@ async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
     let reported = number(&printed["fleet"]["events"]["held_elsewhere_tokens"]);
     // A scorer that starts now gets a snapshot, and a standalone gets the engines' replays.
     let late = [
-        setup.start("scorer", &store).await?,
-        setup.start("standalone", "").await?,
+        setup
+            .start("late-scorer", Role::Scorer, raft_store(&store))
+            .await?,
+        setup
+            .start("late-standalone", Role::StandaloneWithPicker, json!({}))
+            .await?,
     ];
-    let blocks = read(listener, "/v1/stats").await?["memberships"].take();
+    let blocks = listener.get_json("/v1/stats").await?["memberships"].take();
     let mut again = 0.0;
-    for late in late {
+    for late in &late {
         let is_whole =
-            async || Ok((read(late, "/v1/stats").await?["memberships"] == blocks).then_some(()));
+            async || Ok((late.get_json("/v1/stats").await?["memberships"] == blocks).then_some(()));
         eventually("a whole index", is_whole).await?;
         again += number(&settled(late).await?["events"]["held_elsewhere_tokens"]);
     }
@@ -365,8 +347,8 @@ async fn more_cache(kvatlas: &Path, trace: Arc<Trace>, multiples: &[usize]) -> R
 /// Returns the engines' own hit rate in percent, and the gateway's sums.
 async fn replay(kvatlas: &Path, trace: &Arc<Trace>, times: usize) -> Result<(f64, Value)> {
     const CLIENTS: usize = 8;
-    let mut setup = Setup::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
-    let gateway = setup.start("gateway", "").await?;
+    let setup = Setup::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
+    let gateway = &setup.start("gateway", Role::Gateway, json!({})).await?;
     setup.until_counted(gateway).await?;
     let (mut prompts, mut cached) = (0, 0);
     let mut running: JoinSet<Result<(Client, u64)>> = JoinSet::new();
@@ -384,7 +366,7 @@ async fn replay(kvatlas: &Path, trace: &Arc<Trace>, times: usize) -> Result<(f64
                 cached += tokens;
                 client
             }
-            _ => Client::connect(gateway.clients).await?,
+            _ => Client::connect(gateway.address(Port::Listen)).await?,
         };
         let reply = scaled(request.reply_tokens);
         running.spawn(async move {

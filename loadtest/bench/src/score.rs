@@ -7,27 +7,31 @@
 //! The rows are measured in alternating rounds, so that other load on the machine affects all
 //! alike. Before anything is timed, every answer is compared with what the engines hold.
 
+mod calls;
 mod client;
-mod echo;
-mod late;
 mod prompts;
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use loadtest_engines::{Process, Program, free_port, wait_for_port};
+use loadtest_testbed::{Port, Server, Testbed};
 
-pub(crate) use self::client::{Caller, Requests, matched_tokens, tokens, verify};
-pub(crate) use self::echo::{EchoArgs, serve_echo};
-pub(crate) use self::prompts::{Placement, TestPrompt};
+use self::calls::Calls;
+use self::client::{dense, queries, verify};
 use crate::Report;
+use crate::baseline::Baseline;
+use crate::measure::{Side, measure, parse_seconds};
 use crate::publishers::Fleet;
 use crate::quantiles::Quantiles;
-use crate::store::Deployment;
-use crate::usage::{machine, processor_seconds};
+use crate::store::{Deployment, Store};
+use crate::usage::machine;
+
+pub(crate) use self::client::{Caller, Requests, matched_tokens, tokens};
+pub(crate) use self::prompts::{Placement, TestPrompt};
 
 /// The pause after a round, in which the index applies what was sent.
 const DRAIN: Duration = Duration::from_secs(1);
@@ -45,8 +49,8 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 7_200)]
     tokens: usize,
     /// Seconds of every turn.
-    #[arg(long, default_value_t = 2.0)]
-    seconds: f64,
+    #[arg(long, default_value = "2", value_parser = parse_seconds)]
+    seconds: Duration,
     /// Turns of every row.
     #[arg(long, default_value_t = 4)]
     turns: usize,
@@ -60,8 +64,7 @@ pub(crate) struct Args {
 
 struct World {
     kvatlas: Deployment,
-    echo: Process,
-    echo_port: u16,
+    echo: Server,
     fleet: Fleet,
     prompts: Vec<TestPrompt>,
 }
@@ -72,29 +75,21 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let fleet = placement.publish(&kvatlas.events).await?;
     let prompts = placement.asked();
     verify(&kvatlas, &prompts).await?;
-    let (echo, echo_port) = start_echo(placement.sharing()).await?;
+    let echo = Baseline::ScoreEcho(placement.sharing());
+    let echo = echo.start(&Testbed::new(program)?).await?;
     let mut world = World {
         kvatlas,
         echo,
-        echo_port,
         fleet,
         prompts,
     };
     let latencies = latencies(args, &mut world).await.context("one at a time")?;
-    let rates = rates(args, &world).await.context("many at a time")?;
+    let forms = forms(args, &world).await.context("many at a time")?;
     drop(world);
 
-    let late = late::compare(args, program, &placement).await;
-    Ok(vec![latencies, rates, late.context("a late scorer")?])
-}
-
-/// Starts an echo whose answers have this many endpoints. Also returns its port.
-pub(crate) async fn start_echo(endpoints: usize) -> Result<(Process, u16)> {
-    let port = free_port().await?;
-    let args = format!("score-echo --port {port} --endpoints {endpoints}");
-    let echo = Program::without_log(&std::env::current_exe()?, "echo", &args).start()?;
-    wait_for_port(port, Duration::from_secs(60)).await?;
-    Ok((echo, port))
+    let replicated = Box::pin(replicated(args, program, &placement)).await;
+    let [late, access] = replicated.context("with a Raft store")?;
+    Ok(vec![latencies, forms, late, access])
 }
 
 /// What the engines publish during a round.
@@ -154,11 +149,11 @@ type Times = (Vec<f64>, Vec<f64>);
 
 /// Returns the block events sent, the seconds taken, and the times of the calls.
 async fn round(args: &Args, world: &mut World, events: Events) -> Result<(u64, f64, Times)> {
-    let time = Duration::from_secs_f64(args.seconds);
+    let time = args.seconds;
     let stop = Arc::new(AtomicBool::new(false));
     let requests = tokens(&world.prompts);
-    let ports = [world.kvatlas.grpc, world.echo_port];
-    let calls = call_alternately(ports, requests, Arc::clone(&stop));
+    let addresses = [world.kvatlas.grpc, world.echo.address(Port::Listen)];
+    let calls = call_alternately(addresses, requests, Arc::clone(&stop));
     // On a thread of its own, so that publishing does not delay it.
     let caller = std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -181,7 +176,7 @@ async fn round(args: &Args, world: &mut World, events: Events) -> Result<(u64, f
 }
 
 async fn call_alternately(
-    [score, echo]: [u16; 2],
+    [score, echo]: [SocketAddr; 2],
     requests: Requests,
     stop: Arc<AtomicBool>,
 ) -> Result<Times> {
@@ -201,41 +196,106 @@ async fn call_alternately(
     Ok(times)
 }
 
-/// Throughput with several callers. They share the cores with the server, so the figure is requests
-/// per second of the server's own processor time.
-async fn rates(args: &Args, world: &World) -> Result<Report> {
-    let (kvatlas, echo) = (world.kvatlas.scorer()?, world.echo.id());
-    let (grpc, http, echo_port) = (world.kvatlas.grpc, world.kvatlas.http, world.echo_port);
-    let (tokens, dense) = (tokens(&world.prompts), client::dense(&world.prompts));
-    let queries = client::queries(&world.prompts);
-    let mut rows = [
-        ("Score, `tokens`", kvatlas, grpc, Arc::clone(&tokens)),
-        ("Score, `token_ids_le`", kvatlas, grpc, Arc::clone(&dense)),
-        ("`/query`, Dynamo's form", kvatlas, http, queries),
-        ("echo, `tokens`", echo, echo_port, tokens),
-        ("echo, `token_ids_le`", echo, echo_port, dense),
-    ]
-    .map(|row| (row, 0_u64, 0.0));
-    let time = Duration::from_secs_f64(args.seconds);
-    for _ in 0..args.turns {
-        for ((name, process, port, requests), answered, processor) in &mut rows {
-            let before = processor_seconds(*process)?;
-            let calls = client::call_for(*port, requests, args.callers, time).await;
-            *answered += calls.with_context(|| (*name).to_owned())?;
-            *processor += processor_seconds(*process)? - before;
-        }
-    }
+/// Several callers at a time, with each form of a request.
+async fn forms(args: &Args, world: &World) -> Result<Report> {
     let title = format!("{} callers, as much as is answered", args.callers);
-    let columns = [
-        "request",
-        "requests per processor second",
-        "us of the server",
-    ];
-    let mut report = Report::new(title, &columns);
-    for ((name, ..), answered, processor) in rows {
-        let rate = answered as f64 / processor;
-        let figures = [format!("{rate:.0}"), format!("{:.0}", 1e6 / rate)];
-        report.row([name.to_owned()].into_iter().chain(figures));
+    let mut report = Report::new(title, COST_COLUMNS);
+    let scorer = world.kvatlas.scorer();
+
+    for (form, port, requests) in [
+        ("`tokens`", Port::Grpc, tokens(&world.prompts)),
+        ("`token_ids_le`", Port::Grpc, dense(&world.prompts)),
+        (
+            "`/query` in Dynamo's form",
+            Port::Http,
+            queries(&world.prompts),
+        ),
+    ] {
+        let calls = Calls::connect(scorer, port, None, &requests, args.callers);
+        let mut sides = vec![Side::start(&format!("scorer, {form}"), calls).await?];
+        if port == Port::Grpc {
+            let calls = Calls::connect(&world.echo, Port::Listen, None, &requests, args.callers);
+            sides.push(Side::start(&format!("echo, {form}"), calls).await?);
+        }
+        add_costs(&mut report, args, &mut sides).await?;
     }
     Ok(report)
+}
+
+/// A scorer that has followed all events of a Raft store, beside one that started from a snapshot, and
+/// beside one with TLS. An index is fast only where the blocks of a chain arrived in their order.
+async fn replicated(args: &Args, program: &Path, placement: &Placement) -> Result<[Report; 2]> {
+    let prompts = placement.asked();
+    let side = async |name: &str, kvatlas: &Deployment, requests: Requests, callers: usize| {
+        verify(kvatlas, &prompts).await?;
+        let credentials = kvatlas.credentials.as_ref();
+        let calls = Calls::connect(
+            kvatlas.scorer(),
+            Port::Grpc,
+            credentials,
+            &requests,
+            callers,
+        );
+        Side::start(name, calls).await
+    };
+
+    let mut plain = Deployment::start(Store::Raft, Testbed::new(program)?).await?;
+    let _fleet = placement.publish(&plain.events).await?;
+    let protected = Deployment::start(Store::RaftTls, Testbed::new(program)?).await?;
+    let protected_fleet = placement.publish(&protected.events).await?;
+
+    let mut sides = [
+        side("plain", &plain, tokens(&prompts), 1).await?,
+        side("TLS and tokens", &protected, tokens(&prompts), 1).await?,
+    ];
+    let mut access = Report::new(
+        "Scorers of two Raft stores, one caller, `tokens`",
+        COST_COLUMNS,
+    );
+    add_costs(&mut access, args, &mut sides).await?;
+    drop((protected, protected_fleet));
+
+    let first = side("followed all events", &plain, dense(&prompts), args.callers).await?;
+    let added = plain.add_scorer("late-scorer").await?;
+    added.context("no further scorer")?.ready().await?;
+    let second = side(
+        "started from a snapshot",
+        &plain,
+        dense(&prompts),
+        args.callers,
+    )
+    .await?;
+    let mut late = Report::new(
+        "Two scorers of one Raft store, `token_ids_le`",
+        COST_COLUMNS,
+    );
+    add_costs(&mut late, args, &mut [first, second]).await?;
+
+    Ok([late, access])
+}
+
+const COST_COLUMNS: &[&str] = &[
+    "called",
+    "requests per processor second",
+    "us of the server",
+    "p50 us",
+    "p99 us",
+];
+
+/// Callers share the cores with the server, so a rate is per second of the server's own CPU time.
+async fn add_costs(report: &mut Report, args: &Args, sides: &mut [Side<Calls>]) -> Result<()> {
+    let time = args.seconds * u32::try_from(args.turns * sides.len())?;
+    let costs = measure(sides, time).await?;
+
+    for (side, cost) in sides.iter().zip(costs) {
+        let cpu_seconds = cost.cpu_seconds_per_operation();
+        report.row([
+            side.name.clone(),
+            format!("{:.0}", 1.0 / cpu_seconds),
+            format!("{:.0}", cpu_seconds * 1e6),
+            format!("{:.0}", cost.latency_seconds.at(0.5) * 1e6),
+            format!("{:.0}", cost.latency_seconds.at(0.99) * 1e6),
+        ]);
+    }
+    Ok(())
 }

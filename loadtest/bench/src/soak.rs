@@ -4,16 +4,19 @@
 mod ages;
 mod chats;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest_engines::readyz;
+use loadtest_testbed::{Port, Testbed};
+use serde_json::json;
 
 use self::ages::{Disturbances, sample_ages};
 use self::chats::{ChatArgs, ChatCallers};
 use crate::Report;
-use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS};
+use crate::publishers::{Fleet, MODEL, MessageMix, PROMPT_BLOCKS};
+use crate::report::name_of;
 use crate::store::{Deployment, ScorerView, Store};
 use crate::usage::{Usage, machine};
 
@@ -82,8 +85,6 @@ struct Observations {
 }
 
 struct LateScorer {
-    grpc: u16,
-    http: u16,
     started: Instant,
     ready_after: Option<Duration>,
 }
@@ -101,21 +102,18 @@ const PEAKS: &[&str] = &[
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let time = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
-    let tokenizer = args.chats.tokenizer()?;
-    let starting = Deployment::with_tokenizer(
-        args.store,
-        kvatlas,
-        &args.redis_server,
-        None,
-        None,
-        tokenizer,
-    );
-    let mut deployment = starting.await?;
+    let mut bed = Testbed::new(kvatlas)?;
+    bed.redis_server.clone_from(&args.redis_server);
+    if let Some(tokenizer) = args.chats.tokenizer()? {
+        bed.settings["models"] = json!([{ "name": MODEL, "source": tokenizer }]);
+    }
+
+    let mut deployment = Deployment::start(args.store, bed).await?;
     let engines = usize::from(args.engines);
     let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
     let fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts, args.mix);
     let mut fleet = fleet.await?;
-    let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
+    let mut scorer = deployment.view().await?;
     fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
 
@@ -135,7 +133,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let title = format!(
         "{} minutes of {rate:.0} block events a second over {held} memberships, {} ({})",
         args.minutes,
-        args.store.name(),
+        name_of(&args.store),
         machine()
     );
     let mut peaks = Report::new(title, PEAKS);
@@ -156,11 +154,11 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 
     let total = seen.total_report();
     let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
-    if let Err(error) = compare(deployment.grpc, &fleet).await {
+    if let Err(error) = compare(&deployment, deployment.grpc, &fleet).await {
         scorers.finding(format!("scorer: {error:#}"));
     }
     if let Some(mut late) = seen.late {
-        if let Err(error) = late.compare(&fleet).await {
+        if let Err(error) = late.compare(&deployment, &fleet).await {
             scorers.finding(format!("late-scorer: {error:#}"));
         }
         let seconds = late
@@ -185,7 +183,7 @@ async fn watch(deployment: &mut Deployment, time: Duration) -> Result<Observatio
         let elapsed = started.elapsed();
         let part = elapsed.div_duration_f64(time);
         match &mut seen.late {
-            Some(late) => late.probe().await,
+            Some(late) => late.probe(deployment).await,
             None if part >= LATE => seen.late = LateScorer::start(deployment).await?,
             None => {}
         }
@@ -273,38 +271,36 @@ impl Observations {
     }
 }
 
-async fn compare(grpc: u16, fleet: &Fleet) -> Result<()> {
-    let mut scorer = ScorerView::connect(grpc, None).await?;
+async fn compare(deployment: &Deployment, grpc: SocketAddr, fleet: &Fleet) -> Result<()> {
+    let mut scorer = ScorerView::connect(grpc, deployment.credentials.as_ref()).await?;
     scorer.caught_up(fleet).await?;
     scorer.check(fleet).await
 }
 
 impl LateScorer {
     async fn start(deployment: &mut Deployment) -> Result<Option<Self>> {
-        let ports = deployment.add_scorer("late-scorer").await?;
-        Ok(ports.map(|[grpc, http]| Self {
-            grpc,
-            http,
+        let scorer = deployment.add_scorer("late-scorer").await?;
+        Ok(scorer.map(|_| Self {
             started: Instant::now(),
             ready_after: None,
         }))
     }
 
-    async fn probe(&mut self) {
-        if self.ready_after.is_none() && readyz(self.http).await.is_ok() {
+    async fn probe(&mut self, deployment: &Deployment) {
+        if self.ready_after.is_none() && deployment.scorer().probe().await.is_ok() {
             self.ready_after = Some(self.started.elapsed());
         }
     }
 
     /// A run may be shorter than the start of a process, so the scorer has [`START_LIMIT`] at least.
-    async fn compare(&mut self, fleet: &Fleet) -> Result<()> {
+    async fn compare(&mut self, deployment: &Deployment, fleet: &Fleet) -> Result<()> {
         while self.ready_after.is_none() {
             let waited = self.started.elapsed();
             ensure!(waited < START_LIMIT, "not ready after {waited:.0?}");
             tokio::time::sleep(SAMPLE_PAUSE).await;
-            self.probe().await;
+            self.probe(deployment).await;
         }
-        compare(self.grpc, fleet).await
+        compare(deployment, deployment.scorer().address(Port::Grpc), fleet).await
     }
 }
 

@@ -10,14 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use loadtest_testbed::Testbed;
 use tokio::task::JoinSet;
 
-pub(crate) use self::deployment::{Deployment, Store};
-pub(crate) use self::scorer::ScorerView;
 use crate::Report;
 use crate::publishers::{Fleet, MessageMix, now_micros};
 use crate::quantiles::Quantiles;
+use crate::report::name_of;
 use crate::usage::{Usage, machine};
+
+pub(crate) use self::deployment::{Deployment, Store};
+pub(crate) use self::scorer::ScorerView;
 
 /// Prompts that each engine's cache holds: 8,192 blocks.
 const PROMPTS_HELD: usize = 128;
@@ -49,7 +52,10 @@ pub(crate) struct Args {
     events: u64,
     #[command(flatten)]
     mix: MessageMix,
-    /// Seconds at half that rate, for the delay; and as many beside a flood.
+    /// Block events per second while the delay is measured; default: half the highest rate.
+    #[arg(long)]
+    rate: Option<f64>,
+    /// Seconds at that rate; and as many beside a flood.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// The Redis or Valkey server.
@@ -90,10 +96,13 @@ async fn measure(
     store: Store,
     engines: usize,
 ) -> Result<[String; 11]> {
-    let mut deployment =
-        Deployment::start(store, kvatlas, &args.redis_server, args.cores, None).await?;
+    let mut bed = Testbed::new(kvatlas)?;
+    bed.redis_server.clone_from(&args.redis_server);
+    bed.cores = args.cores;
+
+    let mut deployment = Deployment::start(store, bed).await?;
     let mut fleet = Fleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
-    let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
+    let mut scorer = deployment.view().await?;
     fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
 
@@ -106,12 +115,12 @@ async fn measure(
     scorer.check(&fleet).await.context("throughput")?;
 
     let time = Duration::from_secs(args.seconds);
-    let delays = delays(&mut fleet, &scorer, rate / 2.0, time).await;
+    let delays = delays(&mut fleet, &scorer, args.rate.unwrap_or(rate / 2.0), time).await;
     let (sent_at, delays) = delays.context("delay")?;
     let delays = Quantiles::of(delays);
     let started = match deployment.restart_scorer().await.context("cold start")? {
         Some(time) => {
-            let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
+            let mut scorer = deployment.view().await?;
             scorer.check(&fleet).await.context("cold start")?;
             format!("{:.2}", time.as_secs_f64())
         }
@@ -120,7 +129,7 @@ async fn measure(
     let flooded = beside_flood(&deployment, engines, time);
     let flooded = Quantiles::of(Box::pin(flooded).await.context("flood")?);
     Ok([
-        store.name(),
+        name_of(&store),
         engines.to_string(),
         format!("{rate:.0}"),
         format!("{sent_at:.0}"),
@@ -157,7 +166,7 @@ async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> 
     let mix = MessageMix::PREFILL_ONLY;
     let engine = |number| Fleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
     let (mut quiet, mut flood) = (engine(first).await?, engine(first + 1).await?);
-    let scorer = ScorerView::connect(deployment.grpc, None).await?;
+    let scorer = deployment.view().await?;
     let mut flooding = JoinSet::new();
     flooding.spawn(async move { flood.send_while(|_| true).await });
     let (_, delays) = delays(&mut quiet, &scorer, QUIET_RATE, time).await?;
@@ -168,7 +177,7 @@ async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> 
 
 /// Returns the rate reached, which is below `rate` on a busy machine, and the delays. A delay is
 /// the microseconds from sending a message of the first engine until the scorer counts it.
-pub(crate) async fn delays(
+async fn delays(
     fleet: &mut Fleet,
     scorer: &ScorerView,
     rate: f64,

@@ -38,6 +38,11 @@ impl Usage {
     }
 }
 
+pub(crate) fn resident_bytes(process: u32) -> Result<u64> {
+    let no_data = Path::new("");
+    Ok(Usage::of(process, no_data)?.resident_bytes)
+}
+
 fn written_bytes(process: u32) -> Option<u64> {
     let counters = fs::read_to_string(format!("/proc/{process}/io")).ok()?;
     let mut lines = counters.lines();
@@ -88,23 +93,6 @@ pub(crate) fn open_files(process: u32) -> Result<usize> {
     let files = fs::read_dir(format!("/proc/{process}/fd"))
         .with_context(|| format!("process {process} has ended"))?;
     Ok(files.count())
-}
-
-/// Whether every thread of a process has been stopped by a signal.
-pub(crate) fn is_stopped(process: u32) -> Result<bool> {
-    let tasks = fs::read_dir(format!("/proc/{process}/task"))
-        .with_context(|| format!("process {process} has ended"))?;
-    for task in tasks {
-        // A thread may end meanwhile.
-        let Ok(stat) = fs::read_to_string(task?.path().join("stat")) else {
-            continue;
-        };
-        let state = stat.rsplit_once(')').context("no name")?.1.trim_start();
-        if !state.starts_with('T') {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// What the figures were measured on.

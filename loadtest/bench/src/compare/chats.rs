@@ -1,34 +1,31 @@
-//! The workloads `new-prompt`, `next-turn` and `large-pool`: one chat request at a time through the
-//! gateway.
+//! Chat requests through a router: the workloads `new-prompt`, `next-turn` and `large-pool`, and those
+//! of the comparison with smg.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
 use loadtest_engines::BLOCK_SIZE;
-use serde_json::{Value, json};
+use loadtest_testbed::{Metrics, Port, Server, eventually};
+use serde_json::Value;
 use simulator::EngineSim;
 
-use super::gateway::start_gateway;
-use super::round::Subject;
-use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{
-    Client, GatewayProcess, Metrics, eventually, post, start_discoverable_engines,
-};
+use super::routers::{start_measured_gateway, start_smg};
+use super::traffic::{Prompts, Traffic};
+use crate::gateway::command::world::{CHAT, HOST, MODEL};
+use crate::gateway::{Client, post, start_discoverable_engines};
+use crate::measure::Subject;
 
 const ENGINES: usize = 4;
 
 /// Small caches, so that the warm-up fills them and new prompts evict blocks.
 const CACHE_TOKENS: usize = 16_384;
 
-/// Words of a new prompt, and of the system prompt that all conversations share.
-const PROMPT_WORDS: usize = 2_000;
-const QUESTION_WORDS: usize = 100;
-const SHORT_PROMPT_WORDS: usize = 500;
+/// For long prompts, a cache has this many tokens for each word of a prompt.
+const CACHE_TOKENS_PER_WORD: usize = 4;
 
-/// Requests of one conversation.
-const TURNS: u64 = 8;
-
+/// Of all connections together. Each connection sends at least one.
 const SLICE_REQUESTS: u64 = 4;
 
 /// The share of the next turns' tokens that must be cached, and be predicted as cached. The turns
@@ -37,68 +34,99 @@ const HIT_RATE_MIN: f64 = 0.8;
 const JUDGED_REQUESTS_MIN: u64 = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Traffic {
-    NewPrompts,
-    NextTurns,
-    ShortPrompts,
+pub(super) enum Router {
+    Gateway,
+    GatewayWithoutEvents,
+    Smg,
 }
 
 pub(super) struct Chats {
-    gateway: GatewayProcess,
-    client: Client,
+    router: Router,
+    server: Server,
+    clients: Vec<Client>,
     traffic: Traffic,
-    /// The engines that publish KV events.
-    publishers: Vec<EngineSim>,
+    engines: Vec<EngineSim>,
+    /// Empty for smg.
     metrics_before: Metrics,
     requests: u64,
+    prompt_tokens: u64,
 }
 
 impl Chats {
-    pub(super) async fn with_events(binary: &Path, traffic: Traffic) -> Result<Self> {
+    /// Starts the router before simulated engines of its own.
+    pub(super) async fn start(router: Router, binary: &Path, traffic: Traffic) -> Result<Self> {
+        let cache_tokens = CACHE_TOKENS.max(CACHE_TOKENS_PER_WORD * traffic.words);
         let engines = start_discoverable_engines(ENGINES, MODEL, |config| {
             config.engine.block_size = BLOCK_SIZE;
-            config.engine.kv_tokens = CACHE_TOKENS;
-            config.engine.max_model_len = CACHE_TOKENS / 2;
+            config.engine.kv_tokens = cache_tokens;
+            config.engine.max_model_len = cache_tokens / 2;
+            if router != Router::Gateway {
+                config.events = None;
+                config.replay = None;
+            }
         });
         let engines = engines.await?;
 
-        let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
-        Self::start(binary, traffic, &addresses, engines).await
+        let pool: Vec<_> = engines.iter().map(EngineSim::address).collect();
+        let server = match router {
+            Router::Smg => start_smg(binary, &pool).await?,
+            _ => start_measured_gateway(binary, &pool).await?,
+        };
+
+        // Each engine caches the conversations' system prompt, which shows that its events arrive.
+        let first_turn = Traffic::one_at_a_time(Prompts::NextTurns, traffic.words).body(0, 0);
+        for engine in pool {
+            chat(&mut Client::connect(engine).await?, &first_turn).await?;
+        }
+        Self::connect(router, server, traffic, engines).await
     }
 
-    pub(super) async fn with_large_pool(binary: &Path, pool: &[SocketAddr]) -> Result<Self> {
-        Self::start(binary, Traffic::ShortPrompts, pool, Vec::new()).await
-    }
-
-    async fn start(
+    pub(super) async fn with_large_pool(
         binary: &Path,
         traffic: Traffic,
         pool: &[SocketAddr],
-        publishers: Vec<EngineSim>,
     ) -> Result<Self> {
-        let gateway = start_gateway(binary, pool).await?;
+        let gateway = start_measured_gateway(binary, pool).await?;
+        Self::connect(Router::GatewayWithoutEvents, gateway, traffic, Vec::new()).await
+    }
 
-        // Each engine caches the conversations' system prompt, which shows that its events arrive.
-        for engine in &publishers {
-            let mut client = Client::connect(engine.address()).await?;
-            chat(&mut client, &Traffic::NextTurns.messages(0)).await?;
+    async fn connect(
+        router: Router,
+        server: Server,
+        traffic: Traffic,
+        engines: Vec<EngineSim>,
+    ) -> Result<Self> {
+        if router == Router::Gateway {
+            wait_for_events(&server, &engines).await?;
         }
-        wait_for_events(&gateway, &publishers).await?;
+        let metrics_before = match router {
+            Router::Smg => Metrics::default(),
+            _ => server.metrics().await?,
+        };
 
+        let address = server.address(Port::Listen);
+        let clients = (0..traffic.connections).map(|_| Client::connect(address));
         Ok(Self {
-            client: Client::connect(gateway.address).await?,
-            metrics_before: Metrics::read(gateway.http).await?,
-            gateway,
+            router,
+            server,
+            clients: try_join_all(clients).await?,
             traffic,
-            publishers,
+            engines,
+            metrics_before,
             requests: 0,
+            prompt_tokens: 0,
         })
+    }
+
+    /// As the engines have counted them.
+    pub(super) fn mean_prompt_tokens(&self) -> u64 {
+        self.prompt_tokens / self.requests
     }
 
     /// A new gateway may not predict its first hits, so a short run goes on until they weigh little.
     async fn verify_hits(&mut self) -> Result<()> {
         loop {
-            let metrics = Metrics::read(self.gateway.http).await?;
+            let metrics = self.server.metrics().await?;
             let growth = |name| metrics.sum(name, &[]) - self.metrics_before.sum(name, &[]);
 
             let tokens = growth("kvatlas_epp_prompt_tokens_total");
@@ -110,7 +138,7 @@ impl Chats {
             }
 
             ensure!(
-                self.requests < JUDGED_REQUESTS_MIN,
+                self.requests < JUDGED_REQUESTS_MIN * u64::from(self.traffic.connections),
                 "of {tokens} prompt tokens, {cached} were cached and {predicted} were predicted, \
                  expected more than {expected:.0}"
             );
@@ -120,22 +148,40 @@ impl Chats {
 }
 
 impl Subject for Chats {
-    fn process_id(&self) -> Result<u32> {
-        Ok(self.gateway.process.id())
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.server.id()?])
     }
 
     async fn run_slice(&mut self) -> Result<u64> {
-        for _ in 0..SLICE_REQUESTS {
-            chat(&mut self.client, &self.traffic.messages(self.requests)).await?;
-            self.requests += 1;
+        let connections = u64::from(self.traffic.connections);
+        let before = self.requests;
+
+        while self.requests - before < SLICE_REQUESTS {
+            let traffic = self.traffic;
+            let number = self.requests / connections;
+            let chats = self
+                .clients
+                .iter_mut()
+                .zip(0..)
+                .map(async |(client, connection)| {
+                    chat(client, &traffic.body(connection, number)).await
+                });
+
+            self.prompt_tokens += try_join_all(chats).await?.iter().sum::<u64>();
+            self.requests += connections;
         }
-        Ok(SLICE_REQUESTS)
+        Ok(self.requests - before)
     }
 
     async fn verify(&mut self) -> Result<()> {
-        wait_for_events(&self.gateway, &self.publishers).await?;
+        match self.router {
+            Router::Gateway => wait_for_events(&self.server, &self.engines).await?,
+            Router::GatewayWithoutEvents => {}
+            // The slices have checked that every request was served.
+            Router::Smg => return Ok(()),
+        }
 
-        let metrics = Metrics::read(self.gateway.http).await?;
+        let metrics = self.server.metrics().await?;
         let growth = |name: &str, labels: &[&str]| {
             metrics.sum(name, labels) - self.metrics_before.sum(name, labels)
         };
@@ -151,50 +197,54 @@ impl Subject for Chats {
         let not_up = metrics.sum("kvatlas_epp_engines_not_up", &[]);
         ensure!(not_up == 0.0, "{not_up} engines are not up");
 
-        if self.traffic == Traffic::NextTurns {
+        if self.router == Router::Gateway && self.traffic.prompts == Prompts::NextTurns {
             self.verify_hits().await?;
         }
         Ok(())
     }
 }
 
-impl Traffic {
-    /// The messages of the request with this number.
-    fn messages(self, number: u64) -> Vec<Value> {
-        let message = |role, words, seed| json!({"role": role, "content": text(words, seed)});
-        match self {
-            Self::NewPrompts => vec![message("user", PROMPT_WORDS, number)],
-            Self::ShortPrompts => vec![message("user", SHORT_PROMPT_WORDS, number)],
-            Self::NextTurns => {
-                let mut messages = vec![message("system", PROMPT_WORDS, u64::MAX)];
-                for earlier in number - number % TURNS..number {
-                    messages.push(message("user", QUESTION_WORDS, earlier));
-                    messages.push(message("assistant", 1, earlier));
-                }
-                messages.push(message("user", QUESTION_WORDS, number));
-                messages
-            }
-        }
-    }
-}
-
-async fn chat(client: &mut Client, messages: &[Value]) -> Result<()> {
-    let body = json!({"model": MODEL, "max_tokens": 1, "messages": messages});
-    let answer = client.ask(post(HOST, CHAT, &body)).await?;
-
+/// Returns the prompt's tokens.
+async fn chat(client: &mut Client, body: &Value) -> Result<u64> {
+    let answer = client.ask(post(HOST, CHAT, body)).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
-    answer.usage().context("a response has no usage")?;
-    Ok(())
+
+    let usage = answer.usage().context("a response has no usage")?;
+    usage["prompt_tokens"].as_u64().context("no prompt tokens")
 }
 
-async fn wait_for_events(gateway: &GatewayProcess, publishers: &[EngineSim]) -> Result<()> {
+async fn wait_for_events(gateway: &Server, publishers: &[EngineSim]) -> Result<()> {
     eventually("all KV events applied", async || {
         let sequences = publishers.iter().map(|engine| engine.stats().sequence);
         let published: u64 = sequences.sum();
 
-        let metrics = Metrics::read(gateway.http).await?;
+        let metrics = gateway.metrics().await?;
         let applied = metrics.sum("kvatlas_ingest_messages_total", &["applied"]);
         Ok((applied >= published as f64).then_some(()))
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::KVATLAS;
+
+    #[tokio::test]
+    async fn streamed_chats_have_the_tokens_that_were_asked_for() {
+        for prompts in [Prompts::New, Prompts::NextTurns] {
+            let traffic = Traffic::streamed(prompts, 1_000, 2);
+            let start = Chats::start(Router::GatewayWithoutEvents, &KVATLAS, traffic);
+            let mut chats = Box::pin(start).await.unwrap();
+
+            // A whole conversation on each connection.
+            while chats.requests < 16 {
+                chats.run_slice().await.unwrap();
+            }
+
+            chats.verify().await.unwrap();
+            let tokens = chats.mean_prompt_tokens();
+            assert!((950..1_050).contains(&tokens), "{tokens}");
+        }
+    }
 }

@@ -8,16 +8,14 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use loadtest_engines::loopback;
+use loadtest_testbed::{LIMIT, Port, Server, loopback};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::gateway::start_gateway;
-use super::round::Subject;
+use super::routers::start_measured_gateway;
 use crate::gateway::command::world::{CHAT, HOST, said};
-use crate::gateway::{
-    Answer, Client, EchoEngine, GatewayProcess, LIMIT, Metrics, post, with_header,
-};
+use crate::gateway::{Answer, Client, EchoEngine, post, with_header};
+use crate::measure::Subject;
 
 /// A slice is one response of this many chunks.
 const SLICE_CHUNKS: u64 = 256;
@@ -28,7 +26,7 @@ const CLOSING_PARTS: usize = 2;
 const STREAM_NAME: &str = "chunks";
 
 pub(super) struct Chunks {
-    gateway: GatewayProcess,
+    gateway: Server,
     engine: EchoEngine,
     client: Client,
     /// The sum over the `usage` of all streams.
@@ -38,10 +36,10 @@ pub(super) struct Chunks {
 impl Chunks {
     pub(super) async fn start(binary: &Path) -> Result<Self> {
         let engine = EchoEngine::forgetful("engine", loopback(0)).await?;
-        let gateway = start_gateway(binary, &[engine.address()]).await?;
+        let gateway = start_measured_gateway(binary, &[engine.address()]).await?;
 
         Ok(Self {
-            client: Client::connect(gateway.address).await?,
+            client: Client::connect(gateway.address(Port::Listen)).await?,
             gateway,
             engine,
             completion_tokens: 0.0,
@@ -65,8 +63,8 @@ impl Chunks {
 }
 
 impl Subject for Chunks {
-    fn process_id(&self) -> Result<u32> {
-        Ok(self.gateway.process.id())
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.gateway.id()?])
     }
 
     async fn run_slice(&mut self) -> Result<u64> {
@@ -92,7 +90,7 @@ impl Subject for Chunks {
     }
 
     async fn verify(&mut self) -> Result<()> {
-        let metrics = Metrics::read(self.gateway.http).await?;
+        let metrics = self.gateway.metrics().await?;
         let counted = metrics.sum("kvatlas_epp_completion_tokens_total", &[]);
         let reported = self.completion_tokens;
         ensure!(

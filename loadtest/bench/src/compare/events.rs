@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use loadtest_testbed::{LIMIT, Signal};
 use tokio::time::timeout;
 
-use super::round::Subject;
-use crate::gateway::LIMIT;
+use crate::measure::Subject;
 use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS, PreparedFleet};
 use crate::store::{Deployment, ScorerView};
 
@@ -44,19 +43,19 @@ impl Events {
 }
 
 impl Subject for Events {
-    fn process_id(&self) -> Result<u32> {
-        self.kvatlas.scorer()
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.kvatlas.scorer().id()?])
     }
 
     async fn run_slice(&mut self) -> Result<u64> {
-        let process = Pid::from_raw(self.process_id()?.try_into()?).context("no process")?;
+        let process = self.kvatlas.scorer();
 
         // The process finds the whole slice waiting. If it raced the sender, a slower binary would
         // get larger batches, which cost less per event.
-        kill_process(process, Signal::STOP)?;
+        process.signal(Signal::STOP)?;
         let sending = self.fleet.send_while(|sent| sent < SLICE_BLOCK_EVENTS);
         let sent = timeout(LIMIT, sending).await;
-        kill_process(process, Signal::CONT)?;
+        process.signal(Signal::CONT)?;
         let sent = sent.context("a slice does not fit into the sockets' buffers")??;
 
         self.scorer.caught_up(&self.fleet).await?;

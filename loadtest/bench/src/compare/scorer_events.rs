@@ -9,29 +9,27 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::grpc::{self, GrpcChannel};
+use loadtest_testbed::{LIMIT, Port, Role, Server, Testbed};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{StatsRequest, StatsResponse};
 use serde_json::json;
-use tempfile::TempDir;
 
 use self::deltas::DeltaSource;
-pub(super) use self::deltas::PromptShape;
 use self::store::ScriptedStore;
-use super::round::Subject;
-use crate::credentials::{self, GrpcChannel};
-use crate::gateway::LIMIT;
+use crate::measure::Subject;
+
+pub(super) use self::deltas::PromptShape;
 
 /// A slice is long enough that the scorer's answer to `Stats` is a small part of it.
 const SLICE_BLOCK_EVENTS: u64 = 400_000;
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) struct ScorerEvents {
-    scorer: Process,
+    scorer: Server,
     index: IndexClient<GrpcChannel>,
     store: ScriptedStore,
     source: DeltaSource,
-    _folder: TempDir,
 }
 
 impl ScorerEvents {
@@ -41,16 +39,13 @@ impl ScorerEvents {
         shape: PromptShape,
     ) -> Result<Self> {
         let mut store = ScriptedStore::start().await?;
-        let [grpc, http] = free_ports().await?;
-        let settings = json!({
-            "scorer": { "grpc": loopback(grpc), "http": loopback(http) },
+        let mut scorer = Testbed::new(binary)?.server("scorer", Role::Scorer).await?;
+        scorer.set(json!({
             "store": { "backend": "raft", "addresses": [store.address] },
             "telemetry": { "log_level": "warn" },
-        });
-        let folder = tempfile::tempdir()?;
-        let program = Program::role(binary, folder.path(), "scorer", "scorer", &settings)?;
-        let mut scorer = program.start()?;
-        scorer.ready(http, LIMIT).await?;
+        }));
+        scorer.start().await?;
+        let channel = grpc::connect(scorer.address(Port::Grpc), None).await?;
 
         let mut source = DeltaSource::new(memberships, shape)?;
         store.send(source.announcements()).await?;
@@ -60,10 +55,9 @@ impl ScorerEvents {
 
         let mut started = Self {
             scorer,
-            index: IndexClient::new(credentials::connect(grpc, None).await?),
+            index: IndexClient::new(channel),
             store,
             source,
-            _folder: folder,
         };
         started.caught_up().await?;
         Ok(started)
@@ -89,8 +83,8 @@ impl ScorerEvents {
 }
 
 impl Subject for ScorerEvents {
-    fn process_id(&self) -> Result<u32> {
-        Ok(self.scorer.id())
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.scorer.id()?])
     }
 
     async fn run_slice(&mut self) -> Result<u64> {

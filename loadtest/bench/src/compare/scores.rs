@@ -5,9 +5,9 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use loadtest_engines::Feed;
+use loadtest_testbed::eventually;
 
-use super::round::Subject;
-use crate::gateway::eventually;
+use crate::measure::Subject;
 use crate::publishers::MODEL;
 use crate::score::{Caller, Placement, Requests, TestPrompt, matched_tokens, tokens};
 use crate::store::Deployment;
@@ -84,8 +84,8 @@ impl<'a> Scores<'a> {
 }
 
 impl Subject for Scores<'_> {
-    fn process_id(&self) -> Result<u32> {
-        self.kvatlas.scorer()
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.kvatlas.scorer().id()?])
     }
 
     async fn run_slice(&mut self) -> Result<u64> {
@@ -93,10 +93,5 @@ impl Subject for Scores<'_> {
             self.call_next().await?;
         }
         Ok(SLICE_CALLS)
-    }
-
-    /// The slices have checked every answer.
-    async fn verify(&mut self) -> Result<()> {
-        Ok(())
     }
 }

@@ -2,8 +2,9 @@
 
 use super::Measured;
 use super::ratio::{Ratio, RatioVerdict, geometric_mean};
-use super::round::ProcessCost;
 use crate::Report;
+use crate::measure::Cost;
+use crate::report::name_of;
 use crate::usage::machine;
 
 const COLUMNS: &[&str] = &[
@@ -12,14 +13,14 @@ const COLUMNS: &[&str] = &[
 
 struct Quantity {
     title: &'static str,
-    value: fn(&ProcessCost) -> f64,
+    value: fn(&Cost) -> f64,
     better: &'static str,
     worse: &'static str,
 }
 
 const CPU_TIME: Quantity = Quantity {
     title: "CPU time per operation, in microseconds",
-    value: |cost| cost.cpu_seconds_per_operation * 1e6,
+    value: |cost| cost.cpu_seconds_per_operation() * 1e6,
     better: "faster",
     worse: "slower",
 };
@@ -50,7 +51,7 @@ impl Quantity {
         let ratios = Vec::from_iter(old.iter().zip(&new).map(|(old, new)| new / old));
         let ratio = Ratio::of(&ratios);
 
-        let name = measured.workload.name();
+        let name = name_of(&measured.workload);
         let verdict = match ratio.verdict(threshold) {
             RatioVerdict::Same => "same",
             RatioVerdict::Better => self.better,
@@ -91,9 +92,10 @@ mod tests {
 
     #[test]
     fn only_a_worse_row_is_a_finding() {
-        let cost = |cpu_seconds_per_operation, resident_bytes| ProcessCost {
-            cpu_seconds_per_operation,
+        let cost = |cpu_seconds, resident_bytes| Cost {
+            cpu_seconds_by_process: vec![cpu_seconds],
             resident_bytes,
+            ..Cost::default()
         };
         // The machine's speed changes far more than the binaries differ.
         let rounds = [1e-4, 2e-4, 4e-4].map(|seconds| Costs {

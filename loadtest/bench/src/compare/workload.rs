@@ -5,15 +5,19 @@ use clap::ValueEnum;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::Args;
-use super::chats::{Chats, Traffic};
+use super::chats::{Chats, Router};
 use super::chunks::Chunks;
 use super::events::Events;
 use super::round::{Costs, Round};
 use super::scorer_events::{PromptShape, ScorerEvents};
 use super::scores::{ScoreInputs, Scores};
+use super::traffic::{Prompts, Traffic};
 use crate::gateway::EchoEngine;
 use crate::gateway::command::world::echoes;
 use crate::publishers::PreparedFleet;
+
+const PROMPT_WORDS: usize = 2_000;
+const SHORT_PROMPT_WORDS: usize = 500;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Workload {
@@ -43,11 +47,6 @@ pub(super) enum PreparedWorkload {
 }
 
 impl Workload {
-    pub(super) fn name(self) -> String {
-        let value = self.to_possible_value();
-        value.map_or_else(String::new, |value| value.get_name().to_owned())
-    }
-
     pub(super) async fn prepare(self, args: &Args) -> Result<PreparedWorkload> {
         let memberships = args.memberships.get();
         let endpoints = args.endpoints.get();
@@ -56,8 +55,12 @@ impl Workload {
             Self::Event => PreparedWorkload::Events(Events::prepare(memberships)?),
             Self::ScorerEvent => PreparedWorkload::ScorerEvents(memberships, args.shape),
             Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
-            Self::NewPrompt => PreparedWorkload::Chats(Traffic::NewPrompts),
-            Self::NextTurn => PreparedWorkload::Chats(Traffic::NextTurns),
+            Self::NewPrompt => {
+                PreparedWorkload::Chats(Traffic::one_at_a_time(Prompts::New, PROMPT_WORDS))
+            }
+            Self::NextTurn => {
+                PreparedWorkload::Chats(Traffic::one_at_a_time(Prompts::NextTurns, PROMPT_WORDS))
+            }
             Self::Chunk => PreparedWorkload::Chunks,
             Self::LargePool => {
                 raise_file_limit(endpoints)?;
@@ -77,13 +80,14 @@ impl PreparedWorkload {
             }
             Self::Scores(inputs) => round.run(|binary| Scores::start(binary, inputs)).await,
             Self::Chats(traffic) => {
-                let start = |binary| Chats::with_events(binary, *traffic);
+                let start = |binary| Chats::start(Router::Gateway, binary, *traffic);
                 round.run(start).await
             }
             Self::Chunks => round.run(Chunks::start).await,
             Self::LargePool(engines) => {
                 let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-                let start = |binary| Chats::with_large_pool(binary, &pool);
+                let traffic = Traffic::one_at_a_time(Prompts::New, SHORT_PROMPT_WORDS);
+                let start = |binary| Chats::with_large_pool(binary, traffic, &pool);
                 round.run(start).await
             }
         }

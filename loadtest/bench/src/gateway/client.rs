@@ -11,14 +11,13 @@ use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use loadtest_testbed::LIMIT;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-
-use crate::gateway::LIMIT;
 
 /// Why a body broke off.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -2,23 +2,22 @@
 //! simulated engines, and reaches the others through links that can be slow or cut.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_engines::{Process, Program, Proxy, Quality, free_ports, loopback};
+use loadtest_engines::{Proxy, Quality};
+use loadtest_testbed::{LIMIT, Port, Role, Server, Testbed, eventually, free_ports, loopback};
 use serde_json::{Value, json};
 use simulator::engine::Generation;
 use simulator::{EngineSim, EventsEndpoint};
-use tempfile::TempDir;
 use tokio::sync::watch;
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
 use crate::gateway::index::{TOKENIZER, start_engines};
-use crate::gateway::{Body, Client, LIMIT, Metrics, Programs, eventually, get, post, with_header};
+use crate::gateway::{Body, Client, Programs, get, post, with_header};
 
 /// Names and regions.
 const CLUSTERS: [(&str, &str); 3] = [("paris", "eu"), ("frankfurt", "eu"), ("ohio", "us")];
@@ -34,24 +33,22 @@ pub struct Clusters {
     pub each: Vec<Cluster>,
     /// From which cluster to which.
     links: Vec<([usize; 2], Proxy, watch::Sender<Quality>)>,
-    _folder: TempDir,
 }
 
 pub struct Cluster {
     pub engines: Vec<EngineSim>,
     /// Where clients connect.
     pub address: SocketAddr,
-    pub http: SocketAddr,
-    _process: Process,
+    pub gateway: Server,
 }
 
 impl Clusters {
     /// Engines compute `speed` times as fast as real ones. Returns when all gateways have their
     /// peers' loads and samples.
     pub async fn start(programs: &Programs, link: Quality, speed: f64) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        std::fs::write(folder.path().join("keys"), KEYS)?;
-        std::fs::write(folder.path().join("peer-key"), "between")?;
+        let bed = Testbed::new(&programs.kvatlas)?;
+        std::fs::write(bed.folder().join("keys"), KEYS)?;
+        std::fs::write(bed.folder().join("peer-key"), "between")?;
         let addresses = free_ports::<3>().await?.map(loopback);
         let (mut each, mut links) = (Vec::new(), Vec::new());
         for (from, address) in addresses.into_iter().enumerate() {
@@ -62,21 +59,17 @@ impl Clusters {
                 peers.push(json!({
                     "name": CLUSTERS[to].0, "region": CLUSTERS[to].1,
                     "url": format!("http://{}", proxy.address()),
-                    "key_file": folder.path().join("peer-key"),
+                    "key_file": bed.folder().join("peer-key"),
                 }));
                 links.push(([from, to], proxy, sender));
             }
-            let cluster = Cluster::start(programs, folder.path(), from, address, peers, speed);
+            let cluster = Cluster::start(&bed, from, address, peers, speed);
             each.push(cluster.await?);
         }
         for cluster in &each {
             cluster.reaches(2).await?;
         }
-        Ok(Self {
-            each,
-            links,
-            _folder: folder,
-        })
+        Ok(Self { each, links })
     }
 
     /// Changes the links from and to a cluster.
@@ -118,28 +111,27 @@ impl Clusters {
 
 impl Cluster {
     async fn start(
-        programs: &Programs,
-        folder: &Path,
+        bed: &Testbed,
         number: usize,
         address: SocketAddr,
         peers: Vec<Value>,
         speed: f64,
     ) -> Result<Self> {
         let (name, region) = CLUSTERS[number];
-        let [http, grpc, events] = free_ports().await?.map(loopback);
+        let mut gateway = bed.server(name, Role::Gateway).await?;
+        gateway.set_address(Port::Listen, address);
+
         let engines = start_engines(ENGINES, MODEL, |config| {
             config.name = format!("{name}-{}", config.name);
-            config.events = Some(EventsEndpoint::Connect(format!("tcp://{events}")));
+            config.events = Some(EventsEndpoint::Connect(gateway.url(Port::Events)));
             (config.speed, config.engine.generation) = (speed, Generation::V0_32);
             (config.engine.block_size, config.engine.max_num_seqs) = (16, RUNNING_MAX);
         });
         let engines = engines.await?;
         let settings = json!({
             "cluster": name,
-            "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
-            "scorer": {"grpc": grpc, "http": http},
             "models": [{"name": MODEL, "source": TOKENIZER}],
-            "gateway": {"http": address, "keys": folder.join("keys")},
+            "gateway": {"keys": bed.folder().join("keys")},
             "epp": {
                 "endpoints": Vec::from_iter(engines.iter().map(EngineSim::address)),
                 "region": region, "peers": peers,
@@ -147,24 +139,21 @@ impl Cluster {
                 "scorer_timeout": "60s", "serve": {"decision_timeout": "90s"},
             },
         });
-        let program = Program::role(&programs.kvatlas, folder, name, "gateway", &settings)?;
-        let mut process = program.start()?;
-        process.ready(http.port(), LIMIT).await?;
+        gateway.set(settings).start().await?;
         for engine in &engines {
             engine.subscribed().await;
         }
         Ok(Self {
             engines,
             address,
-            http,
-            _process: process,
+            gateway,
         })
     }
 
     /// Waits until the gateway has fresh loads of this many peers, and the samples of all.
     pub async fn reaches(&self, peers: usize) -> Result<()> {
         eventually(&format!("{peers} peers"), async || {
-            let metrics = Metrics::read(self.http).await?;
+            let metrics = self.gateway.metrics().await?;
             let ranks = metrics.sum("kvatlas_epp_peer_ranks", &[]) as usize;
             let has_age = |(name, _): &&(&str, &str)| {
                 let label = format!("peer=\"{name}\"");

@@ -1,6 +1,5 @@
 //! The gateway suite's long form: each command's module says what must hold.
 
-mod access;
 mod burst;
 mod clusters;
 mod conversations;
@@ -45,8 +44,6 @@ enum Command {
     Failures(failures::Args),
     /// What a request costs on each way to an engine.
     Cost(cost::Args),
-    /// What TLS and tokens cost scorer, ingestor, store and picker.
-    Access(access::Args),
     /// Time to the first token of many questions at once, with the picker and in turn.
     Burst(burst::Args),
     /// What one tenant's flood does to another, with flow control and without.
@@ -76,7 +73,6 @@ pub(crate) async fn run(args: &Args, kvatlas: Option<&Path>) -> Result<Vec<Repor
         Command::Hostile(args) => Box::pin(hostile::run(args, &programs)).await,
         Command::Failures(args) => Box::pin(failures::run(args, &programs)).await,
         Command::Cost(args) => Box::pin(cost::run(args, &programs)).await,
-        Command::Access(args) => Box::pin(access::run(args, &programs)).await,
         Command::Burst(args) => Box::pin(burst::run(args, &programs)).await,
         Command::Flood => Box::pin(flood::run(&programs)).await,
         Command::EngineFaults(args) => Box::pin(engine_faults::run(args, &programs)).await,

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use http::Request;
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::gateway::programs::wait_for_ok;
-use crate::gateway::{Answer, Body, Client, Envoy, Manifests, Picker, Pool, Programs, post};
+use crate::gateway::{Answer, Body, Client, Envoy, Manifests, Pool, Programs, post};
 
 /// What a gateway is started with.
 #[derive(Debug, Clone)]
@@ -33,9 +32,9 @@ pub struct GatewaySetup {
 #[derive(Debug)]
 pub struct Gateway {
     pub envoy: Envoy,
-    pub picker: Picker,
+    pub picker: Server,
     manifests: PathBuf,
-    folder: TempDir,
+    bed: Testbed,
 }
 
 impl GatewaySetup {
@@ -60,35 +59,43 @@ impl GatewaySetup {
         self
     }
 
-    fn arguments(&self, manifests: &Path) -> Vec<String> {
-        let mut arguments = vec!["--manifests".to_owned(), manifests.display().to_string()];
-        for scorer in &self.scorers {
-            arguments.extend(["--scorer".to_owned(), scorer.to_string()]);
-        }
-        if let Some(folder) = &self.certificates {
-            arguments.extend(["--cert-path".to_owned(), folder.display().to_string()]);
-        }
-        for setting in &self.settings {
-            arguments.extend(["--set".to_owned(), setting.clone()]);
-        }
-        arguments
+    async fn start_picker(&self, bed: &Testbed, manifests: &Path) -> Result<Server> {
+        let mut picker = bed.server("picker", Role::Picker).await?;
+        picker
+            .args(["--health-checking"])
+            .flags("--manifests", [manifests.display()])
+            .flags("--scorer", &self.scorers)
+            .flags(
+                "--cert-path",
+                self.certificates.as_deref().map(Path::display),
+            )
+            .flags("--set", &self.settings)
+            .variable("KVATLAS__TELEMETRY__LOG_FORMAT", "json")
+            .variable(
+                "KVATLAS__TELEMETRY__LOG_LEVEL",
+                "info,router_ext_proc=debug",
+            );
+
+        picker.start().await?;
+        Ok(picker)
     }
 }
 
 impl Gateway {
     /// Returns when Envoy considers the picker healthy.
     pub async fn start(programs: &Programs, setup: &GatewaySetup) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let manifests = folder.path().join("manifests.yaml");
+        let bed = Testbed::new(&programs.kvatlas)?;
+        let manifests = bed.folder().join("manifests.yaml");
         std::fs::write(&manifests, setup.manifests.yaml())?;
-        let picker = Picker::start(programs, &setup.arguments(&manifests), folder.path()).await?;
-        let envoy = Envoy::start(programs, setup, picker.ext_proc, folder.path()).await?;
+        let picker = setup.start_picker(&bed, &manifests).await?;
+        let ext_proc = picker.address(Port::ExtProc).port();
+        let envoy = Envoy::start(programs, setup, ext_proc, &bed).await?;
         envoy.picker_is_healthy().await?;
         Ok(Self {
             envoy,
             picker,
             manifests,
-            folder,
+            bed,
         })
     }
 
@@ -105,9 +112,8 @@ impl Gateway {
     }
 
     /// Keeps the folder of the logs after the drop, and returns it.
-    pub fn keep_logs(&mut self) -> &Path {
-        self.folder.disable_cleanup(true);
-        self.folder.path()
+    pub fn keep_logs(&self) -> &Path {
+        self.bed.keep_folder()
     }
 
     /// The picker's line `Request handled` of a request.
@@ -120,7 +126,7 @@ impl Gateway {
         let what = format!("{message} of {request_id}");
         let matches =
             |line: &Value| line["message"] == message && line["x-request-id"] == request_id;
-        self.picker.log.wait_for(&what, matches).await
+        self.picker.log().wait_for(&what, matches).await
     }
 
     /// Envoy's line of the request whose header `x-test` has this value.
@@ -130,54 +136,29 @@ impl Gateway {
     }
 }
 
-/// `kvatlas gateway`, without Envoy; killed when dropped.
-#[derive(Debug)]
-pub(crate) struct GatewayProcess {
-    pub(crate) address: SocketAddr,
-    /// Where operators connect.
-    pub(crate) http: SocketAddr,
-    /// Where its scorer listens, if it has its own index.
-    pub(crate) grpc: SocketAddr,
-    pub(crate) process: Process,
-    _folder: TempDir,
-}
+/// Starts `kvatlas gateway`, which has its own index unless there are `scorers`. Returns when it has
+/// answered a request.
+pub(crate) async fn start_gateway(
+    kvatlas: &Path,
+    engines: &[SocketAddr],
+    scorers: &[SocketAddr],
+    settings: &[&str],
+) -> Result<Server> {
+    let role = if scorers.is_empty() {
+        Role::Gateway
+    } else {
+        Role::GatewayWithoutIndex
+    };
+    let mut gateway = Testbed::new(kvatlas)?.server("gateway", role).await?;
+    gateway
+        .flags("--scorer", scorers)
+        .flags("--endpoint", engines)
+        .flags("--set", settings)
+        .spawn()?;
 
-impl GatewayProcess {
-    /// Without `scorers` the gateway has its own index. Returns when it has answered a request.
-    pub(crate) async fn start(
-        kvatlas: &Path,
-        engines: &[SocketAddr],
-        scorers: &[SocketAddr],
-        settings: &[&str],
-    ) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let [listen, http, grpc, events] = free_ports().await?;
-        let address = loopback(listen);
-        let mut args = vec!["gateway".to_owned(), format!("--listen={address}")];
-        args.push(format!("--http=127.0.0.1:{http}"));
-        args.extend(scorers.iter().map(|scorer| format!("--scorer={scorer}")));
-        if scorers.is_empty() {
-            args.push(format!("--grpc=127.0.0.1:{grpc}"));
-            args.push(format!("--bind=tcp://127.0.0.1:{events}"));
-        }
-        args.extend(engines.iter().map(|engine| format!("--endpoint={engine}")));
-        args.extend(settings.iter().map(|setting| format!("--set={setting}")));
-
-        let mut program = Program::new(kvatlas, folder.path(), "gateway", args);
-        // A gateway saves its prompts there, and the next one on this port would read them.
-        let temporary = ("TMPDIR".to_owned(), folder.path().display().to_string());
-        program.variables.push(temporary);
-
-        let mut process = program.start()?;
-        let body = json!({"max_tokens": 1, "messages": [{"role": "user", "content": "Hi"}]});
-        let request = || post("gateway", "/v1/chat/completions", &body);
-        wait_for_ok(&mut process, address, request).await?;
-        Ok(Self {
-            address,
-            http: loopback(http),
-            grpc: loopback(grpc),
-            process,
-            _folder: folder,
-        })
-    }
+    let address = gateway.address(Port::Listen);
+    let body = json!({"max_tokens": 1, "messages": [{"role": "user", "content": "Hi"}]});
+    let request = || post("gateway", "/v1/chat/completions", &body);
+    wait_for_ok(&mut gateway, address, request).await?;
+    Ok(gateway)
 }

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Log, Server, Testbed, eventually, free_ports, loopback};
 
 use crate::gateway::programs::wait_for_ok;
-use crate::gateway::{Client, GatewaySetup, Log, Programs, eventually, get};
+use crate::gateway::{Client, GatewaySetup, Programs, get};
 
 const GATEWAY: &str = include_str!("../../../../testdata/envoy/gateway.yaml");
 const ORIGINAL_DST: &str = include_str!("../../../../testdata/envoy/pool-original-dst.yaml");
@@ -28,7 +28,7 @@ pub enum Pool {
 /// A running Envoy.
 #[derive(Debug)]
 pub struct Envoy {
-    pub process: Process,
+    pub server: Server,
     /// The listener that asks the picker.
     pub inference: SocketAddr,
     /// The listener without a picker.
@@ -40,13 +40,14 @@ pub struct Envoy {
 }
 
 impl Envoy {
-    /// Returns when Envoy is ready. Its files go into `folder`.
+    /// Returns when Envoy is ready.
     pub async fn start(
         programs: &Programs,
         setup: &GatewaySetup,
         picker_port: u16,
-        folder: &Path,
+        bed: &Testbed,
     ) -> Result<Self> {
+        let folder = bed.folder();
         let addresses = free_ports().await?.map(loopback);
         let [inference, plain, admin] = addresses;
         let (file, access_log) = (folder.join("envoy.yaml"), folder.join("access.log"));
@@ -54,17 +55,17 @@ impl Envoy {
         std::fs::write(&file, configuration)?;
         let options = "--disable-hot-restart --concurrency 1 --log-level warning \
                        --file-flush-interval-msec 50 --config-path";
-        let options = options.split(' ').map(str::to_owned);
-        let args = options.chain([file.display().to_string()]);
-        let program = Program::new(&programs.envoy, folder, "envoy", args);
-        let mut process = program.start()?;
-        wait_for_ok(&mut process, admin, || get("admin", "/ready")).await?;
+        let mut server = bed.program("envoy", &programs.envoy, inference);
+        server.args(options.split(' ')).args([file.display()]);
+        server.spawn()?;
+
+        wait_for_ok(&mut server, admin, || get("admin", "/ready")).await?;
         Ok(Self {
-            process,
+            server,
             inference,
             plain,
             admin,
-            access_log: Log(access_log),
+            access_log: Log::new(access_log),
         })
     }
 

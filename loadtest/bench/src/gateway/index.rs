@@ -5,88 +5,32 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed, loopback};
 use serde_json::json;
 use simulator::engine::Generation;
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
-use tempfile::TempDir;
 
-use crate::credentials::{self, Credentials};
-use crate::gateway::{LIMIT, Programs, eventually};
-use crate::usage::is_stopped;
+use crate::gateway::Programs;
 
 /// The tokenizer and chat template of this project's test model.
 pub(crate) const TOKENIZER: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
 
-/// Ingestor, store and scorer in one process; killed when dropped.
-#[derive(Debug)]
-pub struct Index {
-    pub process: Process,
-    events: SocketAddr,
-    pub grpc: SocketAddr,
-    pub http: SocketAddr,
-    _folder: TempDir,
+/// Starts ingestor, store and scorer in one process.
+pub async fn start_index(programs: &Programs, model: &str) -> Result<Server> {
+    start_index_on(&Testbed::new(&programs.kvatlas)?, model).await
 }
 
-impl Index {
-    /// Block keys match the suite's manifests: blocks of 64 tokens, hashed by the engines with seed
-    /// 42. Returns when the index is ready.
-    pub async fn start(programs: &Programs, model: &str) -> Result<Self> {
-        Self::start_with(programs, model, None).await
-    }
+/// Block keys match the suite's manifests: blocks of 64 tokens, hashed by the engines with seed 42.
+pub(crate) async fn start_index_on(bed: &Testbed, model: &str) -> Result<Server> {
+    let mut index = bed.server("index", Role::Standalone).await?;
+    index.set(json!({"models": [{
+        "name": model, "source": TOKENIZER, "block_size": 64, "profile": "engine",
+        "engine": {"algorithm": "sha256_cbor_64bit", "hash_seed": 42},
+    }]}));
 
-    /// With credentials, the ports have TLS and accept known clients only.
-    pub(crate) async fn start_with(
-        programs: &Programs,
-        model: &str,
-        credentials: Option<&Credentials>,
-    ) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let [events, grpc, http] = free_ports().await?.map(loopback);
-        let mut settings = json!({
-            "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
-            "scorer": {"grpc": grpc, "http": http},
-            "models": [{
-                "name": model, "source": TOKENIZER, "block_size": 64, "profile": "engine",
-                "engine": {"algorithm": "sha256_cbor_64bit", "hash_seed": 42},
-            }],
-        });
-        if let Some(credentials) = credentials {
-            credentials.protect(&mut settings);
-        }
-        let kvatlas = &programs.kvatlas;
-        let program = Program::role(kvatlas, folder.path(), "index", "standalone", &settings)?;
-        let mut index = Self {
-            process: program.start()?,
-            events,
-            grpc,
-            http,
-            _folder: folder,
-        };
-        match credentials {
-            None => index.process.ready(http.port(), LIMIT).await?,
-            Some(_) => credentials::ready(&mut index.process, http.port()).await?,
-        }
-        Ok(index)
-    }
-
-    /// Sends SIGSTOP and waits until every thread has stopped.
-    pub async fn freeze(&self) -> Result<()> {
-        self.process.signal("STOP").await?;
-        let stopped = async || Ok(is_stopped(self.process.id())?.then_some(()));
-        eventually("a stopped index", stopped).await
-    }
-
-    pub async fn thaw(&self) -> Result<()> {
-        self.process.signal("CONT").await
-    }
-
-    /// Starts an empty index on the same ports, after the process was killed.
-    pub async fn start_again(&mut self) -> Result<()> {
-        self.process.start_again()?;
-        self.process.ready(self.http.port(), LIMIT).await
-    }
+    index.start().await?;
+    Ok(index)
 }
 
 /// Simulated engines in this process; they end when dropped.
@@ -100,11 +44,11 @@ impl Fleet {
     pub async fn start(
         count: usize,
         model: &str,
-        index: &Index,
+        index: &Server,
         change: impl Fn(&mut SimConfig),
     ) -> Result<Self> {
         let engines = start_engines(count, model, |config| {
-            config.events = Some(EventsEndpoint::Connect(format!("tcp://{}", index.events)));
+            config.events = Some(EventsEndpoint::Connect(index.url(Port::Events)));
             change(config);
         });
         let engines = engines.await?;

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use http::Request;
-use loadtest_engines::Process;
+use loadtest_testbed::{Server, eventually};
 
-use crate::gateway::{Body, Client, eventually};
+use crate::gateway::{Body, Client};
 
 #[derive(Debug, Clone)]
 pub struct Programs {
@@ -56,16 +56,13 @@ fn installed_below(folder: &Path) -> Option<PathBuf> {
 
 /// Waits until a process answers this request with 200.
 pub(crate) async fn wait_for_ok(
-    process: &mut Process,
+    server: &mut Server,
     address: SocketAddr,
     request: impl Fn() -> Request<Body>,
 ) -> Result<()> {
-    let what = format!("an answer of {}", process.name());
+    let what = format!("an answer of {}", server.name());
     eventually(&what, async || {
-        if let Some(status) = process.ended() {
-            let (name, log) = (process.name(), process.log_end());
-            bail!("{name} ended with {status}{log}");
-        }
+        server.ensure_running()?;
         let answer = Client::once(address, request()).await;
         Ok(answer.ok().filter(|answer| answer.status == 200).map(drop))
     })

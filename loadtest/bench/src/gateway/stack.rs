@@ -4,17 +4,15 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use http::Request;
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::{Value, json};
 use simulator::{Core, EngineSim, Faults, SimConfig};
-use tempfile::TempDir;
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::index::{TOKENIZER, start_discoverable_engines};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{
-    Body, Client, Envoy, GatewaySetup, LIMIT, Manifests, Mode, Pool, Programs, get, post,
-    post_bytes,
+    Body, Client, Envoy, GatewaySetup, Manifests, Mode, Pool, Programs, post, post_bytes,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -43,10 +41,8 @@ pub struct Stack {
     pub engines: Vec<EngineSim>,
     /// Where clients connect.
     pub address: SocketAddr,
-    /// Where operators connect.
-    pub http: SocketAddr,
-    _processes: (Process, Option<Envoy>),
-    _folder: TempDir,
+    pub kvatlas: Server,
+    _envoy: Option<Envoy>,
 }
 
 impl Stack {
@@ -60,39 +56,34 @@ impl Stack {
     ) -> Result<Self> {
         let engines = start_discoverable_engines(engines, MODEL, change).await?;
         let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
-        let folder = tempfile::tempdir()?;
-        let [listen, http, grpc, events, health] = free_ports().await?.map(loopback);
-        let own = match front_end {
-            FrontEnd::Gateway => format!("gateway --listen={listen}"),
-            FrontEnd::Envoy => format!(
-                "standalone --health-checking --set=epp.grpc={listen} --set=epp.health={health}"
-            ),
+
+        let bed = Testbed::new(&programs.kvatlas)?;
+        let (role, port) = match front_end {
+            FrontEnd::Gateway => (Role::Gateway, Port::Listen),
+            FrontEnd::Envoy => (Role::StandaloneWithPicker, Port::ExtProc),
         };
-        let ports = format!("{own} --http={http} --grpc={grpc} --bind=tcp://{events}");
-        let mut args: Vec<_> = ports.split(' ').map(str::to_owned).collect();
-        args.push(format!("--model={MODEL}={TOKENIZER}"));
-        args.extend(
-            addresses
-                .iter()
-                .map(|engine| format!("--endpoint={engine}")),
-        );
-        let mut process =
-            Program::new(&programs.kvatlas, folder.path(), "kvatlas", args).start()?;
-        process.ready(http.port(), LIMIT).await?;
+        let mut kvatlas = bed.server("kvatlas", role).await?;
+        kvatlas
+            .args((front_end == FrontEnd::Envoy).then_some("--health-checking"))
+            .args([format!("--model={MODEL}={TOKENIZER}")])
+            .flags("--endpoint", &addresses);
+        kvatlas.start().await?;
+
+        let listen = kvatlas.address(port);
         let mut envoy = None;
         if front_end == FrontEnd::Envoy {
             let manifests = Manifests::new(&addresses, Mode::Tracking);
             let setup = GatewaySetup::new(Pool::OriginalDst, manifests);
-            envoy = Some(Envoy::start(programs, &setup, listen.port(), folder.path()).await?);
+            envoy = Some(Envoy::start(programs, &setup, listen.port(), &bed).await?);
         }
+
         let address = envoy.as_ref().map_or(listen, |envoy| envoy.inference);
-        wait_for_ok(&mut process, address, || Self::question("Hi")).await?;
+        wait_for_ok(&mut kvatlas, address, || Self::question("Hi")).await?;
         Ok(Self {
             engines,
             address,
-            http,
-            _processes: (process, envoy),
-            _folder: folder,
+            kvatlas,
+            _envoy: envoy,
         })
     }
 
@@ -105,8 +96,8 @@ impl Stack {
 
     /// The state that `/v1/pool` gives for an engine.
     pub async fn state(&self, engine: &EngineSim) -> Result<String> {
-        let pool = Client::once(self.http, get(HOST, "/v1/pool")).await?;
-        let (pool, address) = (pool.json()?, json!(engine.address()));
+        let pool = self.kvatlas.get_json("/v1/pool").await?;
+        let address = json!(engine.address());
         let mut endpoints = pool["endpoints"].as_array().into_iter().flatten();
         let endpoint = endpoints.find(|endpoint| endpoint["address"] == address);
         let state = endpoint.map_or(&Value::Null, |endpoint| &endpoint["state"]);

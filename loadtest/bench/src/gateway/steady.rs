@@ -54,7 +54,7 @@ impl Steady {
         steady.end().await
     }
 
-    /// Each connection waits for `pause` between its requests.
+    /// Each connection sends at least one request, and waits for `pause` between its requests.
     pub fn start(
         address: SocketAddr,
         connections: usize,
@@ -70,13 +70,16 @@ impl Steady {
             let (number, make) = (Arc::clone(&number), Arc::clone(make));
             loops.spawn(async move {
                 let mut client = None;
-                while !stop.load(Ordering::Relaxed) {
+                loop {
                     let (request, hint) = make(number.fetch_add(1, Ordering::Relaxed));
                     let seen = observe(address, &mut client, request, hint).await;
                     keep(&observed, seen);
                     // No sleep is shorter than a millisecond.
                     if !pause.is_zero() {
                         tokio::time::sleep(pause).await;
+                    }
+                    if stop.load(Ordering::Relaxed) {
+                        break;
                     }
                 }
             });

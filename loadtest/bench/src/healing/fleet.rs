@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result};
+use loadtest_testbed::{Port, Server, eventually};
 use serde_json::{Value, json};
 use simulator::engine::CacheEvent;
 use simulator::{EngineSim, Faults, SimConfig};
 
 use crate::gateway::command::world::{HOST, MODEL};
-use crate::gateway::{
-    Client, GatewayProcess, TOKENIZER, eventually, get, post, start_discoverable_engines,
-};
+use crate::gateway::{Client, TOKENIZER, post, start_discoverable_engines, start_gateway};
 
 const ENGINES: usize = 4;
 const BLOCK_TOKENS: usize = 16;
@@ -32,7 +31,7 @@ pub(super) enum Events {
 
 /// Everything ends when it is dropped.
 pub(super) struct Fleet {
-    gateways: [GatewayProcess; 2],
+    gateways: [Server; 2],
     engines: Vec<EngineSim>,
     /// The evicted blocks of each engine.
     evictions: Vec<Arc<AtomicUsize>>,
@@ -68,8 +67,9 @@ impl Fleet {
             "epp.serve.decision_timeout=90s",
         ];
         let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
-        let first = GatewayProcess::start(kvatlas, &addresses, &[], &settings).await?;
-        let second = GatewayProcess::start(kvatlas, &addresses, &[first.grpc], &settings).await?;
+        let first = start_gateway(kvatlas, &addresses, &[], &settings).await?;
+        let second =
+            start_gateway(kvatlas, &addresses, &[first.address(Port::Grpc)], &settings).await?;
 
         Ok(Self {
             gateways: [first, second],
@@ -80,7 +80,7 @@ impl Fleet {
 
     /// The gateways get the requests in turn.
     pub(super) fn gateway(&self, request: usize) -> SocketAddr {
-        self.gateways[request % 2].address
+        self.gateways[request % 2].address(Port::Listen)
     }
 
     pub(super) fn set_faults(&self, faults: &Faults) {
@@ -133,7 +133,9 @@ impl Fleet {
     /// The reusable tokens of a chat, by engine.
     pub(super) async fn score(&self, chat: &Value) -> Result<HashMap<String, u64>> {
         let query = post(HOST, "/v1/score", &json!({"model": MODEL, "chat": chat}));
-        let answer = Client::once(self.gateways[0].http, query).await?.json()?;
+        let answer = Client::once(self.gateways[0].address(Port::Http), query)
+            .await?
+            .json()?;
 
         let rows = answer["endpoints"]
             .as_array()
@@ -165,9 +167,7 @@ impl Fleet {
     }
 
     async fn read(&self, path: &str) -> Result<Value> {
-        Client::once(self.gateways[0].http, get(HOST, path))
-            .await?
-            .json()
+        self.gateways[0].get_json(path).await
     }
 }
 

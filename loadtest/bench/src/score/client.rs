@@ -2,17 +2,18 @@
 //! cores with the measured servers.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use bytes::{BufMut as _, Bytes};
-use loadtest_engines::loopback;
+use loadtest_testbed::grpc::{self, GrpcChannel};
+use loadtest_testbed::{Credentials, Port};
 use prost::Message as _;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{ScoreRequest, ScoreResponse, TokenIds};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -20,13 +21,12 @@ use tonic::{Request, Status};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use super::prompts::TestPrompt;
-use crate::credentials::{self, Credentials, GrpcChannel};
 use crate::gateway::{Answer, Client, post_bytes};
 use crate::publishers::MODEL;
 use crate::store::Deployment;
 
 /// How long an index may take to hold all that was sent.
-const LIMIT: Duration = Duration::from_secs(180);
+const FILL_LIMIT: Duration = Duration::from_secs(180);
 
 /// Encoded requests.
 pub(crate) type Requests = Arc<Vec<Bytes>>;
@@ -64,8 +64,11 @@ pub(super) fn queries(prompts: &[TestPrompt]) -> Requests {
 pub(crate) struct Caller(Grpc<GrpcChannel>);
 
 impl Caller {
-    pub(crate) async fn connect(port: u16, credentials: Option<&Credentials>) -> Result<Self> {
-        let channel = credentials::connect(port, credentials).await?;
+    pub(crate) async fn connect(
+        address: SocketAddr,
+        credentials: Option<&Credentials>,
+    ) -> Result<Self> {
+        let channel = grpc::connect(address, credentials).await?;
         Ok(Self(Grpc::new(channel)))
     }
 
@@ -105,45 +108,11 @@ impl Encoder for Encoded {
     }
 }
 
-async fn query(client: &mut Client, encoded: &Bytes) -> Result<Answer> {
+pub(super) async fn query(client: &mut Client, encoded: &Bytes) -> Result<Answer> {
     let request = post_bytes("localhost", "/query", encoded.clone());
     let answer = client.ask(request).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
     Ok(answer)
-}
-
-/// Runs `callers` for `time`, each on its own connection. JSON requests go to `/query`, others to
-/// Score. Returns the number of answers.
-pub(super) async fn call_for(
-    port: u16,
-    requests: &Requests,
-    callers: usize,
-    time: Duration,
-) -> Result<u64> {
-    let until = Instant::now() + time;
-    let mut tasks = JoinSet::new();
-    for first in 0..callers {
-        let requests = Arc::clone(requests);
-        tasks.spawn(async move {
-            let mut answered = 0_u64;
-            let mut next = requests.iter().cycle().skip(first);
-            if requests[0].starts_with(b"{") {
-                let mut client = Client::connect(loopback(port)).await?;
-                while let Some(encoded) = next.next().filter(|_| Instant::now() < until) {
-                    query(&mut client, encoded).await?;
-                    answered += 1;
-                }
-            } else {
-                let mut caller = Caller::connect(port, None).await?;
-                while let Some(encoded) = next.next().filter(|_| Instant::now() < until) {
-                    caller.score(encoded.clone()).await?;
-                    answered += 1;
-                }
-            }
-            anyhow::Ok(answered)
-        });
-    }
-    tasks.join_all().await.into_iter().sum()
 }
 
 /// An answer in the form of [`TestPrompt::held`].
@@ -153,25 +122,14 @@ pub(crate) fn matched_tokens(answer: ScoreResponse) -> BTreeMap<String, u32> {
     held.map(|row| (row.address, row.matched_tokens)).collect()
 }
 
-/// Waits until every prompt, in every form, is answered with what the engines hold. Skips HTTP
-/// under TLS.
-pub(crate) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Result<()> {
-    verify_scorer(
-        [kvatlas.grpc, kvatlas.http],
-        kvatlas.credentials.as_ref(),
-        prompts,
-    )
-    .await
-}
+/// Waits until the newest scorer answers every prompt, in every form, with what the engines hold.
+/// Skips HTTP under TLS.
+pub(super) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Result<()> {
+    let scorer = kvatlas.scorer();
+    let credentials = kvatlas.credentials.as_ref();
 
-/// As [`verify`], for the scorer with these ports.
-pub(super) async fn verify_scorer(
-    [grpc, http]: [u16; 2],
-    credentials: Option<&Credentials>,
-    prompts: &[TestPrompt],
-) -> Result<()> {
     let started = Instant::now();
-    let mut caller = Caller::connect(grpc, credentials).await?;
+    let mut caller = Caller::connect(scorer.address(Port::Grpc), credentials).await?;
     for requests in [tokens(prompts), dense(prompts)] {
         for (prompt, encoded) in prompts.iter().zip(requests.iter()) {
             loop {
@@ -182,7 +140,10 @@ pub(super) async fn verify_scorer(
                 if held.as_ref().is_ok_and(|held| held == wanted) {
                     break;
                 }
-                ensure!(started.elapsed() < LIMIT, "wanted {wanted:?}, got {held:?}");
+                ensure!(
+                    started.elapsed() < FILL_LIMIT,
+                    "wanted {wanted:?}, got {held:?}"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -190,7 +151,7 @@ pub(super) async fn verify_scorer(
     if credentials.is_some() {
         return Ok(());
     }
-    let mut client = Client::connect(loopback(http)).await?;
+    let mut client = Client::connect(scorer.address(Port::Http)).await?;
     for (prompt, encoded) in prompts.iter().zip(queries(prompts).iter()) {
         let answer = query(&mut client, encoded).await?.json()?;
         let held = prompt.held.iter();

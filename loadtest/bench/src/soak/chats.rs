@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use loadtest_engines::{BLOCK_SIZE, Feed, payload};
+use loadtest_testbed::eventually;
 use prost::Message as _;
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
@@ -22,7 +23,7 @@ use simulator::engine::{CacheEvent, Link, Stored};
 use tokio::task::JoinSet;
 
 use crate::Report;
-use crate::gateway::{TOKENIZER, eventually};
+use crate::gateway::TOKENIZER;
 use crate::publishers::{MODEL, now_micros};
 use crate::quantiles::Quantiles;
 use crate::score::Caller;
@@ -67,7 +68,7 @@ impl ChatArgs {
 
 pub(super) struct ChatCallers {
     tasks: JoinSet<Result<ChatCaller>>,
-    grpc: u16,
+    scorer: ScorerView,
 }
 
 impl ChatCallers {
@@ -78,10 +79,10 @@ impl ChatCallers {
         first_engine: usize,
         time: Duration,
     ) -> Result<Self> {
-        let grpc = deployment.grpc;
+        let scorer = deployment.view().await?;
         let mut tasks = JoinSet::new();
         if args.chats == 0 {
-            return Ok(Self { tasks, grpc });
+            return Ok(Self { tasks, scorer });
         }
 
         let texts = Arc::new(ChatTexts::read(args.chat_bytes)?);
@@ -89,7 +90,7 @@ impl ChatCallers {
         let pause = Duration::from_secs_f64(count / f64::from(args.chats));
         for number in first_engine..first_engine + count as usize {
             let caller = ChatCaller {
-                scorer: Caller::connect(grpc, None).await?,
+                scorer: Caller::connect(deployment.grpc, deployment.credentials.as_ref()).await?,
                 engine: ChatEngine {
                     feed: Feed::connect(&deployment.events, number, MODEL).await?,
                     users: HashMap::new(),
@@ -101,12 +102,12 @@ impl ChatCallers {
             };
             tasks.spawn(caller.run(pause, time));
         }
-        Ok(Self { tasks, grpc })
+        Ok(Self { tasks, scorer })
     }
 
     /// On return, the index has no block of any chat.
     pub(super) async fn finish(self) -> Result<ChatCalls> {
-        let scorer = ScorerView::connect(self.grpc, None).await?;
+        let scorer = self.scorer;
         let mut calls = Vec::new();
 
         for caller in self.tasks.join_all().await {

@@ -1,24 +1,25 @@
 //! A store with an ingestor and a scorer: the real processes, on loopback.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::ValueEnum;
-use loadtest_engines::{Process, Program, free_ports, loopback, wait_for_port};
-use serde_json::{Map, Value, json};
-use tempfile::TempDir;
+use loadtest_testbed::{
+    Credentials, Port, Role, Server, Testbed, raft_store, redis_store, retry_promptly, start_all,
+};
+use serde_json::{Value, json};
 
-use crate::credentials::{self, Credentials};
-use crate::publishers::MODEL;
+use super::scorer::ScorerView;
 use crate::usage::Usage;
 
 /// How long a process may take to become ready or to exit.
-const LIMIT: Duration = Duration::from_secs(300);
+const START_LIMIT: Duration = Duration::from_secs(300);
 
 /// Nodes of a Raft store.
-const NODES: usize = 3;
+const NODES: u64 = 3;
 
 /// A store to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -29,140 +30,93 @@ pub(crate) enum Store {
     EmbeddedDisk,
     /// Three nodes of `kvatlas store`, an ingestor, a scorer.
     Raft,
+    /// The same, with TLS and known clients only.
+    RaftTls,
     /// A Redis server that syncs its log every second, an ingestor, a scorer.
     Redis,
-}
-
-impl Store {
-    pub(crate) fn name(self) -> String {
-        let value = self.to_possible_value();
-        value.map_or_else(String::new, |value| value.get_name().to_owned())
-    }
 }
 
 /// Running processes. Dropping it kills them and deletes their files.
 pub(crate) struct Deployment {
     /// Where engines connect.
     pub(crate) events: String,
-    /// The scorer's ports.
-    pub(crate) grpc: u16,
-    pub(crate) http: u16,
+    /// The first scorer's gRPC address.
+    pub(crate) grpc: SocketAddr,
     /// If set, all ports have TLS and allow known clients only.
     pub(crate) credentials: Option<Credentials>,
     store: Store,
-    /// The section `store` of ingestor and scorer. `None` with a standalone.
+    /// The last one is a scorer or a standalone.
+    servers: Vec<Server>,
+    /// The settings that name the store to an ingestor or a scorer. `None` with a standalone.
     source: Option<Value>,
-    members: Vec<Member>,
-    kvatlas: PathBuf,
-    tokenizer: Option<PathBuf>,
-    cores: Option<usize>,
-    folder: TempDir,
-}
-
-struct Member {
-    process: Process,
-    /// The port of `/readyz`, or Redis's own.
-    http: u16,
-}
-
-impl Member {
-    async fn ready(&mut self, has_tls: bool) -> Result<()> {
-        if self.process.name() == "redis-server" {
-            wait_for_port(self.http, LIMIT).await
-        } else if has_tls {
-            credentials::ready(&mut self.process, self.http).await
-        } else {
-            self.process.ready(self.http, LIMIT).await
-        }
-    }
+    bed: Testbed,
 }
 
 impl Deployment {
     /// Starts everything. On return all processes are ready.
-    pub(crate) async fn start(
-        store: Store,
-        kvatlas: &Path,
-        redis_server: &Path,
-        cores: Option<usize>,
-        credentials: Option<&Credentials>,
-    ) -> Result<Self> {
-        Self::with_tokenizer(store, kvatlas, redis_server, cores, credentials, None).await
-    }
+    pub(crate) async fn start(store: Store, mut bed: Testbed) -> Result<Self> {
+        bed.limit = START_LIMIT;
+        bed.settings["telemetry"] = json!({ "log_level": "warn" });
+        let mut credentials = None;
+        if store == Store::RaftTls {
+            credentials
+                .insert(Credentials::make(bed.folder())?)
+                .protect(&mut bed.settings);
+        }
 
-    /// As [`Self::start`]. Scorers load the engines' model from the folder `tokenizer`.
-    pub(crate) async fn with_tokenizer(
-        store: Store,
-        kvatlas: &Path,
-        redis_server: &Path,
-        cores: Option<usize>,
-        credentials: Option<&Credentials>,
-        tokenizer: Option<PathBuf>,
-    ) -> Result<Self> {
-        let [events, grpc, http] = free_ports().await?;
-        let mut started = Self {
-            events: format!("tcp://127.0.0.1:{events}"),
-            grpc,
-            http,
-            credentials: credentials.cloned(),
-            store,
-            source: None,
-            members: Vec::new(),
-            kvatlas: kvatlas.to_owned(),
-            tokenizer,
-            cores,
-            folder: tempfile::tempdir()?,
-        };
-        let mut ingest = json!({ "bind": [{ "address": started.events }] });
-        let scorer = json!({ "grpc": loopback(grpc), "http": loopback(http) });
-        let source = match store {
-            Store::Embedded | Store::EmbeddedDisk => {
-                let mut settings = json!({ "ingest": ingest, "scorer": scorer });
-                if store == Store::EmbeddedDisk {
-                    settings["store"] = json!({ "data": started.folder.path().join("standalone") });
-                }
-                started.role("standalone", "standalone", settings, http)?;
-                return started.ready().await;
+        let (mut servers, source) = start_store(store, &bed).await?;
+        let mut ingestor = 0;
+        if let Some(source) = &source {
+            ingestor = servers.len();
+            for (name, role) in [("ingestor", Role::Ingestor), ("scorer", Role::Scorer)] {
+                let mut server = bed.server(name, role).await?;
+                server.set(source.clone());
+                servers.push(server);
             }
-            Store::Raft => started.raft().await?,
-            Store::Redis => started.redis(redis_server).await?,
-        };
-        // Ingestor and scorer start once the store is ready.
-        started = started.ready().await?;
-        let [ingestor] = free_ports().await?;
-        ingest["http"] = json!(loopback(ingestor));
-        let settings = json!({ "ingest": ingest, "store": source });
-        started.role("ingestor", "ingestor", settings, ingestor)?;
-        let settings = json!({ "scorer": scorer, "store": source });
-        started.role("scorer", "scorer", settings, http)?;
-        started.source = Some(source);
-        started.ready().await
+            start_all(&mut servers).await?;
+        }
+
+        Ok(Self {
+            events: servers[ingestor].url(Port::Events),
+            grpc: servers[servers.len() - 1].address(Port::Grpc),
+            credentials,
+            store,
+            servers,
+            source,
+            bed,
+        })
     }
 
-    /// `kvatlas standalone` in memory, on all cores and without TLS.
+    /// `kvatlas standalone` in memory.
     pub(crate) async fn standalone(kvatlas: &Path) -> Result<Self> {
-        Self::start(Store::Embedded, kvatlas, Path::new(""), None, None).await
+        Self::start(Store::Embedded, Testbed::new(kvatlas)?).await
     }
 
-    /// What each process uses. Its data is in the folder of its name.
+    /// The scorer that was started last.
+    pub(crate) fn scorer(&self) -> &Server {
+        &self.servers[self.servers.len() - 1]
+    }
+
+    /// Connects to the first scorer.
+    pub(crate) async fn view(&self) -> Result<ScorerView> {
+        ScorerView::connect(self.grpc, self.credentials.as_ref()).await
+    }
+
+    /// What each process uses, with its name.
     pub(crate) fn usage(&mut self) -> Result<Vec<(String, Usage)>> {
-        let members = self.members.iter_mut();
-        members
-            .map(|Member { process, .. }| {
-                let name = process.name().to_owned();
-                if let Some(status) = process.ended() {
-                    bail!("{name} ended with {status}{}", process.log_end());
-                }
-                let usage = Usage::of(process.id(), &self.folder.path().join(&name))?;
-                Ok((name, usage))
-            })
-            .collect()
+        let usage_of = |server: &mut Server| {
+            server.ensure_running()?;
+            let usage = Usage::of(server.id()?, &server.data())?;
+            Ok((server.name().to_owned(), usage))
+        };
+        self.servers.iter_mut().map(usage_of).collect()
     }
 
     /// The finished and unfinished snapshot files of all processes, sorted.
     pub(crate) fn snapshot_files(&self) -> Vec<PathBuf> {
         let mut files = Vec::new();
-        for member in &self.members {
-            let data = self.folder.path().join(member.process.name());
+        for server in &self.servers {
+            let data = server.data();
             let of_node = paths_in(&data.join("snapshots"));
             let of_standalone = paths_in(&data).filter(|path| {
                 let name = path.file_name().unwrap_or_default();
@@ -175,31 +129,16 @@ impl Deployment {
         files
     }
 
-    /// Starts one more scorer without waiting for it, and returns its gRPC and HTTP ports. `None`
-    /// with a standalone.
-    pub(crate) async fn add_scorer(&mut self, name: &str) -> Result<Option<[u16; 2]>> {
+    /// Starts one more scorer without waiting for it. `None` with a standalone.
+    pub(crate) async fn add_scorer(&mut self, name: &str) -> Result<Option<&mut Server>> {
         let Some(source) = &self.source else {
             return Ok(None);
         };
-        let [grpc, http] = free_ports().await?;
-        let scorer = json!({ "grpc": loopback(grpc), "http": loopback(http) });
-        let settings = json!({ "scorer": scorer, "store": source });
-        self.role(name, "scorer", settings, http)?;
-        Ok(Some([grpc, http]))
-    }
 
-    /// Waits until all processes are ready, as is needed after [`Self::add_scorer`].
-    pub(crate) async fn ready(mut self) -> Result<Self> {
-        for member in &mut self.members {
-            member.ready(self.credentials.is_some()).await?;
-        }
-        Ok(self)
-    }
-
-    /// The process id of the scorer that was started last.
-    pub(crate) fn scorer(&self) -> Result<u32> {
-        let scorer = self.members.last().context("nothing was started")?;
-        Ok(scorer.process.id())
+        let mut scorer = self.bed.server(name, Role::Scorer).await?;
+        scorer.set(source.clone()).spawn()?;
+        self.servers.push(scorer);
+        Ok(self.servers.last_mut())
     }
 
     /// Restarts the scorer and returns its time to readiness. `None` if the store would be lost
@@ -208,77 +147,42 @@ impl Deployment {
         if self.store == Store::Embedded {
             return Ok(None);
         }
-        let has_tls = self.credentials.is_some();
-        let scorer = self.members.last_mut().context("nothing was started")?;
-        scorer.process.terminate(LIMIT).await?;
+        let scorer = self.servers.last_mut().context("nothing was started")?;
+        scorer.terminate().await?;
+
         let started = Instant::now();
-        scorer.process.start_again()?;
-        scorer.ready(has_tls).await?;
+        scorer.spawn()?;
+        let ready = retry_promptly(START_LIMIT, async || scorer.probe().await).await;
+        ready.with_context(|| format!("the scorer is not ready{}", scorer.log_end()))?;
         Ok(Some(started.elapsed()))
     }
+}
 
-    /// Starts the nodes. Returns the section `store` of the other roles.
-    async fn raft(&mut self) -> Result<Value> {
-        let addresses = free_ports::<NODES>().await?.map(loopback);
-        let numbered = (1..).zip(&addresses);
-        let peers: Map<String, Value> = numbered
-            .map(|(id, address): (usize, _)| (id.to_string(), json!(address)))
-            .collect();
-        for (id, address) in (1..).zip(&addresses) {
-            let [http] = free_ports().await?;
-            let name = format!("store-{id}");
-            let settings = json!({ "store": {
-                "node_id": id,
-                "listen": address,
-                "advertise": address,
-                "http": loopback(http),
-                "data": self.folder.path().join(&name),
-                "peers": peers,
-                "bootstrap": true,
-            }});
-            self.role(&name, "store", settings, http)?;
+/// Returns the store's processes, and [`Deployment::source`].
+async fn start_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
+    let (mut servers, source) = match store {
+        Store::Embedded | Store::EmbeddedDisk => {
+            let mut standalone = bed.server("standalone", Role::Standalone).await?;
+            if store == Store::EmbeddedDisk {
+                standalone.set(json!({ "store": { "data": standalone.data() } }));
+            }
+            (vec![standalone], None)
         }
-        Ok(json!({ "backend": "raft", "addresses": addresses }))
-    }
+        Store::Raft | Store::RaftTls => {
+            let nodes = bed.raft_nodes(NODES).await?;
+            let source = raft_store(&nodes);
+            (nodes, Some(source))
+        }
+        Store::Redis => {
+            let durability = ["appendonly yes", "appendfsync everysec"];
+            let redis = bed.redis("redis-server", &durability).await?;
+            let source = redis_store(redis.address(Port::Listen));
+            (vec![redis], Some(source))
+        }
+    };
 
-    async fn redis(&mut self, server: &Path) -> Result<Value> {
-        let [port] = free_ports().await?;
-        let data = self.folder.path().join("redis-server");
-        fs::create_dir(&data)?;
-        let args =
-            format!("--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync everysec");
-        let mut args: Vec<String> = args.split(' ').map(str::to_owned).collect();
-        let data = data.display().to_string();
-        args.extend(["--save", "", "--dir", &data].map(str::to_owned));
-        let program = Program::new(server, self.folder.path(), "redis-server", args);
-        self.run(&program, port)?;
-        let url = format!("redis://{}", loopback(port));
-        Ok(json!({ "backend": "redis", "redis": { "urls": [url], "prefix": "bench" } }))
-    }
-
-    fn role(&mut self, name: &str, role: &str, mut settings: Value, http: u16) -> Result<()> {
-        settings["telemetry"] = json!({ "log_level": "warn" });
-        if let Some(tokenizer) = &self.tokenizer {
-            settings["models"] = json!([{ "name": MODEL, "source": tokenizer }]);
-        }
-        if let Some(credentials) = &self.credentials {
-            credentials.protect(&mut settings);
-        }
-        let mut program = Program::role(&self.kvatlas, self.folder.path(), name, role, &settings)?;
-        if let Some(cores) = self.cores {
-            let binary = std::mem::replace(&mut program.binary, "taskset".into());
-            let cores = format!("0-{}", cores.saturating_sub(1));
-            let before = ["-c".to_owned(), cores, binary.display().to_string()];
-            program.args.splice(0..0, before);
-        }
-        self.run(&program, http)
-    }
-
-    fn run(&mut self, program: &Program, http: u16) -> Result<()> {
-        let process = program.start()?;
-        self.members.push(Member { process, http });
-        Ok(())
-    }
+    start_all(&mut servers).await?;
+    Ok((servers, source))
 }
 
 /// Empty if the folder does not exist.

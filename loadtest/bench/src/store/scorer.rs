@@ -1,10 +1,13 @@
 //! A scorer as its callers see it.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use loadtest_engines::BLOCK_SIZE;
+use loadtest_testbed::Credentials;
+use loadtest_testbed::grpc::{self, GrpcChannel};
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::score_request::Input;
@@ -13,7 +16,6 @@ use proto_api::v1::{
     BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, StatsRequest, Trust,
 };
 
-use crate::credentials::{self, Credentials, GrpcChannel};
 use crate::publishers::{Fleet, MODEL};
 
 /// How long a scorer that is behind may make no progress.
@@ -29,8 +31,11 @@ pub(crate) struct ScorerView {
 }
 
 impl ScorerView {
-    pub(crate) async fn connect(port: u16, credentials: Option<&Credentials>) -> Result<Self> {
-        let channel = credentials::connect(port, credentials).await?;
+    pub(crate) async fn connect(
+        address: SocketAddr,
+        credentials: Option<&Credentials>,
+    ) -> Result<Self> {
+        let channel = grpc::connect(address, credentials).await?;
         Ok(Self {
             scorer: ScorerClient::new(channel.clone()),
             index: IndexClient::new(channel),

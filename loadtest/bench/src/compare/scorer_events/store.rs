@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::loopback;
+use loadtest_testbed::{LIMIT, loopback};
 use proto_api::v1::store_server::{Store, StoreServer};
 use proto_api::v1::watch_response::Item;
 use proto_api::{AppendRequest, v1};
@@ -18,8 +18,6 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
-
-use crate::gateway::LIMIT;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const QUEUED_REVISIONS: usize = 16;

@@ -5,13 +5,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use loadtest_testbed::Port;
 use serde_json::json;
 use simulator::engine::Calibration;
 use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
-use crate::gateway::{Client, Fleet, Index, Programs, post};
+use crate::gateway::{Client, Fleet, Programs, post, start_index};
 use crate::quantiles::Quantiles;
 use crate::usage::machine;
 
@@ -46,9 +47,9 @@ const STEP_SECONDS: f64 = Calibration::PUBLISHED.step;
 const COLUMNS: &[&str] = &["shared tokens", "engines", "TTFT p50 s", "TTFT p99 s"];
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let index = Index::start(programs, MODEL).await?;
+    let index = start_index(programs, MODEL).await?;
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| config.speed = 1.0).await?;
-    let gateway = tracking(programs, &fleet.addresses(), index.grpc).await?;
+    let gateway = tracking(programs, &fleet.addresses(), index.address(Port::Grpc)).await?;
     let ways = [gateway.envoy.inference, gateway.envoy.plain];
     let title = format!(
         "{} questions at once, {} engines, {} bursts on each way ({})",

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
+use loadtest_testbed::{Log, Port, eventually};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
-use crate::gateway::{Client, Fleet, Gateway, Index, Log, Programs, eventually, post, with_header};
+use crate::gateway::{Client, Fleet, Gateway, Programs, post, start_index, with_header};
 
 /// How it is run.
 #[derive(Debug, Clone, clap::Args)]
@@ -58,13 +59,13 @@ struct Usage {
 }
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let index = Index::start(programs, MODEL).await?;
+    let index = start_index(programs, MODEL).await?;
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| {
         config.engine.kv_tokens = args.kv_tokens;
         config.speed = args.speed;
     });
     let fleet = fleet.await?;
-    let gateway = tracking(programs, &fleet.addresses(), index.grpc).await?;
+    let gateway = tracking(programs, &fleet.addresses(), index.address(Port::Grpc)).await?;
     let usages = converse(args, &gateway).await?;
     Ok(vec![compare(args, &gateway, &usages).await?])
 }
@@ -151,7 +152,7 @@ impl Conversation {
 
 #[expect(clippy::print_stderr, reason = "shows what differs")]
 async fn compare(args: &Args, gateway: &Gateway, usages: &[Usage]) -> Result<Report> {
-    let decisions = decisions(&gateway.picker.log, usages).await?;
+    let decisions = decisions(&gateway.picker.log(), usages).await?;
     let title = format!(
         "{} conversations of {} turns, {} at once, {} engines of {} tokens",
         args.count, args.turns, args.concurrency, args.engines, args.kv_tokens
@@ -205,7 +206,7 @@ async fn compare(args: &Args, gateway: &Gateway, usages: &[Usage]) -> Result<Rep
 
 /// The predicted cached tokens and the mode of each request. Waits until the log has them all.
 async fn decisions(log: &Log, requests: &[Usage]) -> Result<Vec<(u64, String)>> {
-    let what = format!("{} decisions in {}", requests.len(), log.0.display());
+    let what = format!("{} decisions in the picker's log", requests.len());
     eventually(&what, async || {
         let lines = log.lines()?;
         let handled = lines

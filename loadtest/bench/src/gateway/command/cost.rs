@@ -4,33 +4,34 @@
 //! Engines answer at once, so that only the way to them is measured. Nine tenths of a prompt are
 //! one of seven system messages. The last tenth is new each time, like a conversation's next turn.
 
-use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use loadtest_engines::{Process, Program, free_port, free_ports, loopback, wait_for_port};
+use loadtest_testbed::{Credentials, Port, Role, Server, Testbed};
 use serde_json::json;
-use tempfile::TempDir;
 
 use crate::Report;
+use crate::baseline::Baseline;
 use crate::gateway::command::world::{
-    CHAT, HOST, MODEL, decides_by, echoes, fallbacks, text, total_processor_seconds, tracking,
+    CHAT, HOST, MODEL, decides_by, echoes, fallbacks, text, tracking,
 };
-use crate::gateway::index::TOKENIZER;
+use crate::gateway::envoy::PLAIN_PICKER;
+use crate::gateway::index::{TOKENIZER, start_index_on};
 use crate::gateway::{
-    EchoEngine, Envoy, Gateway, GatewayProcess, GatewaySetup, Index, LIMIT, MakeRequest, Manifests,
-    Mode, Pool, Programs, Steady, post,
+    EchoEngine, Envoy, Gateway, GatewaySetup, MakeRequest, Manifests, Mode, Pool, Programs, Steady,
+    post, start_gateway, start_index,
 };
-use crate::quantiles::Quantiles;
+use crate::measure::{Side, Subject, measure, parse_seconds};
+use crate::report::name_of;
 use crate::usage::machine;
 
 /// What is measured.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The ways, measured one after another.
+    /// The ways, measured in alternating slices.
     #[arg(long, value_enum, value_delimiter = ',',
           default_values_t = [Way::Floor, Way::Envoy, Way::Load, Way::Standalone, Way::Tracking, Way::Gateway])]
     ways: Vec<Way>,
@@ -41,8 +42,8 @@ pub(crate) struct Args {
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16])]
     connections: Vec<usize>,
     /// Seconds of each row.
-    #[arg(long, default_value_t = 5)]
-    seconds: u64,
+    #[arg(long, default_value = "5", value_parser = parse_seconds)]
+    seconds: Duration,
 }
 
 /// What is between the client and the engines.
@@ -58,9 +59,16 @@ enum Way {
     Standalone,
     /// The same, with a picker that asks a scorer in another process.
     Tracking,
+    /// As `tracking`, but Envoy asks the picker without TLS.
+    TrackingPlain,
+    /// As `tracking`, but the picker also asks the scorer with TLS and a token.
+    TrackingTls,
     /// `kvatlas gateway` that asks a scorer, and no Envoy.
     Gateway,
 }
+
+/// Slices of each row.
+const SLICES: u32 = 10;
 
 /// Different system messages.
 const GROUPS: usize = 7;
@@ -80,56 +88,23 @@ const COLUMNS: &[&str] = &[
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let engines = echoes(4).await?;
-    let title = format!("Ways to an engine, {} s each ({})", args.seconds, machine());
+    let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
+    let mut routes = Vec::new();
+    for &way in &args.ways {
+        routes.push(Box::pin(Route::start(way, programs, &pool)).await?);
+    }
+
+    let title = format!("Ways to an engine, {:?} each ({})", args.seconds, machine());
     let mut report = Report::new(title, COLUMNS);
-    // The floor's requests per processor second, by tokens and connections.
-    let mut floor = Vec::new();
-    for way in &args.ways {
-        let route = Box::pin(Route::start(*way, programs, &engines)).await?;
-        for tokens in &args.prompt_tokens {
-            let prompts = prompts(*tokens);
-            for connections in &args.connections {
-                let load = |seconds| {
-                    let time = Duration::from_secs(seconds);
-                    Steady::run(route.address, *connections, time, &prompts)
-                };
-                // Caches warm up.
-                load(1).await;
-                let (before, began) = (route.processor_seconds()?, Instant::now());
-                let answers = load(args.seconds).await;
-                let took = began.elapsed().as_secs_f64();
-                let after = route.processor_seconds()?;
-                ensure!(!answers.is_empty(), "nothing was answered");
-                let requests = answers.len() as f64;
-                let [envoy, others] = [0, 1].map(|at| (after[at] - before[at]) / requests);
-                let rate = 1.0 / (envoy + others);
-                let cell = (*tokens, *connections);
-                if *way == Way::Floor {
-                    floor.push((cell, rate));
-                }
-                let of = floor.iter().find(|(of, _)| *of == cell);
-                let name = way.to_possible_value();
-                let name = name.map_or_else(String::new, |name| name.get_name().to_owned());
-                let failed = answers.iter().find(|answer| answer.status != 200);
-                report.check(failed.is_none(), || format!("{name}, {cell:?}: {failed:?}"));
-                let times = answers.iter().map(|answer| answer.took.as_secs_f64() * 1e3);
-                let times = Quantiles::of(times.collect());
-                report.row([
-                    name,
-                    tokens.to_string(),
-                    connections.to_string(),
-                    format!("{:.0}", requests / took),
-                    format!("{:.2}", times.at(0.5)),
-                    format!("{:.2}", times.at(0.99)),
-                    format!("{rate:.0}"),
-                    of.map_or_else(String::new, |(_, floor)| format!("{:.2}", rate / floor)),
-                    format!("{:.2}", envoy * 1e3),
-                    format!("{:.2}", others * 1e3),
-                ]);
-            }
+    for &tokens in &args.prompt_tokens {
+        for &connections in &args.connections {
+            add_rows(&mut report, args, &routes, tokens, connections).await?;
         }
-        if let Some(picker) = route.metrics {
-            let by_load = fallbacks(picker).await?;
+    }
+
+    for (way, route) in args.ways.iter().zip(&routes) {
+        if let Some((picker, before)) = route.fallbacks {
+            let by_load = fallbacks(picker).await? - before;
             report.check(by_load == 0.0, || {
                 format!("{way:?}: {by_load} requests went by load, because the scorer was late")
             });
@@ -138,8 +113,86 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     Ok(vec![report])
 }
 
+async fn add_rows(
+    report: &mut Report,
+    args: &Args,
+    routes: &[Route],
+    tokens: usize,
+    connections: usize,
+) -> Result<()> {
+    let side = |(way, route)| Side {
+        name: name_of(way),
+        subject: Load {
+            route,
+            prompts: prompts(tokens),
+            connections,
+            slice: args.seconds / SLICES,
+            latencies: Vec::new(),
+        },
+    };
+    let mut sides = Vec::from_iter(args.ways.iter().zip(routes).map(side));
+    let costs = measure(&mut sides, args.seconds * u32::try_from(routes.len())?).await?;
+
+    let floor = args.ways.iter().position(|&way| way == Way::Floor);
+    let floor = floor.map(|position| costs[position].cpu_seconds_per_operation());
+    for (side, cost) in sides.into_iter().zip(costs) {
+        let all = cost.cpu_seconds_per_operation();
+        let has_envoy = side.subject.route.envoy.is_some();
+        let envoy = if has_envoy {
+            cost.cpu_seconds_by_process[0]
+        } else {
+            0.0
+        };
+
+        report.row([
+            side.name,
+            tokens.to_string(),
+            connections.to_string(),
+            format!("{:.0}", cost.operations_per_second),
+            format!("{:.2}", cost.latency_seconds.at(0.5) * 1e3),
+            format!("{:.2}", cost.latency_seconds.at(0.99) * 1e3),
+            format!("{:.0}", 1.0 / all),
+            floor.map_or_else(String::new, |floor| format!("{:.2}", floor / all)),
+            format!("{:.2}", envoy * 1e3),
+            format!("{:.2}", (all - envoy) * 1e3),
+        ]);
+    }
+    Ok(())
+}
+
+/// The clients of one row.
+struct Load<'a> {
+    route: &'a Route,
+    prompts: MakeRequest,
+    connections: usize,
+    slice: Duration,
+    latencies: Vec<Duration>,
+}
+
+impl Subject for Load<'_> {
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        let envoy = self.route.envoy.iter().map(|envoy| &envoy.server);
+        envoy.chain(&self.route.others).map(Server::id).collect()
+    }
+
+    async fn run_slice(&mut self) -> Result<u64> {
+        let address = self.route.address;
+        for answer in Steady::run(address, self.connections, self.slice, &self.prompts).await {
+            ensure!(answer.status == 200, "a request has failed: {answer:?}");
+            self.latencies.push(answer.took);
+        }
+
+        ensure!(!self.latencies.is_empty(), "nothing was answered");
+        Ok(self.latencies.len() as u64)
+    }
+
+    fn take_latencies(&mut self) -> Vec<Duration> {
+        std::mem::take(&mut self.latencies)
+    }
+}
+
 /// Makes requests of about `tokens` tokens.
-pub(super) fn prompts(tokens: usize) -> MakeRequest {
+fn prompts(tokens: usize) -> MakeRequest {
     let shared: Vec<String> = (0..GROUPS)
         .map(|group| text(tokens * 9 / 10, group as u64))
         .collect();
@@ -160,120 +213,115 @@ pub(super) fn prompts(tokens: usize) -> MakeRequest {
 /// The running processes of a [`Way`].
 struct Route {
     address: SocketAddr,
-    /// Envoy's process id.
-    envoy: Option<u32>,
-    /// The ids of all other processes.
-    others: Vec<u32>,
-    /// Where a picker that asks a scorer has its metrics.
-    metrics: Option<SocketAddr>,
-    /// The processes are killed when this is dropped.
-    _running: Box<dyn Any>,
+    envoy: Option<Envoy>,
+    others: Vec<Server>,
+    /// The HTTP address of a picker that asks a scorer, and its fallbacks before the measurement.
+    fallbacks: Option<(SocketAddr, f64)>,
 }
 
 impl Route {
-    async fn start(way: Way, programs: &Programs, engines: &[EchoEngine]) -> Result<Self> {
-        let engines: Vec<_> = engines.iter().map(EchoEngine::address).collect();
+    async fn start(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
         match way {
-            Way::Envoy | Way::Floor => Self::plain(way, programs, &engines).await,
-            Way::Standalone => Self::standalone(programs, &engines).await,
+            Way::Envoy | Way::Floor | Way::Standalone => {
+                Self::without_epp(way, programs, engines).await
+            }
             Way::Load => {
-                let manifests = Manifests::new(&engines, Mode::Load);
+                let manifests = Manifests::new(engines, Mode::Load);
                 let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
                 setup.settings.push("epp.strategy=load".to_owned());
                 let gateway = Gateway::start(programs, &setup).await?;
                 decides_by(&gateway, "load").await?;
-                Ok(Self {
-                    address: gateway.envoy.inference,
-                    envoy: Some(gateway.envoy.process.id()),
-                    others: vec![gateway.picker.process.id()],
-                    metrics: None,
-                    _running: Box::new(gateway),
-                })
+                Ok(Self::behind(gateway.envoy, vec![gateway.picker]))
             }
             Way::Tracking => {
-                let index = Index::start(programs, MODEL).await?;
-                let gateway = tracking(programs, &engines, index.grpc).await?;
-                Ok(Self {
-                    address: gateway.envoy.inference,
-                    envoy: Some(gateway.envoy.process.id()),
-                    others: vec![gateway.picker.process.id(), index.process.id()],
-                    metrics: Some(gateway.picker.http),
-                    _running: Box::new((gateway, index)),
-                })
+                let index = start_index(programs, MODEL).await?;
+                let gateway = tracking(programs, engines, index.address(Port::Grpc)).await?;
+                Self::with_scorer(gateway, index).await
+            }
+            Way::TrackingPlain | Way::TrackingTls => {
+                Self::with_access(way, programs, engines).await
             }
             Way::Gateway => {
-                let index = Index::start(programs, MODEL).await?;
-                let scorer = Some(index.grpc);
-                let gateway =
-                    GatewayProcess::start(&programs.kvatlas, &engines, scorer.as_slice(), &[])
-                        .await?;
+                let index = start_index(programs, MODEL).await?;
+                let scorers = [index.address(Port::Grpc)];
+                let gateway = start_gateway(&programs.kvatlas, engines, &scorers, &[]).await?;
                 Ok(Self {
-                    address: gateway.address,
+                    address: gateway.address(Port::Listen),
                     envoy: None,
-                    others: vec![gateway.process.id(), index.process.id()],
-                    metrics: None,
-                    _running: Box::new((gateway, index)),
+                    others: vec![gateway, index],
+                    fallbacks: None,
                 })
             }
         }
     }
 
-    /// Envoy, and the picker that only names endpoints.
-    async fn plain(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let port = free_port().await?;
-        let mut args = vec!["pick-in-turn".to_owned(), format!("--port={port}")];
-        args.extend(engines.iter().map(|engine| format!("--endpoint={engine}")));
-        let this = std::env::current_exe()?;
-        let picker = Program::new(&this, folder.path(), "pick-in-turn", args).start()?;
-        wait_for_port(port, LIMIT).await?;
-        Self::behind_envoy(picker, port, way == Way::Envoy, programs, engines, folder).await
-    }
+    /// Envoy, with a standalone or with the picker that only names endpoints.
+    async fn without_epp(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+        let bed = Testbed::new(&programs.kvatlas)?;
+        let (picker, port) = if way == Way::Standalone {
+            let mut picker = bed.server("standalone", Role::StandaloneWithPicker).await?;
+            picker.set(json!({
+                "epp": {"endpoints": engines, "serve": {"health_checking": true}},
+                "models": [{"name": MODEL, "source": TOKENIZER, "block_size": 64}],
+            }));
+            picker.start().await?;
+            (picker, Port::ExtProc)
+        } else {
+            let picker = Baseline::PickInTurn(engines.to_vec());
+            (picker.start(&bed).await?, Port::Listen)
+        };
 
-    async fn standalone(programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let [ext_proc, health, events, grpc, http] = free_ports().await?.map(loopback);
-        let serve = json!({"health_checking": true});
-        let settings = json!({
-            "epp": {"grpc": ext_proc, "health": health, "endpoints": engines, "serve": serve},
-            "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
-            "scorer": {"grpc": grpc, "http": http},
-            "models": [{"name": MODEL, "source": TOKENIZER, "block_size": 64}],
-        });
-        let (kvatlas, role) = (&programs.kvatlas, "standalone");
-        let mut picker = Program::role(kvatlas, folder.path(), role, role, &settings)?.start()?;
-        picker.ready(http.port(), LIMIT).await?;
-        let route = Self::behind_envoy(picker, ext_proc.port(), false, programs, engines, folder);
-        Ok(Self {
-            metrics: Some(http),
-            ..route.await?
-        })
-    }
-
-    /// Starts Envoy in front of the picker at `port`. With `bypass`, requests skip the picker.
-    async fn behind_envoy(
-        picker: Process,
-        port: u16,
-        bypass: bool,
-        programs: &Programs,
-        engines: &[SocketAddr],
-        folder: TempDir,
-    ) -> Result<Self> {
         let setup = GatewaySetup::new(Pool::OriginalDst, Manifests::new(engines, Mode::Load));
-        let envoy = Envoy::start(programs, &setup, port, folder.path()).await?;
+        let envoy = Envoy::start(programs, &setup, picker.address(port).port(), &bed).await?;
         envoy.picker_is_healthy().await?;
+
         Ok(Self {
-            address: if bypass { envoy.plain } else { envoy.inference },
-            envoy: Some(envoy.process.id()),
-            others: vec![picker.id()],
-            metrics: None,
-            _running: Box::new((envoy, picker, folder)),
+            address: if way == Way::Envoy {
+                envoy.plain
+            } else {
+                envoy.inference
+            },
+            fallbacks: (way == Way::Standalone).then(|| (picker.address(Port::Http), 0.0)),
+            ..Self::behind(envoy, vec![picker])
         })
     }
 
-    /// Processor time so far of Envoy, and of everything else, in seconds.
-    fn processor_seconds(&self) -> Result<[f64; 2]> {
-        let envoy = total_processor_seconds(self.envoy.as_slice())?;
-        Ok([envoy, total_processor_seconds(&self.others)?])
+    /// A picker and a scorer, either both with TLS or both without.
+    async fn with_access(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+        let mut bed = Testbed::new(&programs.kvatlas)?;
+        let access = if way == Way::TrackingTls {
+            let credentials = Credentials::make(bed.folder())?;
+            credentials.protect(&mut bed.settings);
+            format!("access={}", credentials.of_caller())
+        } else {
+            PLAIN_PICKER.to_owned()
+        };
+        let index = start_index_on(&bed, MODEL).await?;
+
+        let manifests = Manifests::new(engines, Mode::Tracking);
+        let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
+        let scorers = format!("epp.scorers={}", json!([index.url(Port::Grpc)]));
+        setup.settings.extend([scorers, access]);
+
+        let gateway = Gateway::start(programs, &setup).await?;
+        decides_by(&gateway, "tracking").await?;
+        Self::with_scorer(gateway, index).await
+    }
+
+    async fn with_scorer(gateway: Gateway, index: Server) -> Result<Self> {
+        let picker = gateway.picker.address(Port::Http);
+        Ok(Self {
+            fallbacks: Some((picker, fallbacks(picker).await?)),
+            ..Self::behind(gateway.envoy, vec![gateway.picker, index])
+        })
+    }
+
+    fn behind(envoy: Envoy, others: Vec<Server>) -> Self {
+        Self {
+            address: envoy.inference,
+            envoy: Some(envoy),
+            others,
+            fallbacks: None,
+        }
     }
 }

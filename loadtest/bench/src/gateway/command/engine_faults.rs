@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
+use loadtest_testbed::eventually;
 use serde_json::json;
 use simulator::{EngineSim, Faults};
 use tokio::task::JoinSet;
@@ -19,7 +20,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, raw, text};
-use crate::gateway::{Client, FrontEnd, Outage, Programs, Stack, eventually, post, with_header};
+use crate::gateway::{Client, FrontEnd, Outage, Programs, Stack, post, with_header};
+use crate::report::name_of;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -135,7 +137,7 @@ async fn measure_outage(
     let back = eventually("the engine's return", is_back).await;
     let back = back.ok().map(|()| ended.elapsed());
     let [answered, failed, given_up] = load.counts();
-    let (names, late) = ([name(&front_end), name(&outage)], at_last - at_limit);
+    let (names, late) = ([name_of(&front_end), name_of(&outage)], at_last - at_limit);
     let run = names.join(", ");
     let counts = [at_limit - at_first, late, answered, failed, given_up];
     let row = names.into_iter().chain([state, seconds(noticed)]);
@@ -183,7 +185,8 @@ async fn measure_trouble(
             break caused?;
         }
     };
-    let (names, counts @ [_, failed, _]) = ([name(&front_end), name(&trouble)], load.counts());
+    let (names, counts @ [_, failed, _]) =
+        ([name_of(&front_end), name_of(&trouble)], load.counts());
     let (run, states) = (names.join(", "), Vec::from_iter(states).join(" "));
     if let Err(error) = caused {
         report.finding(format!("{run}: {error:#}"));
@@ -311,11 +314,6 @@ async fn keep_asking(address: SocketAddr, connection: u64, counts: Arc<[AtomicU6
 
 fn requests(engine: &EngineSim) -> u64 {
     engine.stats().requests
-}
-
-fn name(value: &impl ValueEnum) -> String {
-    let value = value.to_possible_value();
-    value.map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
 fn seconds(time: Option<Duration>) -> String {

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use loadtest_engines::{Proxy, Quality};
+use loadtest_testbed::{Port, eventually};
 use tokio::sync::watch;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, World, decides_by, said, text};
 use crate::gateway::{
-    EchoEngine, Index, MakeRequest, Manifests, Mode, Observed, Programs, Steady, eventually, get,
-    post, with_header,
+    EchoEngine, MakeRequest, Manifests, Mode, Observed, Programs, Steady, get, post, start_index,
+    with_header,
 };
 
 /// How it is run.
@@ -45,9 +46,9 @@ const PAUSE: Duration = Duration::from_millis(5);
 const CHANGING: &[u16] = &[200, 503];
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let index = Index::start(programs, MODEL).await?;
+    let index = start_index(programs, MODEL).await?;
     let (link, quality) = watch::channel(Quality::Open);
-    let proxy = Proxy::start(0, index.grpc, move |_| quality.clone()).await?;
+    let proxy = Proxy::start(0, index.address(Port::Grpc), move |_| quality.clone()).await?;
     let world = World::start(programs, ALL.len(), index, proxy.address()).await?;
     let make = requests(&world.engines);
     let mut phases = Phases {
@@ -95,7 +96,7 @@ impl Phases {
     async fn scorer(&mut self) -> Result<()> {
         self.world.index.freeze().await?;
         self.hold("scorer frozen", &[200], ALL).await;
-        self.world.index.thaw().await?;
+        self.world.index.thaw()?;
         decides_by(&self.world.gateway, "tracking").await?;
         self.hold("scorer thawed", &[200], ALL).await;
 
@@ -108,9 +109,9 @@ impl Phases {
         decides_by(&self.world.gateway, "tracking").await?;
         self.hold("scorer near again", &[200], ALL).await;
 
-        self.world.index.process.kill().await?;
+        self.world.index.kill().await?;
         self.hold("scorer killed", &[200], ALL).await;
-        self.world.index.start_again().await?;
+        self.world.index.start().await?;
         self.hold("scorer empty", &[200], ALL).await;
         decides_by(&self.world.gateway, "tracking").await
     }
@@ -166,9 +167,9 @@ impl Phases {
 
     /// The picker is killed and started again: fail-closed in between.
     async fn picker(&mut self) -> Result<()> {
-        self.world.gateway.picker.process.kill().await?;
+        self.world.gateway.picker.kill().await?;
         self.hold("picker killed", &[500, 503], &[]).await;
-        self.world.gateway.picker.restart().await?;
+        self.world.gateway.picker.start().await?;
         self.wait_for_status(200).await?;
         decides_by(&self.world.gateway, "tracking").await?;
         self.hold("picker back", &[200], ALL).await;

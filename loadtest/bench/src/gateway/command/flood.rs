@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use loadtest_testbed::Port;
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Client, Fleet, GatewayProcess, Index, Programs, post, with_header};
+use crate::gateway::{Client, Fleet, Programs, post, start_gateway, start_index, with_header};
 use crate::usage::machine;
 
 const ENGINES: usize = 2;
@@ -31,19 +32,30 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     );
     let mut report = Report::new(title, COLUMNS);
     for settings in [&[][..], &[QUEUE], &[QUEUE, LIMIT]] {
-        let index = Index::start(programs, MODEL).await?;
+        let index = start_index(programs, MODEL).await?;
         let fleet = Fleet::start(ENGINES, MODEL, &index, |config| {
             config.speed = 1.0;
             config.engine.max_num_seqs = SEQUENCES;
         });
         let engines = fleet.await?;
-        let (addresses, scorer) = (engines.addresses(), Some(index.grpc));
+        let (addresses, scorer) = (engines.addresses(), Some(index.address(Port::Grpc)));
         let gateway =
-            GatewayProcess::start(&programs.kvatlas, &addresses, scorer.as_slice(), settings)
-                .await?;
-        let steady = || mean_seconds(gateway.address, "steady", 6, Duration::from_secs(1));
+            start_gateway(&programs.kvatlas, &addresses, scorer.as_slice(), settings).await?;
+        let steady = || {
+            mean_seconds(
+                gateway.address(Port::Listen),
+                "steady",
+                6,
+                Duration::from_secs(1),
+            )
+        };
         let alone = steady().await?;
-        let flood = mean_seconds(gateway.address, "flood", FLOOD, Duration::ZERO);
+        let flood = mean_seconds(
+            gateway.address(Port::Listen),
+            "flood",
+            FLOOD,
+            Duration::ZERO,
+        );
         let (beside, flood) = tokio::try_join!(steady(), flood)?;
         let times = [alone, beside, flood].map(|seconds| format!("{seconds:.2}"));
         report.row([settings.join(" ")].into_iter().chain(times));

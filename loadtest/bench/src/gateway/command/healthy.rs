@@ -46,7 +46,7 @@ const COLUMNS: &[&str] = &["traffic", "rounds", "requests", "failed", "slowest s
 type Findings = Vec<String>;
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let mut deployment = Deployment::start(programs, &args.settings).await?;
+    let deployment = Deployment::start(programs, &args.settings).await?;
     let changes_before = deployment.state_changes()?.len();
     let processor_before = deployment.processor_seconds()?;
     let began = Instant::now();

@@ -11,12 +11,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use loadtest_testbed::{Port, eventually};
 
 use self::streams::Streams;
 use crate::Report;
 use crate::gateway::command::world::{MODEL, World, raw, said};
-use crate::gateway::{Index, Programs, eventually};
-use crate::usage::open_files;
+use crate::gateway::{Programs, start_index};
+use crate::usage::{open_files, resident_bytes};
 
 /// How it is run.
 #[derive(Debug, clap::Args)]
@@ -51,9 +52,9 @@ const BOUND: Duration = Duration::from_secs(60);
 pub(crate) type Statuses = BTreeMap<u16, usize>;
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let index = Index::start(programs, MODEL).await?;
-    let scorer = index.grpc;
-    let mut world = World::start(programs, 3, index, scorer).await?;
+    let index = start_index(programs, MODEL).await?;
+    let scorer = index.address(Port::Grpc);
+    let world = World::start(programs, 3, index, scorer).await?;
     for _ in 0..200 {
         world.gateway.ask(raw(said("warm").to_string())).await?;
     }
@@ -160,8 +161,8 @@ impl Standing {
         let picker = &world.gateway.picker;
         let metrics = picker.metrics().await?;
         Ok(Self {
-            memory: picker.process.resident_bytes()?,
-            files: open_files(picker.process.id())?,
+            memory: resident_bytes(picker.id()?)?,
+            files: open_files(picker.id()?)?,
             streams: metrics.sum("kvatlas_epp_streams_open", &[]),
             buffered: metrics.sum("kvatlas_epp_buffered_bytes", &[]),
         })

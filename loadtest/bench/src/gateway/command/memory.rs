@@ -9,15 +9,15 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use loadtest_testbed::{LIMIT, Port, Server};
 use tokio::time::timeout;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, echoes, said, text};
 use crate::gateway::{
-    Body, Client, EchoEngine, GatewayProcess, LIMIT, MakeRequest, Programs, Steady, post,
-    with_header,
+    Body, Client, EchoEngine, MakeRequest, Programs, Steady, post, start_gateway, with_header,
 };
-use crate::usage::open_files;
+use crate::usage::{open_files, resident_bytes};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -54,7 +54,7 @@ const COLUMNS: &[&str] = &["after", "MiB", "files", "KiB per stream"];
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let engines = echoes(4).await?;
     let addresses: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-    let gateway = GatewayProcess::start(&programs.kvatlas, &addresses, &[], &[]).await?;
+    let gateway = start_gateway(&programs.kvatlas, &addresses, &[], &[]).await?;
     let mut report = Report::new("Memory of `kvatlas gateway`", COLUMNS);
     measure(&mut report, &gateway, "start", None)?;
     streams(args.streams, &engines, &gateway, &mut report).await?;
@@ -65,15 +65,15 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 /// Adds a row; gives the resident memory in bytes.
 fn measure(
     report: &mut Report,
-    gateway: &GatewayProcess,
+    gateway: &Server,
     after: &str,
     per_stream: Option<u64>,
 ) -> Result<u64> {
-    let bytes = gateway.process.resident_bytes()?;
+    let bytes = resident_bytes(gateway.id()?)?;
     report.row([
         after.to_owned(),
         (bytes >> 20).to_string(),
-        open_files(gateway.process.id())?.to_string(),
+        open_files(gateway.id()?)?.to_string(),
         per_stream.map_or_else(String::new, |bytes| (bytes >> 10).to_string()),
     ]);
     Ok(bytes)
@@ -83,14 +83,14 @@ fn measure(
 async fn streams(
     count: usize,
     engines: &[EchoEngine],
-    gateway: &GatewayProcess,
+    gateway: &Server,
     report: &mut Report,
 ) -> Result<()> {
     if count == 0 {
         return Ok(());
     }
-    // Index the prompts first, so that their memory is not counted for the streams.
-    let mut client = Client::connect(gateway.address).await?;
+    // Server the prompts first, so that their memory is not counted for the streams.
+    let mut client = Client::connect(gateway.address(Port::Listen)).await?;
     for number in 0..count {
         let answer = client.ask(prompt(number)).await?;
         ensure!(answer.status == 200, "{}", answer.text());
@@ -106,7 +106,7 @@ async fn streams(
         open.push(stream);
     }
 
-    let now = gateway.process.resident_bytes()?;
+    let now = resident_bytes(gateway.id()?)?;
     let each = now.saturating_sub(before) / count as u64;
     let after = format!("{count} streams open");
     measure(report, gateway, &after, Some(each))?;
@@ -143,8 +143,8 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(gateway: &GatewayProcess, number: usize) -> Result<Self> {
-        let mut client = Client::connect(gateway.address).await?;
+    async fn open(gateway: &Server, number: usize) -> Result<Self> {
+        let mut client = Client::connect(gateway.address(Port::Listen)).await?;
         let request = with_header(prompt(number), "x-test", &number.to_string());
         let request = with_header(request, "x-echo", "sse=1");
         let answer = client.send(request).await;
@@ -163,7 +163,7 @@ impl Stream {
     }
 }
 
-async fn requests(args: &Args, gateway: &GatewayProcess, report: &mut Report) -> Result<()> {
+async fn requests(args: &Args, gateway: &Server, report: &mut Report) -> Result<()> {
     let (count, words) = (args.requests, text(args.words, 0));
     if count == 0 {
         return Ok(());
@@ -176,7 +176,8 @@ async fn requests(args: &Args, gateway: &GatewayProcess, report: &mut Report) ->
     let (mut done, mut failed, mut half) = (0, 0, 0);
     for part in 1..=PARTS {
         while done < count * part / PARTS {
-            let answers = Steady::run(gateway.address, CONNECTIONS, LOAD_TIME, &make).await;
+            let answers =
+                Steady::run(gateway.address(Port::Listen), CONNECTIONS, LOAD_TIME, &make).await;
             ensure!(!answers.is_empty(), "nothing was answered");
             done += answers.len();
             failed += answers.iter().filter(|answer| answer.status != 200).count();

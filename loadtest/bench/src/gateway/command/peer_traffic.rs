@@ -2,17 +2,17 @@
 //! headers of TCP and IP.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::{Process, Program, Proxy, Quality, free_ports, loopback};
+use loadtest_engines::{Proxy, Quality};
+use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::Report;
+use crate::gateway::Programs;
 use crate::gateway::index::start_engines;
-use crate::gateway::{LIMIT, Metrics, Programs, eventually};
 use crate::publishers::{Fleet, MessageMix};
 
 #[derive(Debug, clap::Args)]
@@ -37,41 +37,18 @@ const LINK: Quality = Quality::Narrow {
     megabits: 100,
 };
 
-struct Node {
-    listen: SocketAddr,
-    http: SocketAddr,
-    grpc: SocketAddr,
-    events: String,
-    _process: Process,
-}
-
-/// A gateway. It has its own index unless `settings` name scorers.
-async fn start(kvatlas: &Path, folder: &Path, name: &str, mut settings: Value) -> Result<Node> {
-    let [listen, http, grpc, events] = free_ports().await?.map(loopback);
-    let events = format!("tcp://{events}");
-    settings["gateway"]["http"] = json!(listen);
-    settings["ingest"] = json!({"bind": [{"address": events}]});
-    settings["scorer"] = json!({"grpc": grpc, "http": http});
-    let mut program = Program::role(kvatlas, folder, name, "gateway", &settings)?;
-    let authority = folder.join("tls.crt").display().to_string();
-    program.variables = vec![
-        ("SSL_CERT_FILE".to_owned(), authority),
-        ("HF_HUB_OFFLINE".to_owned(), "1".to_owned()),
-    ];
-    let mut process = program.start()?;
-    process.ready(http.port(), LIMIT).await?;
-    Ok(Node {
-        listen,
-        http,
-        grpc,
-        events,
-        _process: process,
-    })
+async fn start(bed: &Testbed, name: &str, role: Role, settings: Value) -> Result<Server> {
+    let mut gateway = bed.server(name, role).await?;
+    gateway
+        .variable("SSL_CERT_FILE", bed.folder().join("tls.crt").display())
+        .variable("HF_HUB_OFFLINE", 1);
+    gateway.set(settings).start().await?;
+    Ok(gateway)
 }
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let (folder, kvatlas) = (tempfile::tempdir()?, &programs.kvatlas);
-    let folder = folder.path();
+    let bed = Testbed::new(&programs.kvatlas)?;
+    let folder = bed.folder();
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     let key = format!("sk-{:048}", 0);
     std::fs::write(folder.join("tls.crt"), made.cert.pem())?;
@@ -87,21 +64,27 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         "gateway": {"certificates": folder, "keys": folder.join("keys")},
         "epp": {"endpoints": [engines[0].address()]},
     });
-    let large = start(kvatlas, folder, "large", large).await?;
+    let large = start(&bed, "large", Role::Gateway, large).await?;
     let (_quality, link) = watch::channel(LINK);
-    let follower = async |name: &str, scorers: Vec<SocketAddr>| {
+    let follower = async |name: &str, role: Role, scorers: Vec<SocketAddr>| {
         let link = link.clone();
-        let proxy = Proxy::start(0, large.listen, move |_| link.clone()).await?;
+        let proxy = Proxy::start(0, large.address(Port::Listen), move |_| link.clone()).await?;
         let url = format!("https://{}", proxy.address());
         let peers = json!([{"name": "large", "url": url, "key_file": folder.join("key")}]);
         let settings = json!({"epp": {"peers": peers, "scorers": scorers}});
-        anyhow::Ok((start(kvatlas, folder, name, settings).await?, proxy))
+        anyhow::Ok((start(&bed, name, role, settings).await?, proxy))
     };
-    let (both, link_of_both) = follower("both", Vec::new()).await?;
-    let (_thin, link_of_gateway) = follower("thin", vec![both.grpc]).await?;
+    let (both, link_of_both) = follower("both", Role::Gateway, Vec::new()).await?;
+    let (_thin, link_of_gateway) = follower(
+        "thin",
+        Role::GatewayWithoutIndex,
+        vec![both.address(Port::Grpc)],
+    )
+    .await?;
 
+    let events = large.url(Port::Events);
     let fleet = Fleet::with_new_prompts(
-        &large.events,
+        &events,
         0..args.endpoints,
         PROMPTS_HELD,
         MessageMix::PREFILL_ONLY,
@@ -110,7 +93,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let held = fleet.memberships();
     fleet.send_while(|sent| sent < held).await?;
     let sampled = async || {
-        let metrics = Metrics::read(both.http).await?;
+        let metrics = both.metrics().await?;
         anyhow::Ok(metrics.sum("kvatlas_scorer_peer_keys", &[]) as u64)
     };
     let is_whole = async || Ok((sampled().await? > held / 70).then_some(()));

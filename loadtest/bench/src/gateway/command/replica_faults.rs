@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use loadtest_testbed::{Metrics, Port, Signal, eventually};
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{
-    Fleet, GatewayProcess, Index, MakeRequest, Metrics, Programs, Steady, eventually, post,
-};
+use crate::gateway::{Fleet, MakeRequest, Programs, Steady, post, start_gateway, start_index};
 use crate::usage::machine;
 
 const GATEWAYS: usize = 4;
@@ -33,19 +32,22 @@ struct Watch {
 
 pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     let mut scorers = [
-        Index::start(programs, MODEL).await?,
-        Index::start(programs, MODEL).await?,
+        start_index(programs, MODEL).await?,
+        start_index(programs, MODEL).await?,
     ];
     let fleet = Fleet::start(4, MODEL, &scorers[0], |config| config.speed = 1.0).await?;
 
-    let addresses = [scorers[0].grpc, scorers[1].grpc];
+    let addresses = [
+        scorers[0].address(Port::Grpc),
+        scorers[1].address(Port::Grpc),
+    ];
     let mut gateways = Vec::new();
     let mut loads = Vec::new();
     for _ in 0..GATEWAYS {
         let engines = fleet.addresses();
-        let gateway = GatewayProcess::start(&programs.kvatlas, &engines, &addresses, &[]).await?;
+        let gateway = start_gateway(&programs.kvatlas, &engines, &addresses, &[]).await?;
         loads.push(Steady::start(
-            gateway.address,
+            gateway.address(Port::Listen),
             CLIENTS,
             Duration::ZERO,
             &long_answers(),
@@ -58,31 +60,31 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
         machine()
     );
     let mut watch = Watch {
-        survivor: gateways[0].http,
+        survivor: gateways[0].address(Port::Http),
         report: Report::new(title, &["event", "the view has followed after s"]),
     };
     watch.hears(3).await?;
 
-    gateways[3].process.kill().await?;
+    gateways[3].kill().await?;
     watch.follows("a gateway is killed", 2).await?;
-    gateways[2].process.signal("STOP").await?;
+    gateways[2].signal(Signal::STOP)?;
     watch.follows("a gateway freezes", 1).await?;
     loads.truncate(2);
 
     // One of the two scorers has carried the news.
     for scorer in &mut scorers {
-        scorer.process.kill().await?;
+        scorer.kill().await?;
         watch.stays_whole("a scorer is killed").await?;
-        scorer.start_again().await?;
+        scorer.start().await?;
         sleep(FOLLOWS_WITHIN).await;
     }
 
     for scorer in &mut scorers {
-        scorer.process.kill().await?;
+        scorer.kill().await?;
     }
     watch.follows("all scorers are killed", 0).await?;
     sleep(OUTAGE).await;
-    scorers[1].start_again().await?;
+    scorers[1].start().await?;
     watch.follows("a scorer returns", 1).await?;
 
     for load in loads {

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use loadtest_testbed::{Port, Server};
 use tokio::time::sleep;
 
 use self::news_delay::NewsListener;
 use self::traffic::Traffic;
 use crate::Report;
 use crate::gateway::command::world::{MODEL, total_processor_seconds};
-use crate::gateway::{Fleet, GatewayProcess, Index, Metrics, Programs};
+use crate::gateway::{Fleet, Programs, start_gateway, start_index};
 use crate::quantiles::Quantiles;
 use crate::usage::machine;
 
@@ -108,7 +109,7 @@ async fn run_once(
     gateway_count: usize,
     traffic: &Traffic,
 ) -> Result<[String; 10]> {
-    let index = Index::start(programs, MODEL).await?;
+    let index = start_index(programs, MODEL).await?;
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| {
         config.speed = args.speed
     })
@@ -119,18 +120,27 @@ async fn run_once(
     let mut gateways = Vec::new();
     for _ in 0..gateway_count {
         gateways.push(
-            GatewayProcess::start(&programs.kvatlas, &engines, &[index.grpc], &settings).await?,
+            start_gateway(
+                &programs.kvatlas,
+                &engines,
+                &[index.address(Port::Grpc)],
+                &settings,
+            )
+            .await?,
         );
     }
 
     let mut listener = None;
     if args.news_delay {
-        listener = Some(NewsListener::join(index.grpc).await?);
+        listener = Some(NewsListener::join(index.address(Port::Grpc)).await?);
     }
     sleep(SETTLING).await;
 
     let before = Counters::read(&index, &gateways).await?;
-    let addresses: Vec<_> = gateways.iter().map(|gateway| gateway.address).collect();
+    let addresses: Vec<_> = gateways
+        .iter()
+        .map(|gateway| gateway.address(Port::Listen))
+        .collect();
     let served = traffic.send(&addresses).await?;
     let after = Counters::read(&index, &gateways).await?;
 
@@ -171,17 +181,14 @@ async fn run_once(
 }
 
 impl Counters {
-    async fn read(index: &Index, gateways: &[GatewayProcess]) -> Result<Self> {
-        let metrics = Metrics::read(index.http).await?;
-        let gateways: Vec<_> = gateways
-            .iter()
-            .map(|gateway| gateway.process.id())
-            .collect();
+    async fn read(index: &Server, gateways: &[Server]) -> Result<Self> {
+        let metrics = index.metrics().await?;
+        let gateways: Vec<_> = gateways.iter().map(Server::id).collect::<Result<_>>()?;
 
         Ok(Self {
             time: Instant::now(),
             gateway_seconds: total_processor_seconds(&gateways)?,
-            scorer_seconds: total_processor_seconds(&[index.process.id()])?,
+            scorer_seconds: total_processor_seconds(&[index.id()?])?,
             news_received: metrics.sum("kvatlas_scorer_news_received_bytes_total", &[]),
             news_sent: metrics.sum("kvatlas_scorer_news_sent_bytes_total", &[]),
         })

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::Request;
-use loadtest_engines::loopback;
+use loadtest_testbed::{Metrics, Server, eventually, loopback};
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::gateway::{
-    Body, EchoEngine, Gateway, GatewaySetup, Index, Manifests, Metrics, Mode, Pool, Programs,
-    eventually, post, post_bytes, with_header,
+    Body, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, Programs, post, post_bytes,
+    with_header,
 };
 use crate::usage::processor_seconds;
 
@@ -25,7 +25,7 @@ pub(crate) const HOST: &str = "gateway.test";
 /// Engines, an index and a gateway in tracking mode.
 pub(crate) struct World {
     pub(crate) engines: Vec<EchoEngine>,
-    pub(crate) index: Index,
+    pub(crate) index: Server,
     pub(crate) gateway: Gateway,
 }
 
@@ -34,7 +34,7 @@ impl World {
     pub(crate) async fn start(
         programs: &Programs,
         engines: usize,
-        index: Index,
+        index: Server,
         scorer: SocketAddr,
     ) -> Result<Self> {
         let engines = echoes(engines).await?;

@@ -11,15 +11,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use loadtest_engines::{Process, Program, free_ports, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::{Value, json};
 use simulator::engine::Generation;
 use simulator::{Apart, EngineSim, EventsEndpoint};
-use tempfile::TempDir;
 
 use super::traffic::PREFILL_THRESHOLD;
-use crate::gateway::command::world::{HOST, MODEL, total_processor_seconds};
-use crate::gateway::{Client, LIMIT, Log, Programs, TOKENIZER, eventually, get, start_engines};
+use crate::gateway::command::world::{MODEL, total_processor_seconds};
+use crate::gateway::{Programs, TOKENIZER, start_engines};
 
 /// vLLM's default.
 const KV_LEASE: Duration = Duration::from_secs(30);
@@ -27,79 +26,74 @@ const KV_LEASE: Duration = Duration::from_secs(30);
 /// Everything ends when it is dropped.
 pub(super) struct Deployment {
     /// The first, the second, and the peer's.
-    gateways: [GatewayProcess; 3],
+    gateways: [Server; 3],
     /// Each with its role.
     engines: Vec<(&'static str, EngineSim)>,
-    folder: TempDir,
-}
-
-struct GatewayProcess {
-    /// Where clients connect.
-    address: SocketAddr,
-    /// Where operators connect.
-    http: SocketAddr,
-    log: Log,
-    process: Process,
-}
-
-/// What all gateways are started with.
-struct Launcher<'a> {
-    programs: &'a Programs,
-    folder: &'a Path,
-    overrides: &'a [String],
+    bed: Testbed,
 }
 
 impl Deployment {
     /// `overrides` are settings of the gateways. Returns when each gateway has all its endpoints up.
     pub(super) async fn start(programs: &Programs, overrides: &[String]) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let launcher = Launcher {
-            programs,
-            folder: folder.path(),
-            overrides,
-        };
-        let [events, grpc, peer_events, peer_grpc] = free_ports().await?.map(loopback);
+        let mut bed = Testbed::new(&programs.kvatlas)?;
+        bed.settings = json!({
+            "telemetry": {"log_format": "json", "log_level": "warn"},
+            "epp": {
+                // A busy machine then decides as an idle one.
+                "scorer_timeout": "10s", "serve": {"decision_timeout": "20s"},
+                // Scrapes take most of a debug build's processor time here.
+                "scrape": {"interval": "1s"},
+            },
+        });
+        let mut peer = bed.server("peer", Role::Gateway).await?;
+        let mut first = bed.server("first", Role::Gateway).await?;
+        let mut second = bed.server("second", Role::GatewayWithoutIndex).await?;
 
         let nixl = Apart::Nixl { lease: KV_LEASE };
-        let own_engines = slow_engines(3, events, Some(nixl)).await?;
-        let peer_engines = slow_engines(1, peer_events, None).await?;
+        let own_engines = slow_engines(3, &first, Some(nixl)).await?;
+        let peer_engines = slow_engines(1, &peer, None).await?;
 
         let peer_pool = json!({"region": "us", "endpoints": [peer_engines[0].address()]});
-        let settings = with_index("peer", peer_pool, peer_events, peer_grpc);
-        let peer = launcher.start("peer", settings).await?;
+        let models = json!([{"name": MODEL, "source": TOKENIZER}]);
+        peer.set(json!({"cluster": "peer", "epp": peer_pool, "models": models}));
 
         let mut pool = json!({
             "prefill_endpoints": [own_engines[0].address()],
             "decode_endpoints": [own_engines[1].address(), own_engines[2].address()],
             "prefill_threshold": PREFILL_THRESHOLD,
             "region": "eu",
-            "peers": [{"name": "peer", "region": "us", "url": format!("http://{}", peer.address)}],
+            "peers": [{"name": "peer", "region": "us", "url": peer.url(Port::Listen)}],
         });
-        let settings = with_index("home", pool.clone(), events, grpc);
-        let first = launcher.start("first", settings).await?;
-        pool["scorers"] = json!([grpc]);
-        let settings = json!({"cluster": "home", "epp": pool});
-        let second = launcher.start("second", settings).await?;
+        first.set(json!({"cluster": "home", "epp": pool, "models": models}));
+        pool["scorers"] = json!([first.address(Port::Grpc)]);
+        second.set(json!({"cluster": "home", "epp": pool}));
+
+        for gateway in [&mut peer, &mut first, &mut second] {
+            gateway.flags("--set", overrides).start().await?;
+        }
 
         let roles = ["prefill", "decode", "decode", "peer"].into_iter();
         let engines = own_engines.into_iter().chain(peer_engines);
         let deployment = Self {
             gateways: [first, second, peer],
             engines: roles.zip(engines).collect(),
-            folder,
+            bed,
         };
         for (_, engine) in &deployment.engines {
             engine.subscribed().await;
         }
         for gateway in &deployment.gateways {
-            eventually("all endpoints up", async || gateway.has_all_up().await).await?;
+            eventually("all endpoints up", async || has_all_up(gateway).await).await?;
         }
         Ok(deployment)
     }
 
     /// Where the traffic enters.
     pub(super) fn entrances(&self) -> [SocketAddr; 2] {
-        [self.gateways[0].address, self.gateways[1].address]
+        [
+            self.gateways[0].address(Port::Listen),
+            self.gateways[1].address(Port::Listen),
+        ]
     }
 
     /// Each time that a gateway has found an engine or a peer not up, oldest first. The logs have also the
@@ -107,13 +101,13 @@ impl Deployment {
     pub(super) fn state_changes(&self) -> Result<Vec<String>> {
         let mut changes = Vec::new();
         for gateway in &self.gateways {
-            for line in gateway.log.lines()? {
+            for line in gateway.log().lines()? {
                 let text = |field: &str| line[field].as_str().unwrap_or_default();
                 if let Some(state) = text("message").strip_prefix("the engine is ")
                     && state != "up"
                 {
                     let [time, endpoint, cause] = ["timestamp", "endpoint", "cause"].map(text);
-                    let name = gateway.process.name();
+                    let name = gateway.name();
                     changes.push(format!(
                         "{time}, {name} gateway: {endpoint} is {state}: {cause}"
                     ));
@@ -129,9 +123,9 @@ impl Deployment {
         let [first, _, peer] = &self.gateways;
         let mut findings = BTreeMap::new();
         for gateway in [first, peer] {
-            let answer = gateway.ask("/v1/findings").await?;
+            let answer = gateway.get_json("/v1/findings").await?;
             for finding in answer["findings"].as_array().context("no findings")? {
-                let subject = format!("{} gateway, {}", gateway.process.name(), finding["subject"]);
+                let subject = format!("{} gateway, {}", gateway.name(), finding["subject"]);
                 findings.insert(subject, finding["seen"].to_string());
             }
         }
@@ -147,79 +141,33 @@ impl Deployment {
     /// Of the gateways and of this process, which has the engines and the clients.
     pub(super) fn processor_seconds(&self) -> Result<f64> {
         let mut processes = vec![std::process::id()];
-        processes.extend(self.gateways.iter().map(|gateway| gateway.process.id()));
+        for gateway in &self.gateways {
+            processes.push(gateway.id()?);
+        }
         total_processor_seconds(&processes)
     }
 
     /// Keeps the folder of the logs after the drop, and returns it.
-    pub(super) fn keep_logs(&mut self) -> &Path {
-        self.folder.disable_cleanup(true);
-        self.folder.path()
+    pub(super) fn keep_logs(&self) -> &Path {
+        self.bed.keep_folder()
     }
 }
 
-impl Launcher<'_> {
-    async fn start(&self, name: &str, mut settings: Value) -> Result<GatewayProcess> {
-        let [address, http] = free_ports().await?.map(loopback);
-        settings["telemetry"] = json!({"log_format": "json", "log_level": "warn"});
-        // A busy machine then decides as an idle one.
-        settings["epp"]["scorer_timeout"] = json!("10s");
-        settings["epp"]["serve"] = json!({"decision_timeout": "20s"});
-        // Scrapes take most of a debug build's processor time here.
-        settings["epp"]["scrape"] = json!({"interval": "1s"});
-
-        let kvatlas = &self.programs.kvatlas;
-        let mut program = Program::role(kvatlas, self.folder, name, "gateway", &settings)?;
-        let ports = [format!("--listen={address}"), format!("--http={http}")];
-        let overrides = self.overrides.iter().map(|it| format!("--set={it}"));
-        program.args.extend(ports.into_iter().chain(overrides));
-        // A gateway without `--data` saves its prompts there.
-        let temporary = ("TMPDIR".to_owned(), self.folder.display().to_string());
-        program.variables.push(temporary);
-
-        let mut process = program.start()?;
-        process.ready(http.port(), LIMIT).await?;
-        Ok(GatewayProcess {
-            address,
-            http,
-            log: Log(program.log.context("no log")?),
-            process,
-        })
-    }
-}
-
-impl GatewayProcess {
-    async fn ask(&self, path: &str) -> Result<Value> {
-        Client::once(self.http, get(HOST, path)).await?.json()
-    }
-
-    async fn has_all_up(&self) -> Result<Option<()>> {
-        let pool = self.ask("/v1/pool").await?;
-        let endpoints = pool["endpoints"].as_array().context("no endpoints")?;
-        let is_up = |endpoint: &Value| endpoint["state"] == "up";
-        Ok((!endpoints.is_empty() && endpoints.iter().all(is_up)).then_some(()))
-    }
-}
-
-fn with_index(cluster: &str, pool: Value, events: SocketAddr, grpc: SocketAddr) -> Value {
-    let mut settings = json!({
-        "cluster": cluster,
-        "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
-        "scorer": {"grpc": grpc},
-        "models": [{"name": MODEL, "source": TOKENIZER}],
-    });
-    settings["epp"] = pool;
-    settings
+async fn has_all_up(gateway: &Server) -> Result<Option<()>> {
+    let pool = gateway.get_json("/v1/pool").await?;
+    let endpoints = pool["endpoints"].as_array().context("no endpoints")?;
+    let is_up = |endpoint: &Value| endpoint["state"] == "up";
+    Ok((!endpoints.is_empty() && endpoints.iter().all(is_up)).then_some(()))
 }
 
 /// Few tokens make long queues at slow engines, which saves processor time.
 async fn slow_engines(
     count: usize,
-    events: SocketAddr,
+    gateway: &Server,
     apart: Option<Apart>,
 ) -> Result<Vec<EngineSim>> {
     start_engines(count, MODEL, |config| {
-        config.events = Some(EventsEndpoint::Connect(format!("tcp://{events}")));
+        config.events = Some(EventsEndpoint::Connect(gateway.url(Port::Events)));
         config.apart = apart;
         config.speed = 1.0;
         config.engine.generation = Generation::V0_32;

@@ -1,0 +1,93 @@
+//! Callers that keep one server busy.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures::future::try_join_all;
+use loadtest_testbed::{Credentials, Port, Server};
+
+use super::client::{Caller, Requests, query};
+use crate::gateway::Client;
+use crate::measure::Subject;
+
+/// Calls of each caller.
+const SLICE_CALLS: usize = 16;
+
+pub(super) struct Calls {
+    process: u32,
+    connections: Vec<Connection>,
+    requests: Requests,
+    sent: usize,
+    latencies: Vec<Duration>,
+}
+
+enum Connection {
+    Score(Caller),
+    Query(Client),
+}
+
+impl Calls {
+    /// Each caller has its own connection. On the HTTP port they call `/query`, and otherwise `Score`.
+    pub(super) async fn connect(
+        server: &Server,
+        port: Port,
+        credentials: Option<&Credentials>,
+        requests: &Requests,
+        callers: usize,
+    ) -> Result<Self> {
+        let address = server.address(port);
+        let mut connections = Vec::new();
+        for _ in 0..callers {
+            connections.push(match port {
+                Port::Http => Connection::Query(Client::connect(address).await?),
+                _ => Connection::Score(Caller::connect(address, credentials).await?),
+            });
+        }
+
+        Ok(Self {
+            process: server.id()?,
+            connections,
+            requests: Arc::clone(requests),
+            sent: 0,
+            latencies: Vec::new(),
+        })
+    }
+}
+
+impl Subject for Calls {
+    fn process_ids(&self) -> Result<Vec<u32>> {
+        Ok(vec![self.process])
+    }
+
+    async fn run_slice(&mut self) -> Result<u64> {
+        let firsts = (self.sent..).step_by(SLICE_CALLS);
+        let callers = self.connections.iter_mut().zip(firsts);
+        let calls = callers.map(|(connection, first)| connection.time_calls(&self.requests, first));
+
+        self.latencies = try_join_all(calls).await?.concat();
+        self.sent += self.latencies.len();
+        Ok(self.latencies.len() as u64)
+    }
+
+    fn take_latencies(&mut self) -> Vec<Duration> {
+        std::mem::take(&mut self.latencies)
+    }
+}
+
+impl Connection {
+    async fn time_calls(&mut self, requests: &[Bytes], first: usize) -> Result<Vec<Duration>> {
+        let mut latencies = Vec::new();
+        for number in first..first + SLICE_CALLS {
+            let request = &requests[number % requests.len()];
+            let started = Instant::now();
+            match self {
+                Self::Score(caller) => drop(caller.score(request.clone()).await?),
+                Self::Query(client) => drop(query(client, request).await?),
+            }
+            latencies.push(started.elapsed());
+        }
+        Ok(latencies)
+    }
+}

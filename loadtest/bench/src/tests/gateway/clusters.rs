@@ -1,0 +1,203 @@
+//! Clusters as peers of each other, and a peer behind Envoy.
+
+use std::time::Duration;
+
+use loadtest_engines::{Proxy, Quality};
+use loadtest_testbed::{Port, Role, Server, eventually};
+use serde_json::{Value, json};
+use simulator::{EngineSim, SimConfig};
+use tokio::sync::watch;
+
+use crate::gateway::{
+    Answer, Client, Clusters, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, get, post,
+};
+use crate::tests::gateway::bench::{CHAT, HOST, echoes, programs, said, testbed, with_header};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_finds_its_prefix_in_another_cluster_unless_it_is_confined_or_that_is_lost() {
+    let clusters = Clusters::start(programs(), Quality::Open, 0.0)
+        .await
+        .unwrap();
+    let (paris, ohio) = (&clusters.each[0], &clusters.each[2]);
+    let ask = async |key, seed| {
+        let question = Clusters::question(key, 16_000, seed, 1);
+        let question = with_header(question, "x-request-id", &format!("{key}-{seed}"));
+        Clusters::served_by(paris.address, question).await.unwrap()
+    };
+    let read = async |path: &str| -> Value {
+        let answer = Client::once(paris.gateway.address(Port::Http), get(HOST, path)).await;
+        answer.unwrap().json().unwrap()
+    };
+    let tokens: Vec<_> = (0..8_000).map(|at| 100 + at % 97).collect();
+    for seed in 1..=3 {
+        ohio.warm(16_000, seed).await.unwrap();
+    }
+    let last = json!({"model": "Qwen3-32B", "prompt": tokens, "max_tokens": 1});
+    let engine = ohio.engines[0].address();
+    let warmed = Client::once(engine, post(HOST, "/v1/completions", &last)).await;
+    assert_eq!(warmed.unwrap().status, 200);
+    let row = eventually("a row for ohio", async || {
+        let question = json!({"model": "Qwen3-32B", "tokens": tokens});
+        let answer = Client::once(
+            paris.gateway.address(Port::Http),
+            post(HOST, "/v1/score", &question),
+        )
+        .await?;
+        Ok(answer.json()?["peers"].get(0).cloned())
+    });
+    let row = row.await.unwrap();
+    assert_eq!(
+        (&row["cluster"], &row["trust"]),
+        (&json!("ohio"), &json!("estimated"))
+    );
+    assert!(
+        (6_000..=8_000).contains(&row["matched_tokens"].as_u64().unwrap()),
+        "{row}"
+    );
+
+    // A busy machine may make a reading late, and the request then stays.
+    paris.reaches(2).await.unwrap();
+    assert_eq!(ask("anywhere", 1).await, 2);
+    assert_ne!(ask("in-eu", 2).await, 2);
+    let decision = eventually("the decision", async || {
+        let found = read("/v1/decisions?request_id=anywhere-1").await;
+        Ok(found["decisions"].get(0).cloned())
+    });
+    let choice = &decision.await.unwrap()["endpoints"][0];
+    assert_eq!(choice["peer"]["name"], "ohio", "{choice}");
+    let pool = read("/v1/pool").await;
+    let listed = pool["endpoints"].as_array().unwrap();
+    let listed = listed.iter().find(|it| it["name"] == "ohio").unwrap();
+    assert_eq!(
+        (&listed["peer"]["region"], &listed["peer"]["ranks"]),
+        (&json!("us"), &json!(2))
+    );
+
+    clusters.set_links(2, Quality::Held);
+    assert_ne!(ask("anywhere", 3).await, 2);
+}
+
+/// Envoy and a picker in `eu` before a very busy engine, with a peer in `us` behind a link.
+struct BehindEnvoy {
+    gateway: Gateway,
+    engine: EchoEngine,
+    link: watch::Sender<Quality>,
+    _kept: (EngineSim, Proxy, Server),
+}
+
+impl BehindEnvoy {
+    async fn start(pool: Pool, choices: usize) -> Self {
+        let engine = echoes(&["127.0.0.1:0"]).await.remove(0);
+        let peer = EngineSim::start(SimConfig {
+            models: vec!["m".to_owned()],
+            speed: 0.0,
+            ..SimConfig::default()
+        });
+        let peer = peer.await.unwrap();
+        engine.set_load(50, 10);
+        let bed = testbed();
+        let [key, keys] = ["key", "keys"].map(|name| bed.folder().join(name));
+        std::fs::write(&key, "between").unwrap();
+        std::fs::write(&keys, "between peer=paris").unwrap();
+
+        let mut ohio = bed.server("ohio", Role::Gateway).await.unwrap();
+        ohio.set(json!({
+            "cluster": "ohio", "gateway": {"keys": keys},
+            "epp": {"endpoints": [peer.address()], "region": "us"},
+        }));
+        ohio.variable("HF_HUB_OFFLINE", 1).spawn().unwrap();
+
+        let (link, quality) = watch::channel(Quality::Open);
+        let proxy = Proxy::start(0, ohio.address(Port::Listen), move |_| quality.clone())
+            .await
+            .unwrap();
+        let peers = json!([{"name": "ohio", "url": proxy.address(), "key_file": key}]);
+        let mut setup = GatewaySetup::new(pool, Manifests::new(&[engine.address()], Mode::Load));
+        setup.peers = vec![proxy.address()];
+        setup.settings = vec![
+            format!("epp.peers={peers}"),
+            format!("epp.choices={choices}"),
+            "epp.region=eu".to_owned(),
+        ];
+        let gateway = Gateway::start(programs(), &setup.patient()).await.unwrap();
+        let started = Self {
+            gateway,
+            engine,
+            link,
+            _kept: (peer, proxy, ohio),
+        };
+        eventually("an answer from ohio", async || {
+            let answer = started.ask(HOST, "first", Some("eu,us")).await;
+            Ok(
+                (answer.status == 200 && answer.header("x-kvatlas-cluster") == "ohio")
+                    .then_some(()),
+            )
+        })
+        .await
+        .unwrap();
+        started
+    }
+
+    async fn ask(&self, host: &str, test: &str, regions: Option<&str>) -> Answer {
+        let mut request = with_header(post(host, CHAT, &said("Hi")), "x-test", test);
+        request = with_header(request, "x-api-key", "the client's");
+        if let Some(regions) = regions {
+            request = with_header(request, "x-kvatlas-regions", regions);
+        }
+        self.gateway.ask(request).await.unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_envoy_a_peers_gateway_is_the_destination() {
+    let envoy = BehindEnvoy::start(Pool::OriginalDst, 1).await;
+    assert_eq!(envoy.ask(HOST, "near", Some("eu")).await.status, 200);
+    assert!(envoy.engine.seen("near").is_some());
+    for regions in ["us", "asia"] {
+        assert_eq!(envoy.ask(HOST, "far", Some(regions)).await.status, 403);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_envoy_a_lost_peer_costs_no_request_and_a_lost_picker_no_region() {
+    let mut envoy = BehindEnvoy::start(Pool::OverrideHost, 2).await;
+    let link = &envoy.link;
+    // The picker must still name the peer, and may notice the loss first.
+    let seen = eventually("a retry", async || {
+        let test = format!("lost-{}", envoy.engine.served());
+        link.send_replace(Quality::Cut);
+        assert_eq!(envoy.ask("failopen.test", &test, None).await.status, 200);
+        link.send_replace(Quality::Open);
+        let seen = envoy.engine.seen(&test);
+        let seen = seen.filter(|seen| seen.headers.contains_key("x-kvatlas-hop"));
+        tokio::time::sleep(Duration::from_millis(seen.as_ref().map_or(1_000, |_| 0))).await;
+        Ok(seen)
+    });
+    let seen = seen.await.unwrap();
+    let named = seen.header("x-gateway-destination-endpoint");
+    assert!(
+        named.ends_with(&format!(",{}", envoy.engine.address())),
+        "{named}"
+    );
+    assert!(!seen.headers.contains_key("x-api-key"));
+
+    // A retry would reach the peer, which refuses the client's key.
+    envoy.engine.refuse(true);
+    for _ in 0..2 {
+        assert_eq!(envoy.ask(HOST, "refused", Some("eu")).await.status, 503);
+    }
+    envoy.engine.refuse(false);
+
+    envoy.gateway.picker.kill().await.unwrap();
+    eventually("an answer without a picker", async || {
+        let answer = envoy.ask("failopen.test", "free", None).await;
+        Ok((answer.status == 200).then_some(()))
+    })
+    .await
+    .unwrap();
+    for regions in ["eu", "eu", "us", "us"] {
+        let answer = envoy.ask("failopen.test", "confined", Some(regions)).await;
+        assert_eq!(answer.status, 500);
+    }
+    assert!(envoy.engine.seen("confined").is_none());
+}
