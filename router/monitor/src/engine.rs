@@ -435,7 +435,7 @@ impl Engine {
         let mut locked = self.health.lock();
         let (health, last_cause) = &mut *locked;
         let now = Instant::now();
-        health.activity = sample.as_deref().map(Activity::of);
+        health.progress.activity = sample.as_deref().map(Activity::of);
         health.sleeps = sample.is_some_and(|sample| sample.sleeps);
         if self.has_worked.swap(false, Relaxed) {
             health.streamed(now);
@@ -452,7 +452,7 @@ impl Engine {
         self.publish_verdict(cause, tier);
         self.has_trouble.store(health.has_trouble(), Relaxed);
         self.has_refused_lately
-            .store(health.has_refused_lately(now), Relaxed);
+            .store(health.failures.has_refused_lately(now), Relaxed);
         let cause_before = std::mem::replace(last_cause, cause);
         drop(locked);
 

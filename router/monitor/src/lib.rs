@@ -13,12 +13,14 @@
 //! | `engine` | the record of one engine |
 //! | `poll` | the tasks that query engines |
 //! | `metrics` | an engine's load, from its Prometheus text |
+//! | `attempt` | one request at one engine, as evidence for its health |
 //! | `health` | whether an engine works, from the answers to queries and requests |
 //! | `paths` | whether a pair of engines, or one model of a peer, works |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `kept_adapters` | the LoRA adapters that engines get when they join or restart |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
+mod attempt;
 mod clusters;
 mod engine;
 mod engines;
@@ -34,6 +36,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use attempt::Attempt;
 pub use clusters::{
     AllowedClusters, CircleError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
     Peer, PickerLoad,
@@ -43,7 +46,7 @@ pub use engines::{
     Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,
     NoSuchEngine, Roster,
 };
-pub use health::{Attempt, Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
+pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use kept_adapters::AdapterRecord;
 pub use metrics::{EngineLoad, ScrapeTrouble, Served};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};

@@ -101,7 +101,7 @@ impl<'a> Path<'a> {
         if let Self::Transfer { from, to, .. } = self {
             for engine in [from, to] {
                 if blamed == Some(engine.id) && engine.kind() == Some(EngineKind::Sglang) {
-                    engine.observe(|health, _| health.blamed());
+                    engine.observe(|health, _| health.failures.blamed());
                 }
             }
         }

@@ -177,13 +177,13 @@ impl Engine {
                 if is_refused && self.is_gateway.load(Relaxed) {
                     self.observe(Health::gateway_drains);
                 } else if self.peer().is_none() && REMOTE_ERRORS.contains(&error.kind()) {
-                    self.observe(Health::port_closed);
+                    self.observe(|health, now| health.contact.port_closed(now));
                 } else {
-                    self.observe(|health, _| health.unreachable());
+                    self.observe(|health, _| health.contact.unreachable());
                 }
             }
             Err(CallError::TimedOut { .. } | CallError::Head(_)) => {
-                self.observe(|health, _| health.unanswered(sent_at, delay));
+                self.observe(|health, _| health.contact.unanswered(sent_at, delay));
             }
             _ => {}
         }

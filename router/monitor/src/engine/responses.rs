@@ -44,7 +44,7 @@ impl Engine {
         let now = Instant::now();
 
         // The samples of another picker do not show that this picker reaches the engine.
-        let answered_at = self.health.lock().0.answered_at();
+        let answered_at = self.health.lock().0.contact.answered_at();
         if answered_at.is_some_and(|time| now - time >= Self::SILENCE_CHECKED_AFTER) {
             self.check_soon();
         }
@@ -83,7 +83,7 @@ impl Engine {
                 Some(pace) if stands_still => pace.requests.longest_prompt_elsewhere(self.id),
                 _ => 0,
             };
-            self.health.lock().0.longest_prompt_elsewhere = tokens;
+            self.health.lock().0.progress.longest_prompt_elsewhere = tokens;
         }
     }
 
@@ -92,7 +92,7 @@ impl Engine {
         match self.peer() {
             Some(_) if self.is_lost_peer() => self.unheard_for(),
             Some(_) => Duration::ZERO,
-            None => self.health.lock().0.unanswered_for(Instant::now()),
+            None => self.health.lock().0.contact.unanswered_for(Instant::now()),
         }
     }
 }

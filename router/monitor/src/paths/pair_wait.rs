@@ -120,7 +120,8 @@ impl PairWait {
         let mut has_idle_engine = false;
 
         for engine in [prefill, decode] {
-            if engine.observe(|health, now| health.pair_abandoned(self.began, now)) < limit {
+            if engine.observe(|health, now| health.progress.pair_abandoned(self.began, now)) < limit
+            {
                 continue;
             }
             has_idle_engine = true;
@@ -174,7 +175,9 @@ impl PairedPrompt {
         let pool = self.engine.shared.evidence();
         let computing = self.engine.observe(|health, _| {
             let longest = health.paired_prompts.keys().next_back();
-            health.time_for(longest.copied().unwrap_or(0), &pool)
+            health
+                .prefill_rate
+                .time_for(longest.copied().unwrap_or(0), &pool)
         });
 
         if self.size.has_media {

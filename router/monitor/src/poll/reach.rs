@@ -56,7 +56,12 @@ impl Engine {
     /// When the engine last answered this picker. `None` if a query has failed since, or if the engine
     /// is unhealthy: reaching only that engine would serve no request.
     fn healthy_answer_at(&self) -> Option<Instant> {
-        self.observe(|health, _| health.answered_at().filter(|_| !health.is_unhealthy))
+        self.observe(|health, _| {
+            health
+                .contact
+                .answered_at()
+                .filter(|_| !health.is_unhealthy)
+        })
     }
 
     /// Every kind of engine lists its models without work for its core. Any status will do.
@@ -65,7 +70,7 @@ impl Engine {
         let answer = self.query(&self.client, "/v1/models", timeout).await;
 
         if answer.is_ok() {
-            self.observe(|health, now| health.heard(now));
+            self.observe(|health, now| health.contact.heard(now));
         }
         answer.is_ok()
     }

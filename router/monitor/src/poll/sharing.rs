@@ -144,7 +144,7 @@ impl Engine {
 
     /// The picker with the lower rank reads the engine.
     fn take_shared_sample(&self, shared: SharedSample, own_rank: u64, readers_rank: u64) {
-        if !self.observe(|health, _| health.is_heard()) {
+        if !self.observe(|health, _| health.contact.is_heard()) {
             return;
         }
         let sampled_at = shared.sample.sampled_at;
@@ -248,7 +248,9 @@ impl Engine {
         is_covered
             && is_identified
             && own_check.elapsed() < OWN_CHECK_INTERVAL
-            && self.observe(|health, now| health.is_heard() && health.longest_wait(now) < LONG_WAIT)
+            && self.observe(|health, now| {
+                health.contact.is_heard() && health.progress.longest_wait(now) < LONG_WAIT
+            })
     }
 }
 

@@ -17,8 +17,8 @@ impl Watched {
     /// An engine that is up, and whose metrics have this many running requests.
     fn up(running: Option<u32>) -> Self {
         let (mut health, now) = (Health::default(), Instant::now());
-        health.heard(now);
-        health.activity = running.map(|running| Activity {
+        health.contact.heard(now);
+        health.progress.activity = running.map(|running| Activity {
             running,
             waiting: 0,
             counts_tokens: true,
@@ -41,6 +41,7 @@ impl Watched {
     fn fail(&mut self, times: u32) {
         for _ in 0..times {
             self.health
+                .failures
                 .failed(Outcome::Failed, &self.evidence, self.now);
         }
     }
@@ -105,7 +106,10 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
     ] {
         let mut engine = Watched::up(running);
         for _ in 0..requests {
-            engine.health.wait(prompt(tokens, false), engine.now);
+            engine
+                .health
+                .progress
+                .wait(prompt(tokens, false), engine.now);
         }
         assert_eq!(engine.after(9).0, None);
         let expected = stalls.then_some(Cause::NoProgress);
@@ -124,9 +128,9 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
     for (patience, expected) in [(4, Some(Cause::NoProgress)), (0, None)] {
         let mut engine = Watched::up(Some(0));
         for _ in 0..3 {
-            let request = engine.health.wait(prompt(20, true), engine.now);
+            let request = engine.health.progress.wait(prompt(20, true), engine.now);
             engine.after(patience);
-            engine.health.end_wait(&request, true, engine.now);
+            engine.health.progress.end_wait(&request, true, engine.now);
             engine.after(100);
         }
         assert_eq!(engine.after(0).0, expected);
@@ -137,7 +141,10 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
 fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
     let mut engine = Watched::up(None);
     for is_streamed in [false, true, true, true] {
-        engine.health.wait(prompt(20, is_streamed), engine.now);
+        engine
+            .health
+            .progress
+            .wait(prompt(20, is_streamed), engine.now);
     }
     assert_eq!(engine.after(600), (None, HealthTier::Healthy));
 }
@@ -151,7 +158,7 @@ fn an_engine_is_silent_unless_its_tokens_flow() {
         if flows {
             engine.health.worked(engine.now);
         }
-        engine.health.unanswered(asked_at, Duration::ZERO);
+        engine.health.contact.unanswered(asked_at, Duration::ZERO);
         assert_eq!((engine.after(1).0, engine.after(1).0), (None, expected));
     }
 }
@@ -163,7 +170,7 @@ fn a_question_that_was_put_off_does_not_put_off_the_verdict() {
         let mut engine = Watched::up(Some(0));
         engine.after(2);
         let delay = Duration::from_secs(delay);
-        engine.health.unanswered(engine.now, delay);
+        engine.health.contact.unanswered(engine.now, delay);
         assert_eq!(engine.after(silent_after - 1).0, None);
         assert_eq!(engine.after(1).0, Some(Cause::NoAnswer));
     }
@@ -172,7 +179,7 @@ fn a_question_that_was_put_off_does_not_put_off_the_verdict() {
 #[test]
 fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
     let mut engine = Watched::up(Some(0));
-    engine.health.wait(prompt(20, true), engine.now);
+    engine.health.progress.wait(prompt(20, true), engine.now);
     engine.health.is_paused = true;
     assert_eq!(
         engine.after(600),
@@ -185,7 +192,7 @@ fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
 #[test]
 fn a_single_request_leaves_a_stalled_engine() {
     let mut engine = Watched::up(Some(0));
-    let request = engine.health.wait(prompt(20, true), engine.now);
+    let request = engine.health.progress.wait(prompt(20, true), engine.now);
 
     for (seconds, expected) in [(9, false), (3, true)] {
         engine.after(seconds);
@@ -205,7 +212,7 @@ fn media_are_given_time_unless_the_scheduler_has_requests() {
     for (running, after_a_minute) in [(0, None), (4, Some(Cause::NoProgress))] {
         let mut engine = Watched::up(Some(running));
         for _ in 0..4 {
-            engine.health.wait(video, engine.now);
+            engine.health.progress.wait(video, engine.now);
         }
         assert_eq!(engine.after(60).0, after_a_minute);
         assert_eq!(engine.after(12).0, Some(Cause::NoProgress));
@@ -226,7 +233,7 @@ fn only_an_engine_that_works_can_be_full() {
 #[test]
 fn an_engine_that_can_generate_is_stalled_only_after_a_minute() {
     let mut engine = Watched::up(Some(0));
-    engine.health.wait(prompt(20, true), engine.now);
+    engine.health.progress.wait(prompt(20, true), engine.now);
 
     let mut checks = 0;
     for _ in 0..60 {
@@ -250,7 +257,7 @@ fn an_engine_that_can_generate_is_stalled_only_after_a_minute() {
 #[test]
 fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
     let mut engine = Watched::up(Some(1));
-    engine.health.wait(prompt(20, true), engine.now);
+    engine.health.progress.wait(prompt(20, true), engine.now);
     assert_eq!(engine.after(25).0, None);
 
     // SGLang then answers at /ready as if it were paused.
@@ -270,7 +277,7 @@ fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
 #[test]
 fn an_engine_that_streams_with_a_closed_port_is_neither_up_nor_lost() {
     let mut engine = Watched::up(None);
-    engine.health.port_closed(engine.now);
+    engine.health.contact.port_closed(engine.now);
     for _ in 0..20 {
         engine.health.streamed(engine.now);
         assert_eq!(engine.after(1).0, Some(Cause::Unreachable));
@@ -284,9 +291,9 @@ fn an_engine_that_streams_with_a_closed_port_is_neither_up_nor_lost() {
 #[test]
 fn requests_behind_the_long_prompt_of_another_picker_are_no_stall() {
     let mut engine = Watched::up(Some(1));
-    engine.health.longest_prompt_elsewhere = 4_000;
+    engine.health.progress.longest_prompt_elsewhere = 4_000;
     for _ in 0..3 {
-        engine.health.wait(prompt(20, true), engine.now);
+        engine.health.progress.wait(prompt(20, true), engine.now);
     }
 
     assert_eq!(engine.after(160), (None, HealthTier::Healthy));
@@ -300,8 +307,8 @@ fn the_idle_time_before_a_prompt_is_no_hang() {
     engine.after(3_600);
     engine.health.sampled(false, true, engine.now);
 
-    engine.health.wait(prompt(1_000, true), engine.now);
-    engine.health.activity.as_mut().unwrap().running = 1;
+    engine.health.progress.wait(prompt(1_000, true), engine.now);
+    engine.health.progress.activity.as_mut().unwrap().running = 1;
     for (seconds, expected) in [(99, false), (1, true)] {
         engine.after(seconds);
         let has_hung = engine

@@ -10,7 +10,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::polls::{quick, view};
-use crate::health::Health;
 use crate::{Cause, Engines};
 
 const LONG: Duration = Duration::from_secs(3_600);
@@ -20,7 +19,7 @@ fn picker(addresses: &[std::net::SocketAddr]) -> Engines {
     let (_, pool) = watch::channel(Arc::new(view(addresses)));
     let engines = Engines::new(quick(), pool).unwrap();
     for engine in engines.current().all() {
-        engine.observe(Health::heard);
+        engine.observe(|health, now| health.contact.heard(now));
     }
     engines
 }

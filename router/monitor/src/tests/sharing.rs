@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use super::engine::{until, vllm};
 use super::polls::{Pool, quick, view};
-use crate::health::Health;
 use crate::{Cause, EngineKeys, EngineLoad, Engines, MonitorSettings, SampleExchange};
 
 /// Asks no engine, and its readings are never late.
@@ -33,7 +32,7 @@ impl Picker {
         let pool = watch::channel(Arc::new(view(addresses))).1;
         let engines = Arc::new(Engines::new(settings, pool).unwrap());
         for engine in engines.current().all() {
-            engine.observe(Health::heard);
+            engine.observe(|health, now| health.contact.heard(now));
         }
         Self {
             number,
@@ -98,7 +97,9 @@ async fn after_one_exchange_each_engine_has_one_reader_and_all_know_its_load() {
 #[tokio::test]
 async fn a_reading_does_not_make_an_engine_reachable() {
     let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
-    pickers[1].first().observe(|health, _| health.unreachable());
+    pickers[1]
+        .first()
+        .observe(|health, _| health.contact.unreachable());
     pickers[0].read(1);
     exchange(&mut pickers);
     assert_eq!(pickers[1].first().cause(), Some(Cause::Unreachable));

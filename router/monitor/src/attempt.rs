@@ -6,37 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Health, Waiting};
 use crate::Engine;
-
-/// A request's prompt.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct PromptSize {
-    /// Tokens that the engine has to compute.
-    pub tokens: u32,
-    pub is_streamed: bool,
-    /// The engine has to download or decode pictures, sounds or videos first.
-    pub has_media: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// A token, or a whole answer, has come.
-    Served,
-    /// Status 5xx, or the connection ended.
-    Failed,
-    /// It failed, and another engine has served it.
-    FailedAlone,
-    /// It failed, and so it did at the other engines that were tried.
-    FailedEverywhere,
-    /// The engine works, and has no room for the request.
-    Busy,
-    Unreachable,
-    /// Nothing had come when the client left.
-    Abandoned,
-    /// The request says nothing about the engine.
-    Unknown,
-}
+use crate::health::{Health, Outcome, PromptSize, Waiting};
 
 /// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {
@@ -52,7 +23,7 @@ pub struct Attempt {
 impl Engine {
     /// How long requests have waited at the engine since its last sign of work.
     pub fn time_without_work(&self) -> Duration {
-        self.observe(Health::time_without_work)
+        self.observe(|health, now| health.progress.time_without_work(now))
     }
 
     /// Whether a request for `model` was refused with this status for lack of room.
@@ -69,11 +40,11 @@ impl Engine {
 
     /// How long the engine has not answered this picker.
     pub fn unheard_for(&self) -> Duration {
-        self.observe(|health, now| now - health.heard_at.unwrap_or(self.joined_at))
+        self.observe(|health, now| now - health.contact.heard_at().unwrap_or(self.joined_at))
     }
 
     pub(crate) fn worked_at(&self) -> Option<Instant> {
-        self.observe(|health, _| health.worked_at)
+        self.observe(|health, _| health.progress.worked_at)
     }
 
     /// Notes a request that the engine's model computes. `prompt` is `None` if nothing is generated.
@@ -84,7 +55,7 @@ impl Engine {
 
         let waiting = self.observe(|health, now| {
             health.sent(now);
-            prompt.map(|prompt| health.wait(prompt, now))
+            prompt.map(|prompt| health.progress.wait(prompt, now))
         });
         Attempt {
             engine: Arc::clone(self),
@@ -123,14 +94,16 @@ impl Attempt {
 
     fn record(&self, outcome: Outcome, health: &mut Health, now: Instant) {
         if let Some(waiting) = &self.waiting {
-            health.end_wait(waiting, outcome == Outcome::Abandoned, now);
+            health
+                .progress
+                .end_wait(waiting, outcome == Outcome::Abandoned, now);
         }
 
         let shared = &self.engine.shared;
         match outcome {
             Outcome::Served => {
                 if let Some(prompt) = self.prompt
-                    && let Some(rate) = health.measure_rate(prompt, now - self.sent_at)
+                    && let Some(rate) = health.prefill_rate.measure(prompt, now - self.sent_at)
                 {
                     shared.set_prefill_rate(rate);
                 }
@@ -141,14 +114,14 @@ impl Attempt {
                 shared.count_served_request();
             }
             Outcome::Failed | Outcome::FailedAlone => {
-                health.failed(outcome, &shared.evidence(), now);
+                health.failures.failed(outcome, &shared.evidence(), now);
             }
             Outcome::FailedEverywhere => {
                 shared.blame_requests();
-                health.failed(outcome, &shared.evidence(), now);
+                health.failures.failed(outcome, &shared.evidence(), now);
             }
-            Outcome::Busy => health.refused(now),
-            Outcome::Unreachable => health.unreachable(),
+            Outcome::Busy => health.failures.refused(now),
+            Outcome::Unreachable => health.contact.unreachable(),
             Outcome::Abandoned | Outcome::Unknown => {}
         }
     }
@@ -159,13 +132,8 @@ impl Attempt {
             return self.end(Outcome::Failed);
         }
 
-        self.engine.observe(|health, _| {
-            health.broken_off = if is_whole {
-                0
-            } else {
-                health.broken_off.saturating_add(1)
-            };
-        });
+        self.engine
+            .observe(|health, _| health.failures.answer_ended(is_whole));
     }
 
     /// Whether the request should stop waiting and go to another engine.
@@ -190,7 +158,7 @@ impl Attempt {
             && let Some(waiting) = self.waiting.take()
         {
             self.engine
-                .observe(|health, now| health.end_wait(&waiting, false, now));
+                .observe(|health, now| health.progress.end_wait(&waiting, false, now));
         }
     }
 
@@ -203,7 +171,10 @@ impl Attempt {
                 is_streamed,
                 ..PromptSize::default()
             };
-            self.waiting = Some(self.engine.observe(|health, now| health.wait(prompt, now)));
+            self.waiting = Some(
+                self.engine
+                    .observe(|health, now| health.progress.wait(prompt, now)),
+            );
         }
     }
 
