@@ -37,7 +37,7 @@ const IDLE_ENDPOINTS_MAX: usize = 16_384;
 const IDLE_TTL: Duration = Duration::from_secs(600);
 
 /// Idle records are searched for once for this many new ones.
-const SWEEP_AFTER: usize = 64;
+const PRUNE_AFTER: usize = 64;
 
 /// The share of a cache that prompts can count on. Replies and partly filled blocks take the rest.
 const USABLE_SHARE: f64 = 0.95;
@@ -318,8 +318,8 @@ impl<E: Copy + Eq + Hash> Records<E> {
     }
 
     fn add(&mut self, placement: Placement<E>, state: &RequestState<E>) -> SentId {
-        let is_sweep_due = self.by_placement.len().is_multiple_of(SWEEP_AFTER);
-        if is_sweep_due && !self.by_placement.contains_key(&placement) {
+        let is_pruning_due = self.by_placement.len().is_multiple_of(PRUNE_AFTER);
+        if is_pruning_due && !self.by_placement.contains_key(&placement) {
             self.drop_idle(state.sent_at);
         }
 

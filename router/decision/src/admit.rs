@@ -36,11 +36,11 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::entry::Entry;
-use self::queue::{Queue, Ticket};
+use self::queue::{Queue, QueueHandle};
 use self::topic::QueueTopic;
-use crate::history::History;
-use crate::history::tenants::TenantPermit;
 use crate::live::{NewsBell, Topic};
+use crate::memory::PickerMemory;
+use crate::memory::tenants::TenantPermit;
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Parsing, Requirements};
@@ -88,8 +88,8 @@ pub(crate) struct Admitted<'a> {
     /// Flow control has found capacity for the request.
     has_capacity: bool,
     /// Its reservations, until it counts as in flight: from the admission, and from a later check for room.
-    ticket: Option<Ticket<'a>>,
-    room_ticket: Option<Ticket<'a>>,
+    queue_handle: Option<QueueHandle<'a>>,
+    room_handle: Option<QueueHandle<'a>>,
 }
 
 /// Whether a scored request has room in the caches.
@@ -106,7 +106,7 @@ impl Admitter {
         settings: &PickerSettings,
         engines: &Arc<Engines>,
         supply: Arc<dyn Supply>,
-        history: &History,
+        memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
         bell: &Arc<NewsBell>,
@@ -114,7 +114,7 @@ impl Admitter {
         let queue = Queue::new(
             &settings.flow_control,
             Arc::clone(&supply),
-            history,
+            memory,
             scorers,
             stats,
             bell,
@@ -175,8 +175,12 @@ impl Admitter {
             request.is_objective_waived = true;
         }
 
-        request.ticket = self.enter(&request)?;
-        if request.ticket.as_ref().is_some_and(Ticket::is_waiting) {
+        request.queue_handle = self.enter(&request)?;
+        if request
+            .queue_handle
+            .as_ref()
+            .is_some_and(QueueHandle::is_waiting)
+        {
             // The box keeps this rare future from enlarging that of every request.
             return Box::pin(self.readmit(request, parsing)).await;
         }
@@ -193,14 +197,14 @@ impl Admitter {
         without_room: WithoutRoom,
     ) -> Result<Room, Refused> {
         let earlier_wait = request
-            .ticket
+            .queue_handle
             .as_ref()
-            .filter(|ticket| ticket.is_newcomer());
-        if let Some(ticket) = earlier_wait {
-            if ticket.has_room {
+            .filter(|handle| handle.is_newcomer());
+        if let Some(handle) = earlier_wait {
+            if handle.has_room {
                 return Ok(Room::Here);
             }
-            ticket.save_age();
+            handle.save_age();
         }
 
         // A request that has left the queue for a peer in vain is not sent there again.
@@ -216,15 +220,15 @@ impl Admitter {
             hashes.conversation,
             without_room,
         )?;
-        let Some(ticket) = entered else {
+        let Some(handle) = entered else {
             return Ok(Room::OnlyAtPeers);
         };
 
-        if ticket.is_waiting() {
-            request.ticket = Some(ticket);
+        if handle.is_waiting() {
+            request.queue_handle = Some(handle);
             Ok(Room::Awaited)
         } else {
-            request.room_ticket = Some(ticket);
+            request.room_handle = Some(handle);
             Ok(Room::Here)
         }
     }
@@ -235,14 +239,18 @@ impl Admitter {
         mut request: Admitted<'a>,
         parsing: Parsing,
     ) -> Result<Admitted<'a>, Refused> {
-        while request.ticket.as_ref().is_some_and(Ticket::is_waiting) {
+        while request
+            .queue_handle
+            .as_ref()
+            .is_some_and(QueueHandle::is_waiting)
+        {
             let awaited_model = request.model().to_owned();
             request = self.wait_and_parse(request, parsing).await?;
 
             // The capacity of one target of a traffic split says nothing about another's.
             if request.model() != awaited_model {
-                drop(request.ticket.take());
-                request.ticket = self.enter(&request)?;
+                drop(request.queue_handle.take());
+                request.queue_handle = self.enter(&request)?;
             }
         }
 
@@ -255,17 +263,17 @@ impl Admitter {
         mut request: Admitted<'a>,
         parsing: Parsing,
     ) -> Result<Admitted<'a>, Refused> {
-        let Some(mut ticket) = request.ticket.take() else {
+        let Some(mut handle) = request.queue_handle.take() else {
             return Ok(request);
         };
 
-        let objective = self.check_objective(&request, &mut ticket)?;
+        let objective = self.check_objective(&request, &mut handle)?;
 
         // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
         let Admitted { queued, began, .. } = request;
         let (mut route, requirements) = request.into_unparsed();
 
-        let waited = ticket.wait(queued, objective).await;
+        let waited = handle.wait(queued, objective).await;
         let waited = waited.map_err(|busy| self.supply.absence(&requirements).unwrap_or(busy))?;
         route.deadline += waited;
 
@@ -274,7 +282,7 @@ impl Admitter {
             .await?;
         request.queued = queued + waited;
         request.is_objective_waived = objective.is_none();
-        request.ticket = Some(ticket);
+        request.queue_handle = Some(handle);
         Ok(request)
     }
 
@@ -290,13 +298,13 @@ impl Admitter {
     fn check_objective(
         &self,
         request: &Admitted<'_>,
-        ticket: &mut Ticket<'_>,
+        handle: &mut QueueHandle<'_>,
     ) -> Result<Option<TtftObjective>, Refused> {
         let has_engines = |_: &TtftObjective| self.supply.absence(&request.requirements).is_none();
         let objective = request.enforced_objective().filter(has_engines);
 
         if let Some(objective) = objective
-            && let Some(ahead) = ticket.ahead()
+            && let Some(ahead) = handle.ahead()
         {
             let wait = self.supply.predicted_wait(
                 &request.entry().requirements,
@@ -304,7 +312,7 @@ impl Admitter {
                 ahead,
             );
             if wait > objective.time_left() {
-                ticket.leave(QueueOutcome::Expired);
+                handle.leave(QueueOutcome::Expired);
                 return Err(objective.refusal(wait));
             }
         }
@@ -342,8 +350,8 @@ impl Admitter {
             queued: Duration::ZERO,
             began,
             has_capacity: false,
-            ticket: None,
-            room_ticket: None,
+            queue_handle: None,
+            room_handle: None,
         })
     }
 
@@ -354,7 +362,7 @@ impl Admitter {
         }
         request.may_fetch = self.is_fetch_enabled && request.parsed.may_fetch().await;
         request.has_kv_transfer = request.parsed.has_kv_transfer().await;
-        request.has_capacity = self.flow_control().enabled && request.ticket.is_some();
+        request.has_capacity = self.flow_control().enabled && request.queue_handle.is_some();
     }
 
     async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
@@ -369,7 +377,7 @@ impl Admitter {
     }
 
     /// `None` if the request passes the queue by, as one does that has no body or computes nothing.
-    fn enter(&self, request: &Admitted<'_>) -> Result<Option<Ticket<'_>>, Refused> {
+    fn enter(&self, request: &Admitted<'_>) -> Result<Option<QueueHandle<'_>>, Refused> {
         let route = &request.route;
         let is_limited = self.flow_control().enabled || route.key_limit().is_some();
         if !is_limited || route.body.is_none() {
@@ -441,17 +449,20 @@ impl Admitted<'_> {
     /// Whether the request counts against a limit of its tenant or its key.
     pub(crate) fn is_limited(&self) -> bool {
         let permit = self
-            .ticket
+            .queue_handle
             .as_ref()
-            .and_then(|ticket| ticket.permit.as_ref());
+            .and_then(|handle| handle.permit.as_ref());
         permit.is_some_and(TenantPermit::is_limited)
     }
 
     /// Ends the reservations of a request that is in flight. The permit counts it against its tenant's limit
     /// until it is dropped.
     pub(crate) fn take_tenant_permit(&mut self) -> Option<TenantPermit> {
-        let of_room = self.room_ticket.take().and_then(Ticket::into_permit);
-        self.ticket.take().and_then(Ticket::into_permit).or(of_room)
+        let of_room = self.room_handle.take().and_then(QueueHandle::into_permit);
+        self.queue_handle
+            .take()
+            .and_then(QueueHandle::into_permit)
+            .or(of_room)
     }
 
     fn entry(&self) -> Entry {

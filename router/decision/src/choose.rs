@@ -32,7 +32,7 @@ use self::comparison::Comparison;
 use self::prefill::PrefillRules;
 use crate::admit::Admitted;
 use crate::filter::Eligible;
-use crate::history::History;
+use crate::memory::PickerMemory;
 use crate::prefix::Matched;
 use crate::{FetchSettings, P2pSource, PickerSettings};
 
@@ -40,7 +40,7 @@ pub(crate) use assignment::{Assignment, Considered};
 pub(crate) use p2p::shared_p2p_port;
 
 pub(crate) struct Chooser {
-    history: Arc<History>,
+    memory: Arc<PickerMemory>,
     policy: Policy,
     /// The number of endpoints in an assignment: the choice and its fallbacks.
     choices: usize,
@@ -60,9 +60,9 @@ pub(crate) struct Choice {
 }
 
 impl Chooser {
-    pub(crate) fn new(settings: &PickerSettings, history: &Arc<History>) -> Self {
+    pub(crate) fn new(settings: &PickerSettings, memory: &Arc<PickerMemory>) -> Self {
         Self {
-            history: Arc::clone(history),
+            memory: Arc::clone(memory),
             policy: settings.policy,
             choices: settings.choices,
             fetch: settings.fetch.clone(),
@@ -85,7 +85,7 @@ impl Chooser {
         let own = eligible.decode.iter();
         let own = own.take_while(|engine| engine.peer().is_none());
         let engines: Vec<_> = own.chain(&eligible.prefill).collect();
-        newcomer::find(&self.history, request, &matched.prompt, &engines)
+        newcomer::find(&self.memory, request, &matched.prompt, &engines)
     }
 
     /// Refuses a sheddable request if all engines are saturated, one that would wait beyond its objective, and
@@ -123,7 +123,7 @@ impl Chooser {
         if eligible.is_large_pool
             && let Some(adapter) = eligible.adapter
         {
-            self.history.adapter_users.add(adapter, decode.engine().id);
+            self.memory.adapter_users.add(adapter, decode.engine().id);
         }
 
         let prefill = self

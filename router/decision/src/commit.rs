@@ -25,9 +25,9 @@ use crate::admit::Admitted;
 use crate::choose::{Assignment, Choice};
 use crate::decide::PrefillPrompt;
 use crate::filter::Eligible;
-use crate::history::History;
-use crate::history::in_flight::InFlightTracker;
 use crate::lifecycle::{Committed, observe};
+use crate::memory::PickerMemory;
+use crate::memory::in_flight::InFlightTracker;
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::scorer_client::DecisionReport;
 use crate::{
@@ -63,12 +63,12 @@ impl Committer {
     pub(crate) fn new(
         settings: &PickerSettings,
         scorers: &Arc<Scorers>,
-        history: &History,
+        memory: &PickerMemory,
         stats: &Arc<DecisionStats>,
     ) -> Self {
         Self {
             scorers: Arc::clone(scorers),
-            in_flight: Arc::clone(&history.in_flight),
+            in_flight: Arc::clone(&memory.in_flight),
             stats: Arc::clone(stats),
             routes: RouteRecorder::new(settings, scorers, stats),
             engine_request: EngineRequestRules::new(settings),

@@ -20,8 +20,8 @@ use crate::admit::{Admitted, Admitter, Room, WithoutRoom};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RequestSummary, Requester};
 use crate::filter::Filter;
-use crate::history::{History, Placement, saved_prompts};
 use crate::live::{self, Backlogs, LiveParts, OtherPickers};
+use crate::memory::{PickerMemory, Placement, saved_prompts};
 use crate::needs::{ModelNeed, Needs};
 use crate::prefix::{Matched, PrefixMatcher};
 use crate::{
@@ -42,7 +42,7 @@ pub struct Decider {
 
     engines: Arc<Engines>,
     scorers: Arc<Scorers>,
-    history: Arc<History>,
+    memory: Arc<PickerMemory>,
     others: Arc<OtherPickers>,
     backlogs: Backlogs,
     stats: Arc<DecisionStats>,
@@ -150,22 +150,22 @@ impl Decider {
         }
 
         let bell = Arc::default();
-        let history = Arc::new(History::new(&settings, &bell));
-        engines.pace_scrapes(Arc::clone(&history.in_flight) as _, &settings.policy);
+        let memory = Arc::new(PickerMemory::new(&settings, &bell));
+        engines.pace_scrapes(Arc::clone(&memory.in_flight) as _, &settings.policy);
         let stats = Arc::<DecisionStats>::default();
-        let filter = Arc::new(Filter::new(&settings, &engines, &history));
+        let filter = Arc::new(Filter::new(&settings, &engines, &memory));
 
         let supply = Arc::<Filter>::clone(&filter);
         let admitter = Admitter::new(
-            &settings, &engines, supply, &history, &scorers, &stats, &bell,
+            &settings, &engines, supply, &memory, &scorers, &stats, &bell,
         );
         let admitter = Arc::new(admitter);
         let backlogs = own_backlogs(&engines, &admitter);
 
         let parts = LiveParts {
             engines: &engines,
-            in_flight: &history.in_flight,
-            media: &history.media,
+            in_flight: &memory.in_flight,
+            media: &memory.media,
             queues: admitter.topics(),
             backlogs: &backlogs,
             bell: &bell,
@@ -184,12 +184,12 @@ impl Decider {
             others,
             backlogs,
             filter,
-            matcher: PrefixMatcher::new(&settings, &engines, &scorers, &history, &stats),
-            chooser: Chooser::new(&settings, &history),
-            committer: Committer::new(&settings, &scorers, &history, &stats),
+            matcher: PrefixMatcher::new(&settings, &engines, &scorers, &memory, &stats),
+            chooser: Chooser::new(&settings, &memory),
+            committer: Committer::new(&settings, &scorers, &memory, &stats),
             engines,
             scorers,
-            history,
+            memory,
             stats,
             settings,
         }
@@ -234,7 +234,7 @@ impl Decider {
 
     /// A function that counts the in-flight requests of all pickers at an engine.
     pub fn in_flight(&self) -> impl Fn(&Engine) -> u32 + Send + Sync + 'static + use<> {
-        let tracker = Arc::clone(&self.history.in_flight);
+        let tracker = Arc::clone(&self.memory.in_flight);
         move |engine| {
             let placement = Placement::whole(engine.candidate_id());
             tracker.lock().in_flight(placement, None).requests
@@ -260,7 +260,7 @@ impl Decider {
 
     /// The in-flight requests of this picker alone at an engine.
     pub fn own_in_flight(&self, engine: &Engine) -> u32 {
-        let records = self.history.in_flight.lock();
+        let records = self.memory.in_flight.lock();
         records.ledger.own_requests(engine.candidate_id()) as u32
     }
 
@@ -278,7 +278,7 @@ impl Decider {
     /// further ones until `stop`.
     pub fn save_prompts(&self, file: PathBuf, stop: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(saved_prompts::restore_and_save(
-            &self.history.prefixes,
+            &self.memory.prefixes,
             file,
             stop,
         ))

@@ -31,8 +31,8 @@ use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
 use crate::admit::{Admitted, Availability, Caches, Capacity, Supply};
-use crate::history::History;
-use crate::history::media::MediaIds;
+use crate::memory::PickerMemory;
+use crate::memory::media::MediaIds;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
@@ -43,7 +43,7 @@ pub(crate) use shortlist::{Eligible, Shortlist};
 
 pub(crate) struct Filter {
     engines: Arc<Engines>,
-    history: Arc<History>,
+    memory: Arc<PickerMemory>,
     sets: EligibleSets,
     clusters: ClusterFilter,
     drained_sources: DrainedSources,
@@ -56,14 +56,14 @@ impl Filter {
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
-        history: &Arc<History>,
+        memory: &Arc<PickerMemory>,
     ) -> Self {
         Self {
             engines: Arc::clone(engines),
-            history: Arc::clone(history),
+            memory: Arc::clone(memory),
             sets: EligibleSets::new(Arc::clone(engines)),
             clusters: ClusterFilter::new(settings, Arc::clone(engines)),
-            drained_sources: DrainedSources::new(&settings.fetch, Arc::clone(&history.in_flight)),
+            drained_sources: DrainedSources::new(&settings.fetch, Arc::clone(&memory.in_flight)),
             policy: settings.policy,
             always_prefill: settings.always_prefill,
             absent_models: AbsentModels::new(Arc::clone(engines), settings.model_names.clone()),
@@ -117,7 +117,7 @@ impl Supply for Filter {
     fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> Capacity {
         let roster = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {
-            in_flight: &self.history.in_flight,
+            in_flight: &self.memory.in_flight,
             limits: &self.policy,
             requirements,
             priority,

@@ -7,7 +7,7 @@
 //!                      Admitted  Shortlist  Matched   Choice
 //! ```
 //!
-//! | step | question | to add |
+//! | step | decides | to add |
 //! |---|---|---|
 //! | `admit` | What is asked, and must it wait? | a reason to queue or to refuse early |
 //! | `filter` | Which engines may serve it? | a filter: `filter/rules.rs` |
@@ -41,7 +41,7 @@ mod needs;
 
 // What the steps share.
 mod hash;
-mod history;
+mod memory;
 mod objective;
 mod refusals;
 mod request;

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use router_monitor::{Attempt, Engine, ExpectedTransfer, PromptSize};
 use tokio::time::Instant;
 
-use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::PendingPrefix;
-use crate::history::tenants::TenantPermit;
+use crate::memory::in_flight::InFlightGuard;
+use crate::memory::prefixes::PendingPrefix;
+use crate::memory::tenants::TenantPermit;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Prefill, Scorers};

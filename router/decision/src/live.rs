@@ -14,12 +14,12 @@
 //! | adapters | `live/adapters.rs` | which LoRA adapters operators have loaded and unloaded |
 //! | trials | `live/trials.rs` | which unknown KV connectors no other picker should try |
 //!
-//! `live/questions.rs` has what one picker asks of others. `common/live` carries all of it.
+//! `live/inquiries.rs` has what one picker asks of others. `common/live` carries all of it.
 
 mod adapters;
 mod backlogs;
+mod inquiries;
 mod media;
-mod questions;
 mod requests;
 mod samples;
 mod trials;
@@ -43,12 +43,12 @@ use self::media::MediaTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
 use self::trials::TrialsTopic;
-use crate::history::in_flight::InFlightTracker;
-use crate::history::media::MediaMemory;
+use crate::memory::in_flight::InFlightTracker;
+use crate::memory::media::MediaMemory;
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
-pub use questions::OtherPickers;
+pub use inquiries::OtherPickers;
 
 /// A picker without others only follows its pool's name, and discards its news.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);

@@ -32,7 +32,7 @@ use self::names::EngineNames;
 use self::query::Query;
 use crate::admit::Admitted;
 use crate::filter::{Eligible, Shortlist};
-use crate::history::History;
+use crate::memory::PickerMemory;
 use crate::request::Parsing;
 use crate::{DecisionStats, Mode, PickerSettings, Scorers};
 
@@ -49,7 +49,7 @@ const SIZE_WARNINGS_MAX: usize = 64;
 pub(crate) struct PrefixMatcher {
     engines: Arc<Engines>,
     scorers: Arc<Scorers>,
-    history: Arc<History>,
+    memory: Arc<PickerMemory>,
     stats: Arc<DecisionStats>,
     names: EngineNames,
     older_scorers: OlderScorers,
@@ -79,13 +79,13 @@ impl PrefixMatcher {
         settings: &PickerSettings,
         engines: &Arc<Engines>,
         scorers: &Arc<Scorers>,
-        history: &Arc<History>,
+        memory: &Arc<PickerMemory>,
         stats: &Arc<DecisionStats>,
     ) -> Self {
         Self {
             engines: Arc::clone(engines),
             scorers: Arc::clone(scorers),
-            history: Arc::clone(history),
+            memory: Arc::clone(memory),
             stats: Arc::clone(stats),
             names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
             older_scorers: OlderScorers::default(),
@@ -154,7 +154,7 @@ impl PrefixMatcher {
             return false;
         };
 
-        self.history.picks() >= REQUESTS_WITHOUT_EVENTS
+        self.memory.picks() >= REQUESTS_WITHOUT_EVENTS
             && scorer.knows_only_own_routes(model)
             && scorer.hub().is_none_or(|hub| hub.traffic().pickers <= 1)
     }

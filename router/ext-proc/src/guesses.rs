@@ -57,8 +57,8 @@ impl EnvoyObserver {
 
         // A gateway would find the cause by another try, without the rank or at another engine.
         match status {
-            400 => self.observer.on(RequestEvent::RankDoubted),
-            404 => self.observer.on(RequestEvent::ModelDoubted),
+            400 => self.observer.on(RequestEvent::RankMayBeRefused),
+            404 => self.observer.on(RequestEvent::ModelMayBeMissing),
             _ => {}
         }
     }
@@ -180,8 +180,8 @@ mod tests {
             (true, Some((200, None)), None, "Responded(200) BodyHidden Unobserved(Unknown)"),
             (true, Some((200, None)), Some(End::Complete), "Responded(200) PromptComputed BodyHidden Complete"),
             (true, Some((200, None)), Some(End::Cancelled), "Responded(200) BodyHidden Cancelled"),
-            (true, Some((400, None)), None, "Responded(400) RankDoubted Abandoned"),
-            (true, Some((404, None)), None, "Responded(404) ModelDoubted Abandoned"),
+            (true, Some((400, None)), None, "Responded(400) RankMayBeRefused Abandoned"),
+            (true, Some((404, None)), None, "Responded(404) ModelMayBeMissing Abandoned"),
             (true, Some((503, fallback)), None, "Forwarded(10.0.0.2:1) Responded(503) Abandoned"),
         ];
 

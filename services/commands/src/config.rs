@@ -187,9 +187,9 @@ fn check_api_keys(
     of_engines: Option<PathBuf>,
     notes: &mut Vec<String>,
 ) -> Result<()> {
-    if let Some(doubt) = Keys::check_files(of_clients, of_engines)? {
+    if let Some(warning) = Keys::check_files(of_clients, of_engines)? {
         notes.push(format!(
-            "gateway.keys, {doubt}; the line counts as it is written"
+            "gateway.keys, {warning}; the line counts as it is written"
         ));
     }
     Ok(())

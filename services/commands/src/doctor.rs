@@ -1,6 +1,6 @@
 //! `kvatlas doctor`: prints the findings of the cluster.
 //!
-//! A scorer has them all, and any process passes the question on to one. The command collects reports
+//! A scorer has them all, and any process passes the request on to one. The command collects reports
 //! itself only from what its arguments name, and where no scorer knows the cluster.
 
 mod engine;

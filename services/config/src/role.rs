@@ -10,7 +10,7 @@ pub enum Role {
     /// Events in.
     Ingestor,
     Store,
-    /// Questions answered.
+    /// Queries answered.
     Scorer,
     /// Requests routed.
     Epp,

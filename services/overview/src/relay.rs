@@ -1,4 +1,4 @@
-//! A process without a scorer passes operators' questions on to one, in a unary gRPC call.
+//! A process without a scorer passes operators' requests on to one, in a unary gRPC call.
 
 mod client;
 mod service;

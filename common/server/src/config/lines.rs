@@ -10,13 +10,13 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 use super::key_path::KeyPath;
 
 /// Marks the deliberate error at the wanted key. Any other error means that the key is absent.
-const FOUND_MARKER: &str = "(the wanted key)";
+const FOUND_MESSAGE: &str = "(the wanted key)";
 
 /// The 1-based line of the key at `path`.
 pub(super) fn line_of(text: &str, path: &KeyPath) -> Option<usize> {
     let parser = serde_yaml_ng::Deserializer::from_str(text);
     let error = Seek(path.keys()).deserialize(parser).err()?;
-    if !error.to_string().contains(FOUND_MARKER) {
+    if !error.to_string().contains(FOUND_MESSAGE) {
         return None;
     }
     error.location().map(|location| location.line())
@@ -91,7 +91,7 @@ impl Visitor<'_> for SeekKey<'_> {
 
     fn visit_str<E: Error>(self, key: &str) -> Result<bool, E> {
         match self.0 {
-            [last] if last == key => Err(E::custom(FOUND_MARKER)),
+            [last] if last == key => Err(E::custom(FOUND_MESSAGE)),
             [first, ..] => Ok(first == key),
             [] => Ok(false),
         }
@@ -105,7 +105,7 @@ impl Visitor<'_> for RejectAny {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(FOUND_MARKER)
+        f.write_str(FOUND_MESSAGE)
     }
 }
 

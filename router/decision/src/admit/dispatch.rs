@@ -18,11 +18,11 @@ use super::other_queues::{Contender, OtherQueues, OthersPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
 use super::supply::{Capacity, Supply};
-use crate::history::tenants::{Account, Allowance, TenantPermit, Tenants};
+use crate::memory::tenants::{Account, Allowance, TenantPermit, Tenants};
 use crate::{FlowControlSettings, stable_hash};
 
 /// The other pickers learn of this many waiting requests, and of half as many more whose tenants are at
-/// their limit in the cluster. If more can be admitted at once, each picker admits some out of turn.
+/// their limit in the cluster. If more can be admitted at once, each picker admits some out of order.
 const LISTED_MAX: usize = 32;
 
 pub(super) struct Dispatcher {
@@ -37,7 +37,7 @@ pub(super) struct Dispatcher {
     /// Admitted requests that are not in flight yet: from the request's number to the
     /// [`Capacity::endpoints`] whose capacity it takes.
     admitted: HashMap<u64, u64>,
-    /// The logical clock, which numbers arrivals and turns.
+    /// The logical clock, which numbers arrivals and gives flows their timestamps.
     clock: u64,
     others: OtherQueues,
     /// For the other pickers: the head and the lengths of the queue at the last pass, and the flows served
@@ -148,7 +148,7 @@ impl Dispatcher {
         if capacity.requests <= taken.count() {
             Awaited::Capacity
         } else if self.others.waiting().any(competes) {
-            Awaited::Turn
+            Awaited::Competitors
         } else {
             Awaited::Nothing
         }
@@ -201,9 +201,9 @@ impl Dispatcher {
         self.contested.add(&entry);
         self.room.note_waiting(&entry);
 
-        // A tenant that already waits at another picker keeps its turn.
+        // A tenant that already waits at another picker keeps its timestamp.
         let Entry { flow, bytes, .. } = entry;
-        let first_turn = self.others.turn_of(flow).unwrap_or(position.number);
+        let first_timestamp = self.others.timestamp_of(flow).unwrap_or(position.number);
 
         let (grant, granted) = oneshot::channel();
         let request = WaitingRequest {
@@ -211,7 +211,8 @@ impl Dispatcher {
             entry,
             grant,
         };
-        self.queue.push(flow, first_turn, position, bytes, request);
+        self.queue
+            .push(flow, first_timestamp, position, bytes, request);
         granted
     }
 
@@ -238,18 +239,18 @@ impl Dispatcher {
             };
             let earlier = pass.others.first_before(&own, &self.shares, competes);
 
-            let new_turn = self.tick();
+            let new_timestamp = self.tick();
             *pass.taken.entry(own.endpoints).or_default() += 1;
             if let Some(index) = earlier {
-                let account = pass.others.grant(index, new_turn);
+                let account = pass.others.grant(index, new_timestamp);
                 allowance_in(&mut pass.allowances, &self.tenants, account).in_cluster -= 1;
             } else {
                 let allowance = allowance_in(&mut pass.allowances, &self.tenants, own.account);
                 allowance.in_cluster -= 1;
                 allowance.at_picker -= 1;
 
-                pass.others.served(own.flow, new_turn);
-                self.admit(&ready, new_turn);
+                pass.others.served(own.flow, new_timestamp);
+                self.admit(&ready, new_timestamp);
 
                 pass.ready.pop(&own, &pass.others);
                 self.add_if_ready(&mut pass, own.flow, ready.position..);
@@ -346,7 +347,7 @@ impl Dispatcher {
         among: impl RangeBounds<Position>,
     ) -> Option<Ready> {
         let flow = self.queue.flow_mut(flow)?;
-        let turn = flow.turn();
+        let timestamp = flow.timestamp();
 
         flow.requests_in(among).find_map(|(position, request)| {
             let hash = request.requirements_hash;
@@ -360,17 +361,17 @@ impl Dispatcher {
 
             let room = room.filter(|_| request.entry.awaited == Awaited::Nothing)?;
             Some(Ready {
-                contender: Contender::own(self.picker, turn, position, &request.entry),
+                contender: Contender::own(self.picker, timestamp, position, &request.entry),
                 position,
                 room,
             })
         })
     }
 
-    fn admit(&mut self, ready: &Ready, new_turn: u64) {
+    fn admit(&mut self, ready: &Ready, new_timestamp: u64) {
         let flow = ready.contender.flow;
         let flows = self.queue.flows().len();
-        self.queue.move_back(flow, new_turn);
+        self.queue.move_back(flow, new_timestamp);
         let Some(WaitingRequest { entry, grant, .. }) = self.queue.remove(flow, ready.position)
         else {
             return;
@@ -385,13 +386,13 @@ impl Dispatcher {
             .shares
             .charge(flow, entry.endpoints, tokens.into(), flows);
         if !self.others.is_alone() {
-            self.news.served.push(flow.with_turn(new_turn));
+            self.news.served.push(flow.with_timestamp(new_timestamp));
             self.news.shares.push(share);
         }
 
         self.room.take(ready.room, ready.position, &entry);
 
-        // This fails if the client has just left. Its ticket is dropped next.
+        // This fails if the client has just left. Its handle is dropped next.
         let _ = grant.send(Grant {
             permit: self.admit_at_once(ready.position, &entry),
             has_room: entry.newcomer.is_some() && ready.room == FoundRoom::Here,
@@ -406,21 +407,21 @@ impl Dispatcher {
             self.contested.add(entry);
         }
 
-        // A picker whose turn it is may not know yet that capacity has come free.
-        let turn_due_at = self.others.end_pass(&pass.others, Instant::now());
+        // A picker whose request is next may not know yet that capacity has come free.
+        let grant_due_at = self.others.end_pass(&pass.others, Instant::now());
         let (head, lengths) = if self.others.is_alone() {
             (Vec::new(), Vec::new())
         } else {
             (self.head(), self.lengths(|_, _| true))
         };
         let has_news =
-            turn_due_at.is_some() || head != self.news.waiting || !self.news.served.is_empty();
+            grant_due_at.is_some() || head != self.news.waiting || !self.news.served.is_empty();
         self.news.waiting = head;
         self.news.lengths = flow_lengths::summarize(lengths);
 
         PassResult {
             has_news,
-            due_at: turn_due_at.into_iter().chain(pass.room.due_at).min(),
+            due_at: grant_due_at.into_iter().chain(pass.room.due_at).min(),
         }
     }
 
@@ -435,28 +436,33 @@ impl Dispatcher {
                 .map(|(position, request)| (position, &request.entry));
             let with_room = entries.filter(|(_, entry)| entry.awaited != Awaited::Room);
 
-            for (round, (position, entry)) in (0_u32..).zip(with_room.take(LISTED_MAX)) {
+            for (depth, (position, entry)) in (0_u32..).zip(with_room.take(LISTED_MAX)) {
                 let allowance = self.tenants.allowance(entry.account);
-                if round >= allowance.at_picker {
+                if depth >= allowance.at_picker {
                     continue;
                 }
 
                 let contender = Contender {
                     tokens: entry.expected_tokens(&self.tenants),
-                    ..Contender::own(self.picker, flow.turn(), position, entry)
+                    ..Contender::own(self.picker, flow.timestamp(), position, entry)
                 };
-                match round.checked_sub(allowance.in_cluster) {
-                    None => ready.push((round, contender)),
-                    Some(later_round) => at_limit.push((later_round, contender)),
+                match depth.checked_sub(allowance.in_cluster) {
+                    None => ready.push((depth, contender)),
+                    Some(later_depth) => at_limit.push((later_depth, contender)),
                 }
             }
         }
 
         let mut head = Vec::new();
         for (mut requests, most) in [(ready, LISTED_MAX), (at_limit, LISTED_MAX / 2)] {
-            requests.sort_by_cached_key(|(round, request)| {
+            requests.sort_by_cached_key(|(depth, request)| {
                 let lead = self.shares.lead(request.flow, request.endpoints);
-                (Reverse(request.flow.priority), *round, lead, request.turn)
+                (
+                    Reverse(request.flow.priority),
+                    *depth,
+                    lead,
+                    request.timestamp,
+                )
             });
             head.extend(
                 requests
@@ -487,7 +493,7 @@ impl Contested {
             Awaited::Limit => {
                 self.accounts.insert(entry.account);
             }
-            Awaited::Capacity | Awaited::Turn => {
+            Awaited::Capacity | Awaited::Competitors => {
                 let highest = self.endpoints.entry(entry.endpoints).or_insert(i32::MIN);
                 *highest = entry.flow.priority.max(*highest);
             }

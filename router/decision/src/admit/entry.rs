@@ -5,7 +5,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::Roster;
 
 use super::request_queue::FlowId;
-use crate::history::tenants::{Account, Tenants};
+use crate::memory::tenants::{Account, Tenants};
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Purpose, Requirements};
 use crate::{ClientOrigin, RouteRequest};
 
@@ -44,7 +44,7 @@ pub(super) enum Awaited {
     /// It has no engine, or all of them are saturated for its priority.
     Capacity,
     /// There is capacity, and the next pass decides whether a waiting request gets it.
-    Turn,
+    Competitors,
     Nothing,
 }
 

@@ -59,7 +59,7 @@ pub(super) fn ahead_of(own: FlowId, endpoints: u64, mut lengths: Vec<FlowLength>
 
     let requests_in = |length: &FlowLength| length.requests as usize;
     let is_own = |length: &&FlowLength| flow_of(length) == (own.priority, Some(own.tenant));
-    let rounds = lengths
+    let requests_per_flow = lengths
         .iter()
         .filter(is_own)
         .map(requests_in)
@@ -72,7 +72,9 @@ pub(super) fn ahead_of(own: FlowId, endpoints: u64, mut lengths: Vec<FlowLength>
         let requests: usize = parts.iter().map(requests_in).sum();
         ahead += match parts[0].priority.cmp(&own.priority) {
             Ordering::Greater => requests,
-            Ordering::Equal => requests.min(rounds.saturating_mul(parts[0].flows as usize)),
+            Ordering::Equal => {
+                requests.min(requests_per_flow.saturating_mul(parts[0].flows as usize))
+            }
             Ordering::Less => 0,
         };
     }

@@ -17,11 +17,11 @@ use super::entry::Entry;
 use super::fair_shares::FairShares;
 use super::request_queue::{FlowId, Position};
 use crate::KeyLimit;
-use crate::history::tenants::Account;
+use crate::memory::tenants::Account;
 
-/// A picker that leaves a request's turn unused for this long is passed over, until it admits requests
+/// A picker that leaves the capacity for its request unused for this long is passed over, until it admits requests
 /// again. It may be frozen, or see less capacity than this one.
-const TURN_TIMEOUT: Duration = Duration::from_millis(250);
+const GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct OtherQueues {
@@ -47,8 +47,8 @@ struct OtherQueue {
 #[derive(Clone, Copy)]
 pub(super) struct Contender {
     pub(super) flow: FlowId,
-    /// The flow's turn at the request's picker.
-    pub(super) turn: u64,
+    /// The flow's timestamp at the request's picker.
+    pub(super) timestamp: u64,
     pub(super) arrival: u64,
     pub(super) picker: u64,
     /// A hash of the engines that it waits for.
@@ -63,7 +63,7 @@ pub(super) struct Contender {
 pub(super) struct Order {
     priority: Reverse<i32>,
     lead_tokens: u64,
-    turn: u64,
+    timestamp: u64,
     tenant: u64,
     arrival: u64,
     picker: u64,
@@ -73,12 +73,12 @@ pub(super) struct Order {
 #[derive(Default)]
 pub(super) struct OthersPass {
     waiting: Vec<Contender>,
-    /// The latest turn of each flow that waits elsewhere. It moves with each request that is served.
-    turns: HashMap<FlowId, u64>,
+    /// The latest timestamp of each flow that waits elsewhere. It moves with each request that is served.
+    timestamps: HashMap<FlowId, u64>,
     /// The requests that their pickers are expected to admit.
     granted: Vec<Contender>,
     /// Requests wait at a picker of release 110cea05, which knows no tokens. All pickers must have one order.
-    is_by_turns_only: bool,
+    is_by_timestamps_only: bool,
 }
 
 impl OtherQueues {
@@ -123,28 +123,28 @@ impl OtherQueues {
     pub(super) fn lengths(&self) -> impl Iterator<Item = &v1::FlowLength> {
         let queues = self.by_picker.values();
         queues
-            .filter(|queue| queue.unused < TURN_TIMEOUT)
+            .filter(|queue| queue.unused < GRANT_TIMEOUT)
             .flat_map(|queue| &queue.lengths)
     }
 
-    /// The turn of a flow that waits elsewhere.
-    pub(super) fn turn_of(&self, flow: FlowId) -> Option<u64> {
+    /// The timestamp of a flow that waits elsewhere.
+    pub(super) fn timestamp_of(&self, flow: FlowId) -> Option<u64> {
         let of_flow = self.waiting().filter(|other| other.flow == flow);
-        of_flow.map(|other| other.turn).max()
+        of_flow.map(|other| other.timestamp).max()
     }
 
     pub(super) fn begin_pass(&self) -> OthersPass {
         let mut pass = OthersPass::default();
         for queue in self.by_picker.values() {
-            if queue.unused < TURN_TIMEOUT {
+            if queue.unused < GRANT_TIMEOUT {
                 pass.waiting.extend(&queue.waiting);
             }
         }
 
         for other in &pass.waiting {
-            let turn = pass.turns.entry(other.flow).or_default();
-            *turn = other.turn.max(*turn);
-            pass.is_by_turns_only |= other.tokens == 0;
+            let timestamp = pass.timestamps.entry(other.flow).or_default();
+            *timestamp = other.timestamp.max(*timestamp);
+            pass.is_by_timestamps_only |= other.tokens == 0;
         }
         pass
     }
@@ -153,7 +153,7 @@ impl OtherQueues {
     pub(super) fn end_pass(&mut self, pass: &OthersPass, now: Instant) -> Option<Instant> {
         let granted_for = self
             .granted_at
-            .map(|granted_at| (now - granted_at).min(TURN_TIMEOUT / 2));
+            .map(|granted_at| (now - granted_at).min(GRANT_TIMEOUT / 2));
         self.granted_at = (!pass.granted.is_empty()).then_some(now);
 
         for (picker, queue) in &mut self.by_picker {
@@ -162,7 +162,7 @@ impl OtherQueues {
                 queue.unused += granted_for.unwrap_or_default();
             }
         }
-        self.granted_at.map(|_| now + TURN_TIMEOUT / 2)
+        self.granted_at.map(|_| now + GRANT_TIMEOUT / 2)
     }
 }
 
@@ -175,7 +175,7 @@ impl Order {
 
 impl OthersPass {
     pub(super) fn has_flow(&self, flow: FlowId) -> bool {
-        self.turns.contains_key(&flow)
+        self.timestamps.contains_key(&flow)
     }
 
     pub(super) fn order_of(&self, request: &Contender, shares: &FairShares) -> Order {
@@ -190,15 +190,15 @@ impl OthersPass {
             }
         }
 
-        let turn_elsewhere = self.turns.get(&flow).copied().unwrap_or(0);
+        let timestamp_elsewhere = self.timestamps.get(&flow).copied().unwrap_or(0);
         Order {
             priority: Reverse(flow.priority),
-            lead_tokens: if self.is_by_turns_only {
+            lead_tokens: if self.is_by_timestamps_only {
                 0
             } else {
                 lead_tokens
             },
-            turn: request.turn.max(turn_elsewhere),
+            timestamp: request.timestamp.max(timestamp_elsewhere),
             tenant: flow.tenant,
             arrival: request.arrival,
             picker: request.picker,
@@ -219,7 +219,7 @@ impl OthersPass {
         for (index, other) in self.waiting.iter().enumerate() {
             let mut order = self.order_of(other, shares);
             if other.flow == own.flow {
-                order.turn = own_order.turn;
+                order.timestamp = own_order.timestamp;
             }
 
             if order < least && can_admit(other) {
@@ -230,26 +230,26 @@ impl OthersPass {
         first
     }
 
-    /// Counts on another picker to admit the request at `index`, which gives its flow `new_turn`.
-    pub(super) fn grant(&mut self, index: usize, new_turn: u64) -> Account {
+    /// Counts on another picker to admit the request at `index`, which gives its flow `new_timestamp`.
+    pub(super) fn grant(&mut self, index: usize, new_timestamp: u64) -> Account {
         let other = self.waiting.swap_remove(index);
         self.granted.push(other);
-        self.served(other.flow, new_turn);
+        self.served(other.flow, new_timestamp);
         other.account
     }
 
-    pub(super) fn served(&mut self, flow: FlowId, new_turn: u64) {
-        if let Some(turn) = self.turns.get_mut(&flow) {
-            *turn = new_turn;
+    pub(super) fn served(&mut self, flow: FlowId, new_timestamp: u64) {
+        if let Some(timestamp) = self.timestamps.get_mut(&flow) {
+            *timestamp = new_timestamp;
         }
     }
 }
 
 impl Contender {
-    pub(super) fn own(picker: u64, turn: u64, position: Position, entry: &Entry) -> Self {
+    pub(super) fn own(picker: u64, timestamp: u64, position: Position, entry: &Entry) -> Self {
         Self {
             flow: entry.flow,
-            turn,
+            timestamp,
             arrival: position.number,
             picker,
             endpoints: entry.endpoints,
@@ -265,7 +265,7 @@ impl Contender {
         };
 
         v1::WaitingRequest {
-            flow: Some(self.flow.with_turn(self.turn)),
+            flow: Some(self.flow.with_timestamp(self.timestamp)),
             arrival: self.arrival,
             endpoints: self.endpoints,
             tokens: self.tokens,
@@ -287,7 +287,7 @@ impl Contender {
 
         Self {
             flow: flow.into(),
-            turn: flow.turn,
+            timestamp: flow.turn,
             arrival: news.arrival,
             picker,
             endpoints: news.endpoints,
@@ -307,11 +307,11 @@ impl From<v1::FlowTurn> for FlowId {
 }
 
 impl FlowId {
-    pub(super) fn with_turn(self, turn: u64) -> v1::FlowTurn {
+    pub(super) fn with_timestamp(self, timestamp: u64) -> v1::FlowTurn {
         v1::FlowTurn {
             priority: self.priority,
             tenant: self.tenant,
-            turn,
+            turn: timestamp,
         }
     }
 }

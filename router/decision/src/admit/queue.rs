@@ -29,9 +29,9 @@ use super::entry::{Awaited, Entry};
 use super::request_queue::{FlowId, Position};
 use super::supply::Supply;
 use super::waiting::Waiting;
-use crate::history::History;
-use crate::history::tenants::{TenantPermit, Tenants};
 use crate::live::NewsBell;
+use crate::memory::PickerMemory;
+use crate::memory::tenants::{TenantPermit, Tenants};
 use crate::objective::TtftObjective;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, Scorers};
 
@@ -68,7 +68,7 @@ pub(crate) enum WithoutRoom {
 }
 
 /// A request's position in the queue, and then its reservation. Keep it until the request is in flight.
-pub(super) struct Ticket<'a> {
+pub(super) struct QueueHandle<'a> {
     queue: &'a Queue,
     flow: FlowId,
     position: Position,
@@ -90,12 +90,12 @@ impl Queue {
     pub(super) fn new(
         settings: &FlowControlSettings,
         supply: Arc<dyn Supply>,
-        history: &History,
+        memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
         bell: &Arc<NewsBell>,
     ) -> Self {
-        let changes = Arc::clone(&history.in_flight.changes);
+        let changes = Arc::clone(&memory.in_flight.changes);
         let tenants = Tenants::new(settings, Arc::clone(bell), Arc::clone(&changes));
         let picker = scorers.member().id();
 
@@ -104,7 +104,7 @@ impl Queue {
             dispatcher: Mutex::new(Dispatcher::new(settings, picker, supply, &tenants)),
             tenants,
             ages: Ages::default(),
-            evictions: Evictions::new(Arc::clone(&history.in_flight)),
+            evictions: Evictions::new(Arc::clone(&memory.in_flight)),
             changes,
             arrivals: Notify::new(),
             scorers: Arc::downgrade(scorers),
@@ -144,13 +144,13 @@ impl Queue {
     }
 
     /// Admits a request, queues it, or refuses it because the queue is full.
-    pub(super) fn enter(&self, mut entry: Entry) -> Result<Ticket<'_>, Refused> {
+    pub(super) fn enter(&self, mut entry: Entry) -> Result<QueueHandle<'_>, Refused> {
         let mut dispatcher = self.dispatcher.lock();
         let position = dispatcher.position(Instant::now());
 
         entry.awaited = dispatcher.check_arrival(&mut entry);
         if entry.awaited == Awaited::Nothing && dispatcher.has_competitor(&entry) {
-            entry.awaited = Awaited::Turn;
+            entry.awaited = Awaited::Competitors;
 
             // A full queue must not refuse a request for which its competitors leave capacity.
             if !dispatcher.queue.has_place_for(entry.bytes) {
@@ -163,9 +163,9 @@ impl Queue {
             return self.enqueue(&mut dispatcher, position, entry);
         }
 
-        let mut ticket = self.ticket(entry.flow, position);
-        ticket.permit = Some(dispatcher.admit_at_once(position, &entry));
-        Ok(ticket)
+        let mut handle = self.handle(entry.flow, position);
+        handle.permit = Some(dispatcher.admit_at_once(position, &entry));
+        Ok(handle)
     }
 
     /// Reserves room for a newcomer, or does as `without_room` says. `None` if it is to go to a peer.
@@ -176,7 +176,7 @@ impl Queue {
         request_hash: u64,
         conversation: Option<u64>,
         without_room: WithoutRoom,
-    ) -> Result<Option<Ticket<'_>>, Refused> {
+    ) -> Result<Option<QueueHandle<'_>>, Refused> {
         let earlier_try = self.ages.first_held_at(request_hash);
         let since = earlier_try.unwrap_or_else(Instant::now);
         entry.newcomer = Some(newcomer);
@@ -186,7 +186,7 @@ impl Queue {
         let position = dispatcher.position(since);
         let has_room = dispatcher.room.try_reserve(position, &mut entry);
         let entered = match without_room {
-            _ if has_room => Ok(self.ticket(entry.flow, position)),
+            _ if has_room => Ok(self.handle(entry.flow, position)),
             WithoutRoom::GoToPeer => return Ok(None),
             WithoutRoom::Wait => self.enqueue(&mut dispatcher, position, entry),
             WithoutRoom::BeRefused => Err(self.refuse(&entry)),
@@ -201,10 +201,10 @@ impl Queue {
             self.changes.notify_one();
         }
 
-        let mut ticket = entered.inspect_err(|_| self.ages.note_refused(request_hash, since))?;
-        ticket.has_room = has_room;
-        ticket.aging = Some(request_hash);
-        Ok(Some(ticket))
+        let mut handle = entered.inspect_err(|_| self.ages.note_refused(request_hash, since))?;
+        handle.has_room = has_room;
+        handle.aging = Some(request_hash);
+        Ok(Some(handle))
     }
 
     pub(super) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
@@ -237,14 +237,14 @@ impl Queue {
         dispatcher: &mut Dispatcher,
         position: Position,
         entry: Entry,
-    ) -> Result<Ticket<'_>, Refused> {
+    ) -> Result<QueueHandle<'_>, Refused> {
         let Entry { flow, bytes, .. } = entry;
         if !dispatcher.queue.make_place(flow, position, bytes) {
             return Err(self.refuse(&entry));
         }
 
-        let mut ticket = self.ticket(flow, position);
-        ticket.wait = Some(Wait {
+        let mut handle = self.handle(flow, position);
+        handle.wait = Some(Wait {
             granted: dispatcher.push(position, entry),
             since: Instant::now(),
             bytes,
@@ -253,7 +253,7 @@ impl Queue {
         self.stats.queue.entered(bytes);
         self.arrivals.notify_one();
         self.changes.notify_one();
-        Ok(ticket)
+        Ok(handle)
     }
 
     fn refuse(&self, entry: &Entry) -> Refused {
@@ -263,9 +263,9 @@ impl Queue {
         full(entry.newcomer.is_some())
     }
 
-    /// Dropping the ticket takes the dispatcher's lock.
-    fn ticket(&self, flow: FlowId, position: Position) -> Ticket<'_> {
-        Ticket {
+    /// Dropping the handle takes the dispatcher's lock.
+    fn handle(&self, flow: FlowId, position: Position) -> QueueHandle<'_> {
+        QueueHandle {
             queue: self,
             flow,
             position,
@@ -277,7 +277,7 @@ impl Queue {
     }
 }
 
-impl Ticket<'_> {
+impl QueueHandle<'_> {
     pub(super) fn is_waiting(&self) -> bool {
         self.wait.is_some()
     }
@@ -355,7 +355,7 @@ impl Ticket<'_> {
     }
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for QueueHandle<'_> {
     fn drop(&mut self) {
         self.queue
             .dispatcher

@@ -111,7 +111,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::history::tenants::Account;
+    use crate::memory::tenants::Account;
 
     #[test]
     fn one_flow_of_each_group_gives_the_order_of_a_search_through_all() {
@@ -128,7 +128,7 @@ mod tests {
                 priority: 0,
                 tenant,
             },
-            turn: tenant * 7 % 60,
+            timestamp: tenant * 7 % 60,
             arrival: tenant,
             picker: 0,
             endpoints: tenant % 2,
@@ -139,16 +139,19 @@ mod tests {
             ready.push(request, position, &others, &shares);
         }
 
-        for turn in 100..1_000 {
+        for timestamp in 100..1_000 {
             let order = |request: &&Contender| others.order_of(request, &shares);
             let mut next = *requests.iter().min_by_key(order).unwrap();
             let firsts = ready.firsts(&shares);
             assert_eq!(firsts.len(), 2);
-            assert!(firsts.contains(&(next.flow, position)), "turn {turn}");
+            assert!(
+                firsts.contains(&(next.flow, position)),
+                "timestamp {timestamp}"
+            );
 
             ready.pop(&next, &others);
-            shares.charge(next.flow, next.endpoints, turn * turn % 997, 4);
-            next.turn = turn;
+            shares.charge(next.flow, next.endpoints, timestamp * timestamp % 997, 4);
+            next.timestamp = timestamp;
             ready.push(&next, position, &others, &shares);
             requests[next.flow.tenant as usize] = next;
         }

@@ -33,13 +33,13 @@ pub(super) struct Position {
 
 pub(super) struct Flow<T> {
     /// The logical time at which the flow began to wait, or was last served.
-    turn: u64,
+    timestamp: u64,
     bytes: usize,
     /// Each with the size of its body. Never empty.
     requests: BTreeMap<Position, (usize, Box<T>)>,
 }
 
-/// A flow's priority, size and turn. In a full queue, the greatest gives way first.
+/// A flow's priority, size and timestamp. In a full queue, the greatest gives way first.
 type DisplacementRank = (Reverse<i32>, usize, u64, FlowId);
 
 /// All flows by either measure of their size, so that an arrival at a full queue need not visit them.
@@ -96,11 +96,11 @@ impl<T> RequestQueue<T> {
         Some(request)
     }
 
-    /// A flow that has no request yet gets `first_turn`.
+    /// A flow that has no request yet gets `first_timestamp`.
     pub(super) fn push(
         &mut self,
         id: FlowId,
-        first_turn: u64,
+        first_timestamp: u64,
         position: Position,
         bytes: usize,
         request: T,
@@ -109,7 +109,7 @@ impl<T> RequestQueue<T> {
         self.bytes += bytes;
 
         let flow = self.flows.entry(id).or_insert_with(|| Flow {
-            turn: first_turn,
+            timestamp: first_timestamp,
             bytes: 0,
             requests: BTreeMap::new(),
         });
@@ -120,10 +120,10 @@ impl<T> RequestQueue<T> {
     }
 
     /// The flow has been served, here or at another picker.
-    pub(super) fn move_back(&mut self, id: FlowId, turn: u64) {
+    pub(super) fn move_back(&mut self, id: FlowId, timestamp: u64) {
         if let Some(flow) = self.flows.get_mut(&id) {
             self.ranks.remove(id, flow);
-            flow.turn = flow.turn.max(turn);
+            flow.timestamp = flow.timestamp.max(timestamp);
             self.ranks.insert(id, flow);
         }
     }
@@ -203,7 +203,7 @@ impl<T> RequestQueue<T> {
         let mut freed = 0;
         while freed < missing {
             largest.extend(untouched.next().map(|rank| (*rank, None)));
-            let ((priority, flow_size, turn, flow), last) = largest.pop()?;
+            let ((priority, flow_size, timestamp, flow), last) = largest.pop()?;
             let newest = self.flows.get(&flow)?.newest_before(last);
             if flow == own && newest.is_none_or(|(position, _)| position < own_position) {
                 return None;
@@ -217,7 +217,10 @@ impl<T> RequestQueue<T> {
                     position,
                     size,
                 });
-                largest.push(((priority, flow_size - size, turn, flow), Some(position)));
+                largest.push((
+                    (priority, flow_size - size, timestamp, flow),
+                    Some(position),
+                ));
             }
         }
         Some((victims, freed - missing))
@@ -237,12 +240,12 @@ impl DisplacementRanks {
 }
 
 impl<T> Flow<T> {
-    pub(super) fn turn(&self) -> u64 {
-        self.turn
+    pub(super) fn timestamp(&self) -> u64 {
+        self.timestamp
     }
 
     fn rank(&self, id: FlowId, size: usize) -> DisplacementRank {
-        (Reverse(id.priority), size, self.turn, id)
+        (Reverse(id.priority), size, self.timestamp, id)
     }
 
     pub(super) fn requests(&self) -> impl ExactSizeIterator<Item = (Position, &T)> {

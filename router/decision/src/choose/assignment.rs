@@ -9,9 +9,9 @@ use router_monitor::{Attempt, Engine};
 
 use super::ranks::Rank;
 use crate::P2pSource;
-use crate::history::Placement;
-use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::PendingPrefix;
+use crate::memory::Placement;
+use crate::memory::in_flight::InFlightGuard;
+use crate::memory::prefixes::PendingPrefix;
 use crate::stats::PickReason;
 
 /// The best engine of one role, and why it is the best.

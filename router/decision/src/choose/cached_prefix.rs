@@ -18,8 +18,8 @@ use router_monitor::Engine;
 use tokio::time::Instant;
 
 use super::ranks::Target;
-use crate::history::Placement;
-use crate::history::memory::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys, retention};
+use crate::memory::Placement;
+use crate::memory::prefixes::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys, retention};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
@@ -294,7 +294,7 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
         None => indexed,
     };
     let sure = |known: &Evidence| {
-        if known.is_doubtful() {
+        if known.is_unsure() {
             with_sent(known, Held::default())
         } else {
             with_sent(known, known.without_refused_speculation())
@@ -302,11 +302,11 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
     };
     let mut all_held: Vec<_> = evidence.iter().map(sure).collect();
 
-    // Doubtful blocks are as likely gone as not, so half of them count. If that beats every sure match, all
+    // Unsure blocks are as likely gone as not, so half of them count. If that beats every sure match, all
     // count, or conversations would scatter whenever all engines are suspect.
     let best_sure = all_held.iter().map(|held| held.share).fold(0.0, f64::max);
     for (held, known) in all_held.iter_mut().zip(evidence) {
-        if known.is_doubtful() {
+        if known.is_unsure() {
             let listed = held.max(known.without_refused_speculation());
             let expected = held.midpoint(listed);
             *held = if expected.share > best_sure {
@@ -353,7 +353,7 @@ impl Held {
 
 impl Evidence {
     /// Whether the indexed prefix may be gone, and no recent request has brought it there again.
-    fn is_doubtful(&self) -> bool {
+    fn is_unsure(&self) -> bool {
         let is_routed = self.speculative_tokens > 0 && !self.recalled.has_refused;
         self.is_suspect && !is_routed && self.indexed.share > self.share_at_next_hash()
     }
@@ -479,13 +479,13 @@ mod tests {
             (0.0, ["indexed=750", "sent=700 pending=800"], [(750, 750), (750, 750)]),
             (0.0, ["indexed=750", "sent=625 pending=800"], [(750, 750), (625, 625)]),
             (0.0, ["indexed=750", "sent=700"], [(750, 750), (700, 700)]),
-            // A doubtful match gives way to a sure one of nearly its length, but not to a short one.
+            // An unsure match gives way to a sure one of nearly its length, but not to a short one.
             (0.0, ["indexed=1000 suspect=1", "indexed=750 complete=1"], [(500, 500), (750, 750)]),
             (0.0, ["indexed=1000 suspect=1", "estimated=750 suspect=1"], [(500, 500), (750, 750)]),
             (0.0, ["indexed=1000 suspect=1", "indexed=250 complete=1"], [(1000, 1000), (250, 250)]),
             // Nor to a system prompt that its own engine has too.
             (0.0, ["indexed=1000 sent=750 suspect=1", "indexed=750"], [(1000, 1000), (750, 750)]),
-            // A prompt that any picker has sent there is not in doubt.
+            // A prompt that any picker has sent there is a sure match.
             (0.0, ["indexed=950 sent=875 suspect=1", "indexed=925"], [(950, 950), (925, 925)]),
             (0.0, ["indexed=875 estimated=875 suspect=1", "indexed=750"], [(875, 875), (750, 750)]),
             (0.0, ["indexed=875 speculative=125 suspect=1", "indexed=750"], [(875, 875), (750, 750)]),

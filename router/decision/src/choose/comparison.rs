@@ -18,9 +18,9 @@ use super::p2p::P2pSources;
 use super::ranks::{self, Rank, Target};
 use super::{Chooser, peers};
 use crate::admit::Admitted;
-use crate::history::Placement;
-use crate::history::in_flight::LockedRecords;
-use crate::history::media::MediaIds;
+use crate::memory::Placement;
+use crate::memory::in_flight::LockedRecords;
+use crate::memory::media::MediaIds;
 use crate::objective::TtftObjective;
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::{Mode, stable_hash};
@@ -80,7 +80,7 @@ impl<'a> Comparison<'a> {
             prompt,
             sent,
             drained: &matched.eligible.drained,
-            cached: CachedPrefixes::new(prompt, &request.hashes, &chooser.history.prefixes),
+            cached: CachedPrefixes::new(prompt, &request.hashes, &chooser.memory.prefixes),
             sources: P2pSources::find(&chooser.fetch, request, matched),
         }
     }
@@ -94,14 +94,14 @@ impl<'a> Comparison<'a> {
         limit: Option<WaitLimit<'_>>,
         begin_attempt: impl FnOnce(&Arc<Engine>, u32) -> Option<Attempt>,
     ) -> Result<Assignment, Refused> {
-        let history = &self.chooser.history;
+        let memory = &self.chooser.memory;
         let route = ranks::route_of(self.request.parsed.path);
         let media = MediaIds::of(&self.request.route, &self.request.parsed);
         let targets = self.targets(engines);
 
         // The lock is held until the request is recorded, so that a burst does not follow its first
         // request, and a half-open engine gets only one probe.
-        let mut records = history.in_flight.lock();
+        let mut records = memory.in_flight.lock();
         let mut table = self.table(targets, &mut records);
 
         let request = self.selection_request(&table, engines.len(), priority, &records);
@@ -125,10 +125,10 @@ impl<'a> Comparison<'a> {
         let hashes = self.request.hashes.to_remember();
         let keys = self.cached.keys_to_remember(target.placement());
         let mut pending_prefix =
-            history
+            memory
                 .prefixes
                 .add_pending(target.engine, rank.map(|rank| rank.id), hashes, keys);
-        pending_prefix.media = history.media.pending(media.with_data);
+        pending_prefix.media = memory.media.pending(media.with_data);
 
         let hash_of = |tokens| {
             let share = f64::from(tokens) / f64::from(self.prompt.prompt_tokens.max(1));
@@ -170,7 +170,7 @@ impl<'a> Comparison<'a> {
             return 0.0;
         }
 
-        let mut records = self.chooser.history.in_flight.lock();
+        let mut records = self.chooser.memory.in_flight.lock();
         let table = self.table(targets, &mut records);
         let request = self.selection_request(&table, engines.len(), 0, &records);
         let selection = self.select(&table, &request, None, &mut records);
@@ -296,7 +296,7 @@ impl<'a> Comparison<'a> {
     ) -> SelectionRequest {
         // All pickers break the ties of a conversation alike, so that it stays together. Concurrent
         // requests of one conversation must not, or they would all go to one engine.
-        let number = self.chooser.history.count_pick();
+        let number = self.chooser.memory.count_pick();
         let seed = match self.request.hashes.conversation {
             Some(conversation) if !records.is_conversation_running => conversation,
             _ => stable_hash(&(self.request.route.request_id.as_str(), number)),

@@ -10,12 +10,12 @@ use super::cached_prefix::CachedPrefixes;
 use super::ranks;
 use crate::FallbackReason;
 use crate::admit::Admitted;
-use crate::history::History;
+use crate::memory::PickerMemory;
 use crate::prefix::ScoredPrompt;
 
 /// `None` if one of `engines` still has the conversation's context.
 pub(super) fn find(
-    history: &History,
+    memory: &PickerMemory,
     request: &Admitted<'_>,
     prompt: &ScoredPrompt,
     engines: &[&Arc<Engine>],
@@ -45,7 +45,7 @@ pub(super) fn find(
         targets.extend(ranks::targets(engine, &prompt.holdings, route));
     }
     let mut candidates = vec![Candidate::default(); targets.len()];
-    let prefixes = CachedPrefixes::new(prompt, &request.hashes, &history.prefixes);
+    let prefixes = CachedPrefixes::new(prompt, &request.hashes, &memory.prefixes);
     prefixes.apply(&targets, &mut candidates);
 
     let cached = candidates.iter().map(|candidate| candidate.reusable_tokens);
@@ -62,7 +62,7 @@ pub(super) fn find(
         turn.cached_tokens = turn.prompt_tokens;
     }
 
-    let records = history.in_flight.lock();
+    let records = memory.in_flight.lock();
     let with_load = |engine: &&Arc<Engine>| (engine.id, engine.load().map(|sample| sample.load));
     let found = records
         .ledger

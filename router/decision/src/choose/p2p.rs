@@ -16,7 +16,7 @@ use super::ranks::Target;
 use crate::admit::Admitted;
 use crate::decide::host_of;
 use crate::filter::{Eligible, can_fetch, can_serve};
-use crate::history::in_flight::LockedRecords;
+use crate::memory::in_flight::LockedRecords;
 use crate::prefix::{Holdings, Matched};
 use crate::{FetchSettings, P2pSource};
 

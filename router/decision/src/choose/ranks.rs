@@ -14,7 +14,7 @@ use router_openai::ApiPath;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
-use crate::history::Placement;
+use crate::memory::Placement;
 use crate::prefix::Holdings;
 
 /// Ranks whose prefixes differ by less than this share of the prompt count as equal.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use proto_api::v1;
 
 use crate::choose::{Assignment, Choice};
-use crate::history::Placement;
+use crate::memory::Placement;
 use crate::prefix::{Holdings, ScoredPrompt};
 use crate::{DecisionStats, Mode, PickerSettings, Scorers};
 

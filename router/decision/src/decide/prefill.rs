@@ -9,8 +9,8 @@ use router_openai::Bootstrap;
 use tokio::time::Instant;
 
 use crate::Scorers;
-use crate::history::in_flight::{InFlightGuard, InFlightTracker};
-use crate::history::memory::PendingPrefix;
+use crate::memory::in_flight::{InFlightGuard, InFlightTracker};
+use crate::memory::prefixes::PendingPrefix;
 
 /// A prompt on its way to a prefill engine. It counts as in flight there until this is dropped, so that
 /// a drain waits until the decode engine has read the blocks.

@@ -10,8 +10,8 @@ use router_monitor::Engine;
 use super::eligible_set::{EligibleSet, Group};
 use super::{Filter, Shortlist};
 use crate::admit::Capacity;
-use crate::history::Placement;
-use crate::history::in_flight::{InFlightTracker, LockedRecords};
+use crate::memory::Placement;
+use crate::memory::in_flight::{InFlightTracker, LockedRecords};
 use crate::request::Requirements;
 use crate::{needs_prefill, stable_hash};
 
@@ -69,7 +69,7 @@ impl Filter {
         let mut requests = 0.0;
         let mut per_second = 0.0;
 
-        let mut records = self.history.in_flight.lock();
+        let mut records = self.memory.in_flight.lock();
         for engine in group.engines.iter().take(SAMPLED_MAX) {
             if let Some(sample) = engine.load() {
                 let load = &sample.load;

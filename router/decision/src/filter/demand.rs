@@ -30,7 +30,7 @@ impl Filter {
         let mut kept = group.demand.lock();
         kept.take_if(|snapshot| snapshot.read_at.elapsed() >= ADMISSION_INTERVAL);
 
-        let added_tokens = self.history.in_flight.lock().ledger.added_tokens();
+        let added_tokens = self.memory.in_flight.lock().ledger.added_tokens();
         let snapshot = kept.get_or_insert_with(|| {
             Box::new(DemandSnapshot {
                 demand: self.demand_at(&group.engines),
@@ -47,7 +47,7 @@ impl Filter {
     pub(crate) fn demand_at(&self, engines: &[Arc<Engine>]) -> Demand {
         let mut members = Vec::with_capacity(engines.len());
         for some_engines in engines.chunks(READ_AT_ONCE) {
-            let mut records = self.history.in_flight.lock();
+            let mut records = self.memory.in_flight.lock();
             let now = records.now;
 
             for engine in some_engines {

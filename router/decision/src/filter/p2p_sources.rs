@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::rules;
 use crate::FetchSettings;
 use crate::decide::host_of;
-use crate::history::in_flight::InFlightTracker;
+use crate::memory::in_flight::InFlightTracker;
 use crate::request::Requirements;
 
 /// A drained engine stays a source for this long after its last use. Transfers are under way, and

@@ -31,7 +31,7 @@ use router_openai::Refused;
 use super::eligible_set::{EligibleSet, Group};
 use super::{Filter, rules};
 use crate::SubsetEntry;
-use crate::history::media::MediaHolders;
+use crate::memory::media::MediaHolders;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
 
@@ -153,14 +153,14 @@ impl<'a> Shortlist<'a> {
         if self.is_partial()
             && let Some(adapter) = adapter_of(request, &self.destinations)
         {
-            let users = self.filter.history.adapter_users.of(adapter);
+            let users = self.filter.memory.adapter_users.of(adapter);
             add_new(&mut self.listed, users);
         }
     }
 
     /// Lists the engines that have received the media which the request names without their data.
     pub(super) fn add_media_holders(&mut self, ids: &[u64]) {
-        self.media_holders = self.filter.history.media.holders(ids);
+        self.media_holders = self.filter.memory.media.holders(ids);
         add_new(
             &mut self.listed,
             self.media_holders.engines().take(RECIPIENTS_MAX),
@@ -172,7 +172,7 @@ impl<'a> Shortlist<'a> {
         if !self.is_partial() {
             return;
         }
-        let recipients = self.filter.history.prefixes.sent_to(prompt, RECIPIENTS_MAX);
+        let recipients = self.filter.memory.prefixes.sent_to(prompt, RECIPIENTS_MAX);
 
         // Another request of the conversation has come first. A second draw lets a burst spread.
         if self.forget_known_conversation() {
@@ -310,7 +310,7 @@ impl<'a> Shortlist<'a> {
 
     /// Returns whether the conversation was new until now.
     fn forget_known_conversation(&mut self) -> bool {
-        let memory = &self.filter.history.prefixes;
+        let memory = &self.filter.memory.prefixes;
         self.new_conversation
             .take_if(|hash| memory.knows(*hash))
             .is_some()

@@ -12,9 +12,9 @@ use super::machine::{Effect, Ending, Machine};
 use super::observer::{Explanation, RequestEvent, ResponseObserver};
 use super::prediction::{FetchTokens, Prediction, PrefillTokens};
 use super::summary::Summary;
-use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::{PendingPrefix, PrefixInUse};
-use crate::history::tenants::TenantPermit;
+use crate::memory::in_flight::InFlightGuard;
+use crate::memory::prefixes::{PendingPrefix, PrefixInUse};
+use crate::memory::tenants::TenantPermit;
 use crate::{Prefill, Scorers, needs_prefill};
 
 pub(super) struct Driver {
@@ -223,7 +223,7 @@ impl Request {
             Effect::NoteFailure(kind) => self.summary.failure = Some(kind),
             Effect::EndPrefill => self.in_flight.end_prefill(),
             Effect::ConfirmPrefix => self.confirm_prefix(),
-            Effect::DoubtPrefixes => self.with_pending_prefix(PendingPrefix::refused),
+            Effect::DistrustPrefixes => self.with_pending_prefix(PendingPrefix::refused),
             Effect::WithdrawPrompt => {
                 self.pending_prefix = None;
                 self.in_flight.refused();

@@ -88,8 +88,8 @@ pub(super) enum Effect<'a> {
     /// The prompt stops counting as work that the engine has to do.
     EndPrefill,
     ConfirmPrefix,
-    /// Puts the engine's speculative routes in doubt.
-    DoubtPrefixes,
+    /// Distrusts the engine's speculative routes.
+    DistrustPrefixes,
     /// The engine will not compute the prompt.
     WithdrawPrompt,
 
@@ -175,9 +175,9 @@ impl Machine {
             }
             RequestEvent::Failed(kind) => emit(Effect::NoteFailure(kind)),
 
-            RequestEvent::ModelDoubted => emit(Effect::CheckEngine),
-            RequestEvent::RankDoubted if self.names_rank => emit(Effect::RefuseUnprovenRank),
-            RequestEvent::RankDoubted => {}
+            RequestEvent::ModelMayBeMissing => emit(Effect::CheckEngine),
+            RequestEvent::RankMayBeRefused if self.names_rank => emit(Effect::RefuseUnprovenRank),
+            RequestEvent::RankMayBeRefused => {}
             RequestEvent::PromptComputed => self.prompt_computed(emit),
             RequestEvent::PrefixAssumed => {
                 emit(Effect::ConfirmPrefix);
@@ -244,7 +244,7 @@ impl Machine {
             ..300 if !self.state.awaits_token() => emit(Effect::EndAttempt(Outcome::Served)),
             ..400 => {}
             429 => {
-                emit(Effect::DoubtPrefixes);
+                emit(Effect::DistrustPrefixes);
                 emit(Effect::WithdrawPrompt);
                 emit(Effect::EndAttempt(Outcome::Busy));
             }
@@ -254,7 +254,7 @@ impl Machine {
                 emit(Effect::EndAttempt(Outcome::Unknown));
             }
             500.. => {
-                emit(Effect::DoubtPrefixes);
+                emit(Effect::DistrustPrefixes);
                 emit(Effect::WithdrawPrompt);
                 emit(Effect::FailAttempt(status));
                 emit(Effect::CheckEngine);

@@ -81,9 +81,9 @@ pub enum RequestEvent<'a> {
     Failed(RefusedKind),
 
     /// The engine may have lost the model.
-    ModelDoubted,
+    ModelMayBeMissing,
     /// The engine may have refused the request because it named a rank.
-    RankDoubted,
+    RankMayBeRefused,
     /// The engine has computed the prompt, although no token may have been shown.
     PromptComputed,
     /// The engine probably holds the prompt. This says nothing about its health or its speed.

@@ -6,7 +6,7 @@ use proto_api::v1::{MediaNews, PickerNews};
 use router_monitor::EngineKeys;
 
 use super::{ChangesLost, Origin, Topic};
-use crate::history::media::{MediaMemory, MediaReceipt};
+use crate::memory::media::{MediaMemory, MediaReceipt};
 
 pub(super) struct MediaTopic {
     memory: Arc<MediaMemory>,

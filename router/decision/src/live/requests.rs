@@ -11,8 +11,8 @@ use router_cost::{AdapterId, PrefillEnd, RequestState, SentRequest, SharedPrefix
 use router_monitor::{EngineId, EngineKeys};
 
 use super::{ChangesLost, Origin, Topic};
-use crate::history::Placement;
-use crate::history::in_flight::InFlightTracker;
+use crate::memory::Placement;
+use crate::memory::in_flight::InFlightTracker;
 
 /// What news is taken to spend on the network, which no age shows.
 const NETWORK_TIME: Duration = Duration::from_millis(1);

@@ -6,7 +6,7 @@ use router_monitor::EngineId;
 use smallvec::SmallVec;
 
 use crate::SubsetEntry;
-use crate::history::Placement;
+use crate::memory::Placement;
 
 /// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]

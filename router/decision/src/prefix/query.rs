@@ -12,7 +12,7 @@ use super::scored::{ScoredPrompt, TextMatch};
 use super::{PrefixMatcher, compat, incomplete};
 use crate::admit::Admitted;
 use crate::filter::Shortlist;
-use crate::history::Placement;
+use crate::memory::Placement;
 use crate::scorer_client::reason_of;
 use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry, TokenPrompt};
 

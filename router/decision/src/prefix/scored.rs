@@ -8,7 +8,7 @@ use router_discovery::EstimatedRouting;
 use router_monitor::{Engine, EngineId};
 
 use super::Holdings;
-use crate::history::Placement;
+use crate::memory::Placement;
 use crate::request::BYTES_PER_TOKEN;
 use crate::{FallbackReason, Mode};
 

@@ -91,7 +91,7 @@ impl PromptHashes {
 
         let is_chat = request
             .text()
-            .is_some_and(|(_, fields)| fields.turns.iter().any(|turn| turn.is_question));
+            .is_some_and(|(_, fields)| fields.turns.iter().any(|turn| turn.is_from_user));
 
         let (prefixes, checkpoints) = hasher.finish();
         Self {
@@ -182,13 +182,13 @@ fn opening_end(turns: &[Turn], prompt: &Range<usize>) -> Option<usize> {
     let turns = turns
         .iter()
         .filter(|turn| prompt.contains(&turn.at.start))
-        .skip_while(|turn| !turn.is_question);
+        .skip_while(|turn| !turn.is_from_user);
     let start = turns.clone().next()?.at.start;
 
-    let before_answer = turns.clone().take_while(|turn| turn.is_question);
+    let before_answer = turns.clone().take_while(|turn| turn.is_from_user);
     let after_greeting = turns
         .take_while(|turn| turn.at.start < start + PREFIX_BYTES_MIN)
-        .filter(|turn| turn.is_question && turn.at.len() >= PREFIX_BYTES_MIN);
+        .filter(|turn| turn.is_from_user && turn.at.len() >= PREFIX_BYTES_MIN);
 
     before_answer
         .chain(after_greeting)

@@ -43,18 +43,18 @@ pub(super) fn ranked(targets: &[TargetModel], conversation: u64) -> Vec<TargetMo
 fn first_turn_hash(request: &ParsedRequest<'_>) -> Option<u64> {
     let (body, fields) = request.text()?;
     let prompt = request.prompt_range()?;
-    let questions = fields
+    let user_messages = fields
         .turns
         .iter()
         .filter(|turn| prompt.contains(&turn.at.start))
-        .skip_while(|turn| !turn.is_question)
-        .take_while(|turn| turn.is_question);
+        .skip_while(|turn| !turn.is_from_user)
+        .take_while(|turn| turn.is_from_user);
 
-    let is_one_question = request.path == ApiPath::Responses && body[prompt.start] == b'"';
-    let end = if is_one_question {
+    let is_one_message = request.path == ApiPath::Responses && body[prompt.start] == b'"';
+    let end = if is_one_message {
         prompt.end
     } else {
-        questions.last()?.at.end
+        user_messages.last()?.at.end
     };
 
     let parts = [

@@ -26,7 +26,7 @@ const UNLISTED_TTL: Duration = Duration::from_secs(10 * 60);
 /// The same while all label values are taken. A scrape still sees the last counts.
 const UNLISTED_TTL_WHEN_FULL: Duration = Duration::from_secs(60);
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Counts only responses with status 200.
 #[derive(Debug)]
@@ -112,10 +112,10 @@ impl StatsByModel {
     /// Ends the series of models that are neither listed nor used, until the future is dropped.
     pub(crate) async fn follow(&self, engines: &Engines) {
         loop {
-            sleep(SWEEP_INTERVAL).await;
+            sleep(PRUNE_INTERVAL).await;
 
             let roster = engines.current();
-            self.sweep(|model| roster.all().any(|engine| engine.lists(model) == Some(true)));
+            self.prune(|model| roster.all().any(|engine| engine.lists(model) == Some(true)));
         }
     }
 
@@ -139,7 +139,7 @@ impl StatsByModel {
         Arc::clone(&labeled.stats)
     }
 
-    fn sweep(&self, is_listed: impl Fn(&str) -> bool) {
+    fn prune(&self, is_listed: impl Fn(&str) -> bool) {
         let known = self.known.lock();
         let ttl = if known.len() < MODELS_MAX {
             UNLISTED_TTL
@@ -241,7 +241,7 @@ mod tests {
 
         sleep(UNLISTED_TTL_WHEN_FULL).await;
         stats.of("step-0");
-        stats.sweep(|name| name == "base");
+        stats.prune(|name| name == "base");
         stats.of("step-299");
         assert_eq!(
             ["base", "step-0", "step-1", "step-299"].map(has_series),
@@ -249,7 +249,7 @@ mod tests {
         );
 
         sleep(UNLISTED_TTL).await;
-        stats.sweep(|_| false);
+        stats.prune(|_| false);
         assert!(has_series("") && !has_series("base"));
     }
 }

@@ -150,7 +150,7 @@ async fn an_engine_that_refuses_a_number_gets_the_global_one_and_then_none() {
             assert_eq!(rank, expected);
             routed.observer.on(RequestEvent::Responded(status));
             if status == 400 {
-                routed.observer.on(RequestEvent::RankDoubted);
+                routed.observer.on(RequestEvent::RankMayBeRefused);
             }
             routed.observer.finished(End::Complete, None);
         }

@@ -78,14 +78,9 @@ impl Seen {
     fn note(&mut self, action: &Action) -> Result<(), TestCaseError> {
         prop_assert_eq!(self.ends, 0, "nothing follows the end");
         match action {
-            Action::Decide(question) => {
+            Action::Decide(request) => {
                 self.decisions += 1;
-                prop_assert!(
-                    question
-                        .body
-                        .as_ref()
-                        .is_none_or(|body| body.len() <= LIMIT)
-                );
+                prop_assert!(request.body.as_ref().is_none_or(|body| body.len() <= LIMIT));
             }
             Action::Send(answer) => self.answer(answer)?,
             Action::Finished(..) | Action::Forget => {

@@ -86,10 +86,10 @@ fn routed(body: &[u8]) -> Stream {
     stream
 }
 
-fn question(actions: Vec<Action>) -> BufferedRequest {
+fn to_decide(actions: Vec<Action>) -> BufferedRequest {
     match actions.into_iter().next() {
-        Some(Action::Decide(question)) => question,
-        other => panic!("not a question: {other:?}"),
+        Some(Action::Decide(request)) => request,
+        other => panic!("no request to decide: {other:?}"),
     }
 }
 

@@ -62,7 +62,7 @@ struct KeyTable {
     /// The first line that was left out.
     wrong: Option<String>,
     /// The first line that is probably meant otherwise.
-    doubtful: Option<String>,
+    first_warning: Option<String>,
 }
 
 #[derive(Debug)]
@@ -139,9 +139,9 @@ impl KeyTable {
 
     fn add_line(&mut self, number: usize, line: &str, before: &Self) -> Result<(), String> {
         let (key, attributes) = key_line::parse(line)?;
-        if self.doubtful.is_none() {
-            let doubt = key_line::doubt(key, attributes.as_ref());
-            self.doubtful = doubt.map(|doubt| format!("line {number}: {doubt}"));
+        if self.first_warning.is_none() {
+            let warning = key_line::warning(key, attributes.as_ref());
+            self.first_warning = warning.map(|warning| format!("line {number}: {warning}"));
         }
 
         let key = digest(key.as_bytes());
@@ -173,11 +173,11 @@ impl KeyTable {
             return Some(finding(path, Level::Error, seen, "nobody is admitted"));
         }
 
-        let doubtful = self.doubtful.clone()?;
+        let first_warning = self.first_warning.clone()?;
         Some(finding(
             path,
             Level::Warning,
-            doubtful,
+            first_warning,
             "the line counts as it is written",
         ))
     }
@@ -218,7 +218,7 @@ impl Keys {
         let table = keys.load_at_start(&path)?;
         match table.wrong {
             Some(wrong) => Err(unusable(&path, io::Error::other(wrong))),
-            None => Ok(table.doubtful),
+            None => Ok(table.first_warning),
         }
     }
 

@@ -149,7 +149,7 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
 }
 
 /// Why a valid line is probably meant otherwise.
-pub(crate) fn doubt(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'static str> {
+pub(crate) fn warning(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'static str> {
     let models = attributes.and_then(|attributes| attributes.models.as_ref());
     let has_inner_star = |name: &String| name.strip_suffix('*').unwrap_or(name).contains('*');
 
@@ -245,8 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_probably_meant_otherwise_is_doubted() {
-        for (line, is_doubted) in [
+    fn a_line_that_is_probably_meant_otherwise_gets_a_warning() {
+        for (line, gets_a_warning) in [
             ("OPENAI_API_KEY=sk-1", true),
             ("sk-1 models=*-8B", true),
             ("key", true),
@@ -261,8 +261,8 @@ mod tests {
         ] {
             let (key, attributes) = parse(line).unwrap();
             assert_eq!(
-                doubt(key, attributes.as_ref()).is_some(),
-                is_doubted,
+                warning(key, attributes.as_ref()).is_some(),
+                gets_a_warning,
                 "{line}"
             );
         }

@@ -75,7 +75,7 @@ impl Sender<'_> {
 
     /// Replaces the decision's engines by those that may serve what `refuser` has refused with `status`.
     pub(super) async fn find_better_than(&mut self, refuser: Arc<Engine>, status: u16) {
-        self.list_models_if_doubted(&refuser, status).await;
+        self.list_models_if_outdated(&refuser, status).await;
         self.refusers.push(Arc::clone(&refuser));
         self.routed.endpoints = self.better_than(&refuser, status);
     }
@@ -204,14 +204,14 @@ impl Sender<'_> {
 
     /// Has the engines list their models if the refusal may mean that the model has moved. That is
     /// work for every engine, so a request causes it at most once.
-    async fn list_models_if_doubted(&mut self, refuser: &Engine, status: u16) {
+    async fn list_models_if_outdated(&mut self, refuser: &Engine, status: u16) {
         refuser.refused_model(&self.routed.model);
 
-        let is_doubted = status == 404
+        let may_be_outdated = status == 404
             || self.lists_model(refuser) == Some(false)
             || refuser.is_secondary_model(&self.routed.model);
 
-        if is_doubted && self.may_list_models {
+        if may_be_outdated && self.may_list_models {
             self.may_list_models = false;
             let key = self.request.headers.get(AUTHORIZATION);
             self.gateway.engines.relist(key).await;

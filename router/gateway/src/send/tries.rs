@@ -377,8 +377,8 @@ impl<E: Destination> Tries<E> {
                 suspicion += REPORTER;
             }
 
-            let is_own_clusters_turn = self.is_last_try() && !self.has_tried_own_cluster;
-            if is_own_clusters_turn {
+            let is_own_cluster_due = self.is_last_try() && !self.has_tried_own_cluster;
+            if is_own_cluster_due {
                 suspicion += REPORTER;
             }
         }

@@ -18,7 +18,7 @@ const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What one check of an engine leaves for the next.
 #[derive(Default)]
-struct CheckHistory {
+struct EarlierChecks {
     /// The run of the engine for which the next three fields hold.
     run: u64,
     /// `None` unless the engine lacks a list of models.
@@ -38,10 +38,10 @@ struct Statuses {
 
 impl Engine {
     pub(super) async fn keep_checking(&self) {
-        let mut history = CheckHistory::default();
+        let mut earlier = EarlierChecks::default();
         let mut early_check = None;
         loop {
-            self.check(&mut history).await;
+            self.check(&mut earlier).await;
             drop(early_check);
 
             self.identify().await;
@@ -63,17 +63,17 @@ impl Engine {
         }
     }
 
-    async fn check(&self, history: &mut CheckHistory) {
+    async fn check(&self, earlier: &mut EarlierChecks) {
         let run = self.process.lock().run;
-        if history.run != run {
-            history.run = run;
-            history.answers_only_health_checks = None;
-            history.lacks_paused_route = false;
-            history.missing_weights_routes.clear();
+        if earlier.run != run {
+            earlier.run = run;
+            earlier.answers_only_health_checks = None;
+            earlier.lacks_paused_route = false;
+            earlier.missing_weights_routes.clear();
         }
 
         let statuses = self.query_models_and_health().await;
-        self.detect_worker(statuses.models, history).await;
+        self.detect_worker(statuses.models, earlier).await;
 
         // The list of models stands in for a health route that the engine lacks.
         let health_status = statuses
@@ -85,8 +85,8 @@ impl Engine {
 
         // The weights may have been replaced during a pause, so they are read before it ends.
         let traits = self.kind().unwrap_or_default().traits();
-        if traits.paused.is_none() || history.lacks_paused_route {
-            self.query_weights(history).await;
+        if traits.paused.is_none() || earlier.lacks_paused_route {
+            self.query_weights(earlier).await;
         }
 
         let is_paused =
@@ -99,17 +99,17 @@ impl Engine {
         });
 
         // An earlier picker may have left SGLang with a failed check of whether it can generate.
-        if is_paused && !history.has_answered {
+        if is_paused && !earlier.has_answered {
             self.check_generation.notify_one();
         }
-        history.has_answered = true;
+        earlier.has_answered = true;
 
-        self.detect_restart_without_metrics(history);
+        self.detect_restart_without_metrics(earlier);
         if let Some(path) = traits.paused
-            && !history.lacks_paused_route
+            && !earlier.lacks_paused_route
         {
-            let is_paused = self.query_paused(path, history).await;
-            self.query_weights(history).await;
+            let is_paused = self.query_paused(path, earlier).await;
+            self.query_weights(earlier).await;
             if let Some(is_paused) = is_paused {
                 self.observe(|health, _| health.is_paused = is_paused);
             }
@@ -118,8 +118,8 @@ impl Engine {
 
     /// `models` is the status of the list of models. vLLM's workers open no port, and so only their
     /// labels tell them from an engine that has not started.
-    async fn detect_worker(&self, models: Option<StatusCode>, history: &mut CheckHistory) {
-        let found = &mut history.answers_only_health_checks;
+    async fn detect_worker(&self, models: Option<StatusCode>, earlier: &mut EarlierChecks) {
+        let found = &mut earlier.answers_only_health_checks;
         let is_worker = match models {
             Some(StatusCode::NOT_FOUND) => {
                 if found.is_none() {
@@ -194,13 +194,13 @@ impl Engine {
 
     /// An engine whose port was closed counts as restarted, unless its metrics can tell. An engine
     /// that has had metrics gets the time until the next check to show them again.
-    fn detect_restart_without_metrics(&self, history: &mut CheckHistory) {
+    fn detect_restart_without_metrics(&self, earlier: &mut EarlierChecks) {
         let has_no_metrics =
-            self.last_load().is_none() || (history.was_refused && self.load().is_none());
-        history.was_refused = self.process.lock().was_refused;
+            self.last_load().is_none() || (earlier.was_refused && self.load().is_none());
+        earlier.was_refused = self.process.lock().was_refused;
 
-        if history.was_refused && has_no_metrics {
-            history.was_refused = false;
+        if earlier.was_refused && has_no_metrics {
+            earlier.was_refused = false;
             self.process.lock().was_refused = false;
             self.replaced();
         }
@@ -208,7 +208,7 @@ impl Engine {
 
     /// This query goes to the engine's core and waits for the end of a step. So a timeout does not
     /// count against the engine.
-    async fn query_paused(&self, path: &str, history: &mut CheckHistory) -> Option<bool> {
+    async fn query_paused(&self, path: &str, earlier: &mut EarlierChecks) -> Option<bool> {
         let answer = self
             .client
             .get(path, self.shared.settings.timeout)
@@ -220,16 +220,16 @@ impl Engine {
 
         let body = serde_json::from_slice::<serde_json::Value>(&answer.body).ok();
         let is_paused = body.and_then(|body| body["is_paused"].as_bool());
-        history.lacks_paused_route = is_paused.is_none();
+        earlier.lacks_paused_route = is_paused.is_none();
         Some(is_paused == Some(true))
     }
 
     /// Weights can be replaced while an engine runs, so every check asks. Without an answer, the last
     /// one holds.
-    async fn query_weights(&self, history: &mut CheckHistory) {
+    async fn query_weights(&self, earlier: &mut EarlierChecks) {
         let routes: &[&'static str] = match self.kind() {
             // vLLM 0.36 has this route only where it can be paused.
-            Some(EngineKind::Vllm) if !history.lacks_paused_route => &["/weight_info"],
+            Some(EngineKind::Vllm) if !earlier.lacks_paused_route => &["/weight_info"],
             // SGLang shares KV cache only between its roles.
             Some(EngineKind::Sglang) | None if self.endpoint.role().is_some() => {
                 &["/model_info", "/get_model_info"]
@@ -238,23 +238,23 @@ impl Engine {
         };
 
         for &route in routes {
-            if history.missing_weights_routes.contains(&route) {
+            if earlier.missing_weights_routes.contains(&route) {
                 continue;
             }
             let Ok(answer) = self.client.get(route, self.shared.settings.timeout).await else {
                 return;
             };
             if answer.status == StatusCode::NOT_FOUND {
-                history.missing_weights_routes.push(route);
+                earlier.missing_weights_routes.push(route);
                 continue;
             }
 
             if !answer.status.is_server_error() {
-                self.take_reported_weights(history.run, serde_json::from_slice(&answer.body).ok());
+                self.take_reported_weights(earlier.run, serde_json::from_slice(&answer.body).ok());
             }
             return;
         }
-        self.take_reported_weights(history.run, None);
+        self.take_reported_weights(earlier.run, None);
     }
 
     /// Queries the version and the event sources if they may have changed.

@@ -164,7 +164,7 @@ fn an_engine_is_silent_unless_its_tokens_flow() {
 }
 
 #[test]
-fn a_question_that_was_put_off_does_not_put_off_the_verdict() {
+fn a_query_that_was_put_off_does_not_put_off_the_verdict() {
     // Silence never begins before the last answer.
     for (delay, silent_after) in [(0, 3), (1, 2), (9, 1)] {
         let mut engine = Watched::up(Some(0));

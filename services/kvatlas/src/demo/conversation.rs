@@ -10,7 +10,7 @@ use super::MODEL;
 
 const SYSTEM_TOKENS: Range<usize> = 400..401;
 const DOCUMENT_TOKENS: Range<usize> = 1_000..2_000;
-const QUESTION_TOKENS: Range<usize> = 20..120;
+const USER_MESSAGE_TOKENS: Range<usize> = 20..120;
 const REPLY_TOKENS: Range<usize> = 8..24;
 const TURNS: Range<usize> = 6..16;
 
@@ -59,7 +59,7 @@ impl Conversation {
         body.to_string()
     }
 
-    /// Adds the reply and the user's next question. After the last turn a new conversation begins.
+    /// Adds the reply and the user's next message. After the last turn a new conversation begins.
     pub(super) fn advance(&mut self, reply: &str, random: &mut SmallRng) {
         self.turns_left -= 1;
         if self.turns_left == 0 {
@@ -69,7 +69,7 @@ impl Conversation {
 
         self.messages.push(message("assistant", reply));
         self.messages
-            .push(message("user", &text(random, QUESTION_TOKENS)));
+            .push(message("user", &text(random, USER_MESSAGE_TOKENS)));
     }
 }
 

@@ -89,8 +89,8 @@ struct ListedLocation {
 
 /// The side of a process with a pool. Never returns.
 pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<Member>) {
-    let marker = (KEEPS_REGIONS.to_owned(), Bytes::from_static(b"true"));
-    member.set_status(StatusSections::from([marker]));
+    let section = (KEEPS_REGIONS.to_owned(), Bytes::from_static(b"true"));
+    member.set_status(StatusSections::from([section]));
 
     let of_adapters = adapters::publish(descriptions.clone(), Arc::clone(&member));
     tokio::join!(publish(descriptions, member), of_adapters);

@@ -114,7 +114,7 @@ struct OverviewAnswer {
     processes: Vec<ListedProcess>,
     under_way: Option<RequestFigures>,
     saturated: Vec<SaturatedModel>,
-    /// The process that was asked has passed the question on to a scorer.
+    /// The process that was asked has passed the request on to a scorer.
     is_relayed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     demo: Option<ComparisonFigures>,

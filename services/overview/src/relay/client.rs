@@ -95,7 +95,7 @@ pub(crate) async fn ask_scorer(
     }
 }
 
-/// Kubernetes lists only ready scorers, so no process reports to the others. A question that was passed on
+/// Kubernetes lists only ready scorers, so no process reports to the others. A request that was passed on
 /// is never passed on again, or two such scorers would ask each other for ever.
 pub(crate) async fn ask_scorer_while_not_ready(
     State(overview): State<Arc<Overview>>,
@@ -122,7 +122,7 @@ async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayR
         "/v1/pool" => "/v1/pools",
         path => path,
     };
-    let mut question = RelayRequest {
+    let mut relayed = RelayRequest {
         target: format!("{path}?{}", uri.query().unwrap_or_default()),
         is_identified: caller.right().is_some(),
         is_local: caller.is_local(),
@@ -130,10 +130,10 @@ async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayR
         ..RelayRequest::default()
     };
     if needs_status(path, &member.links()) {
-        question.status.extend(overview.own_status().await.encode());
+        relayed.status.extend(overview.own_status().await.encode());
     }
 
-    let asking = ask_in_turn(member, &question);
+    let asking = ask_one_by_one(member, &relayed);
     timeout(ANSWER_TIMEOUT, asking)
         .await
         .or(Err(NoScorer::Late))?
@@ -170,7 +170,10 @@ impl Preference {
     }
 }
 
-async fn ask_in_turn(member: &Member, question: &RelayRequest) -> Result<RelayResponse, NoScorer> {
+async fn ask_one_by_one(
+    member: &Member,
+    relayed: &RelayRequest,
+) -> Result<RelayResponse, NoScorer> {
     let mut scorers = member
         .addresses()
         .map(|known| known.channels())
@@ -197,7 +200,7 @@ async fn ask_in_turn(member: &Member, question: &RelayRequest) -> Result<RelayRe
     let mut calls = FuturesUnordered::new();
 
     loop {
-        calls.extend(untried.next().map(|scorer| ask(scorer, question.clone())));
+        calls.extend(untried.next().map(|scorer| ask(scorer, relayed.clone())));
         match timeout(HEDGE_AFTER, calls.next()).await {
             Ok(Some(Ok(answer))) => return Ok(answer),
             Ok(Some(Err(failure))) => {
@@ -212,14 +215,11 @@ async fn ask_in_turn(member: &Member, question: &RelayRequest) -> Result<RelayRe
     }
 }
 
-async fn ask(
-    scorer: Arc<ScorerChannel>,
-    question: RelayRequest,
-) -> Result<RelayResponse, NoScorer> {
+async fn ask(scorer: Arc<ScorerChannel>, relayed: RelayRequest) -> Result<RelayResponse, NoScorer> {
     let mut client =
         OperatorsClient::new(scorer.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
 
-    match client.relay(scorer.request(question)).await {
+    match client.relay(scorer.request(relayed)).await {
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) => Err(NoScorer::of(scorer.address, &status)),
     }

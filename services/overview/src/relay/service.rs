@@ -40,14 +40,14 @@ pub struct RelayAdmission {
 }
 
 impl RelayAdmission {
-    fn check(self, question: &RelayRequest) -> Result<(), Status> {
-        if self.has_clients && !question.is_identified {
+    fn check(self, relayed: &RelayRequest) -> Result<(), Status> {
+        if self.has_clients && !relayed.is_identified {
             return Err(Status::permission_denied(
                 "it answers only the clients that it lists, and this process lists none: ask the \
                  scorer itself, or set access.clients here too",
             ));
         }
-        if self.is_private && !question.is_local {
+        if self.is_private && !relayed.is_local {
             return Err(Status::permission_denied(
                 "it is private or has its HTTP port on loopback, and the query comes from another \
                  machine: ask on the machine of this process",
@@ -78,14 +78,14 @@ pub fn add_relay_service(services: &mut MoreServices, routes: Router, admission:
 #[tonic::async_trait]
 impl Operators for RelayService {
     async fn relay(&self, call: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
-        let question = call.into_inner();
-        self.admission.check(&question)?;
+        let relayed = call.into_inner();
+        self.admission.check(&relayed)?;
 
         let mut request = HttpRequest::new(Body::empty());
-        *request.uri_mut() = relayed_uri(&question.target)?;
+        *request.uri_mut() = relayed_uri(&relayed.target)?;
         request.extensions_mut().insert(AskingProcess {
-            id: question.process,
-            status: cluster::Status::decode(&question.status.into_iter().collect(), None),
+            id: relayed.process,
+            status: cluster::Status::decode(&relayed.status.into_iter().collect(), None),
         });
 
         let Ok(response) = self.routes.clone().oneshot(request).await;
@@ -124,14 +124,14 @@ mod tests {
             routes: Router::new().fallback(get(async || "an answer")),
             admission,
         };
-        let question = RelayRequest {
+        let relayed = RelayRequest {
             target: target.to_owned(),
             is_identified: caller.contains("identified"),
             is_local: caller.contains("local"),
             ..RelayRequest::default()
         };
 
-        let answer = service.relay(Request::new(question)).await;
+        let answer = service.relay(Request::new(relayed)).await;
         answer
             .map(|answer| answer.into_inner().status)
             .map_err(|status| status.code())

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto_api::v1::{EvictionNews, PickerNews};
 
-use crate::history::in_flight::InFlightTracker;
 use crate::live::{ChangesLost, Origin, Topic};
+use crate::memory::in_flight::InFlightTracker;
 
 /// Further contexts in one piece of news are left to fade at the other pickers.
 const NEWS_MAX: usize = 1_024;

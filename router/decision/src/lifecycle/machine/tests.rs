@@ -35,8 +35,8 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
         (AwaitingAnswer, Responded(200), Answering(200), "NoteResponse EndAttempt(Served)"),
         (AwaitingAnswer, Responded(307), Answering(307), "NoteResponse"),
         (AwaitingAnswer, Responded(404), Answering(404), "NoteResponse WithdrawPrompt EndAttempt(Unknown)"),
-        (AwaitingAnswer, Responded(429), Answering(429), "NoteResponse DoubtPrefixes WithdrawPrompt EndAttempt(Busy)"),
-        (AwaitingToken(200), Responded(500), AwaitingToken(500), "NoteResponse DoubtPrefixes WithdrawPrompt FailAttempt(500) CheckEngine"),
+        (AwaitingAnswer, Responded(429), Answering(429), "NoteResponse DistrustPrefixes WithdrawPrompt EndAttempt(Busy)"),
+        (AwaitingToken(200), Responded(500), AwaitingToken(500), "NoteResponse DistrustPrefixes WithdrawPrompt FailAttempt(500) CheckEngine"),
 
         (AwaitingToken(200), Progressed, Answering(200), "NoteFirstToken ConfirmPrefix EndPrefill AttemptProgressed"),
         (Answering(200), Progressed, Answering(200), "ConfirmPrefix EndPrefill AttemptProgressed"),
@@ -48,7 +48,7 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
         (AwaitingStream, PrefixAssumed, AwaitingStream, "ConfirmPrefix EndPrefill"),
         (AwaitingToken(200), BodyHidden, AwaitingToken(200), "EndPrefill NoteStreamWithoutToken"),
         (Answering(200), BodyHidden, Answering(200), "EndPrefill"),
-        (Answering(404), ModelDoubted, Answering(404), "CheckEngine"),
+        (Answering(404), ModelMayBeMissing, Answering(404), "CheckEngine"),
 
         (Answering(200), complete, Ended, "ConfirmPrefix EndPrefill AttemptProgressed AnswerEnded(true) EndAttempt(Abandoned) Count Report(Complete,Some(200))"),
         (AwaitingToken(200), complete, Ended, "AnswerEnded(true) EndAttempt(Abandoned) Count Report(Complete,Some(200))"),
@@ -99,7 +99,11 @@ fn a_request_keeps_its_rank_only_at_the_first_choice() {
         let mut machine = Machine::new(first.id, false, true);
         assert_eq!(effects(&mut machine, event), expected, "row {row}");
 
-        let on_doubt = if names_rank { "RefuseUnprovenRank" } else { "" };
-        assert_eq!(effects(&mut machine, RankDoubted), on_doubt, "row {row}");
+        let on_refusal = if names_rank { "RefuseUnprovenRank" } else { "" };
+        assert_eq!(
+            effects(&mut machine, RankMayBeRefused),
+            on_refusal,
+            "row {row}"
+        );
     }
 }

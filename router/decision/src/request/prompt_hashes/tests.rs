@@ -41,7 +41,7 @@ fn shared(one: &PromptHashes, other: &PromptHashes) -> usize {
     same.last().map_or(0, |(one, _)| one.bytes)
 }
 
-/// Questions and answers in turn.
+/// Messages of the user and the assistant, alternating.
 fn turns(texts: &[&str]) -> Vec<Value> {
     let turns = ["user", "assistant"].iter().cycle().zip(texts);
     turns
@@ -152,16 +152,16 @@ async fn an_opening_names_its_conversation() {
         assert!(!seen.contains(&first), "{}", seen.len());
         seen.push(first);
     }
-    let question = turns(&["Hi"]).remove(0);
-    let first = of("/v1/responses", json!({"input": [question]})).await;
-    let later = json!({"input": [question, {"type": "function_call"}, question]});
+    let user_message = turns(&["Hi"]).remove(0);
+    let first = of("/v1/responses", json!({"input": [user_message]})).await;
+    let later = json!({"input": [user_message, {"type": "function_call"}, user_message]});
     assert_eq!(of("/v1/responses", later).await, first);
 }
 
 #[tokio::test]
 async fn an_id_names_a_conversation_within_its_tenant() {
-    let of = async |headers: &[_], path, question| {
-        let body = json!({"messages": turns(&[question])});
+    let of = async |headers: &[_], path, user_message| {
+        let body = json!({"messages": turns(&[user_message])});
         hashed_with(headers, path, body).await.conversation
     };
     let keyed = hashed(CHAT, json!({"prompt_cache_key": "a"}))

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_request_without_body_is_asked_at_its_headers() {
-    let asked = question(stream().on(head(true)));
+    let asked = to_decide(stream().on(head(true)));
     assert_eq!(asked.body, None);
     assert_eq!(asked.path, "/v1/completions");
     assert_eq!(asked.subset, Subset::Whole);
@@ -14,7 +14,7 @@ fn a_request_without_body_is_asked_at_its_headers() {
 fn an_empty_body_is_a_body_and_is_sent_back() {
     let mut stream = stream();
     stream.on(head(false));
-    let asked = question(stream.on(request_body(b"", true)));
+    let asked = to_decide(stream.on(request_body(b"", true)));
     assert_eq!(asked.body, Some(Bytes::new()));
     let sent = stream.on(decided(None));
     assert!(matches!(
@@ -29,7 +29,7 @@ fn trailers_end_the_body_and_come_last() {
     let mut stream = stream();
     stream.on(head(false));
     stream.on(request_body(b"abc", false));
-    let asked = question(stream.on(Event::RequestTrailers));
+    let asked = to_decide(stream.on(Event::RequestTrailers));
     assert_eq!(asked.body.as_deref(), Some(&b"abc"[..]));
     let sent = stream.on(decided(None));
     assert!(matches!(
@@ -48,7 +48,7 @@ fn trailers_end_the_body_and_come_last() {
 fn trailers_without_a_body_have_no_body_sent_back() {
     let mut stream = stream();
     stream.on(head(false));
-    assert_eq!(question(stream.on(Event::RequestTrailers)).body, None);
+    assert_eq!(to_decide(stream.on(Event::RequestTrailers)).body, None);
     let sent = stream.on(decided(Some(b"not wanted")));
     assert_eq!(sent.len(), 2);
     assert!(matches!(
@@ -98,14 +98,14 @@ fn only_what_changes_is_set() {
         true,
     );
     let mut first = stream();
-    assert_eq!(question(first.on(known)).request_id, "mine");
+    assert_eq!(to_decide(first.on(known)).request_id, "mine");
     let change = mutation(first.on(decided(None)));
     assert_eq!(change.destination, "10.0.0.1:8000");
     assert_eq!(change.set, [("x-session", "a".to_owned())]);
     assert_eq!(change.remove, ["x-slo-ttft-ms"]);
 
     let mut second = stream();
-    let made_up = question(second.on(head(true))).request_id;
+    let made_up = to_decide(second.on(head(true))).request_id;
     let change = mutation(second.on(decided(None)));
     assert_eq!(made_up, "00000000-0000-4000-8000-000000000007");
     assert!(change.set.contains(&("x-request-id", made_up)));
@@ -141,7 +141,7 @@ fn a_header_that_would_break_the_request_is_not_set() {
 #[test]
 fn a_hint_that_says_nothing_allows_nothing() {
     for hint in [&[][..], &["nonsense"], &["", " "]] {
-        let asked = question(stream().on(head_with(&[], Some(hint), true)));
+        let asked = to_decide(stream().on(head_with(&[], Some(hint), true)));
         assert_eq!(asked.subset, Subset::Only(Vec::new()));
     }
 }
@@ -149,12 +149,12 @@ fn a_hint_that_says_nothing_allows_nothing() {
 #[test]
 fn the_conformance_header_counts_only_where_it_is_switched_on() {
     let event = || head_with(&[("test-epp-endpoint-selection", "10.0.0.9")], None, true);
-    assert_eq!(question(stream().on(event())).subset, Subset::Whole);
+    assert_eq!(to_decide(stream().on(event())).subset, Subset::Whole);
     let rules = StreamRules {
         test_selection: true,
         ..RULES
     };
-    let asked = question(Stream::new(rules, 0).on(event()));
+    let asked = to_decide(Stream::new(rules, 0).on(event()));
     assert!(matches!(asked.subset, Subset::Only(entries) if entries.len() == 1));
 }
 

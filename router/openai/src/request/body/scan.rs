@@ -46,7 +46,7 @@ pub struct Turn {
     /// The message's object in the body, with its braces.
     pub at: Range<usize>,
     /// The message is the user's, not the model's.
-    pub is_question: bool,
+    pub is_from_user: bool,
 }
 
 /// The object or list that is open at [`MESSAGE_DEPTH`], such as a message or a tool.
@@ -136,7 +136,7 @@ impl Scanned {
         {
             self.turns.push(Turn {
                 at: item.start..end,
-                is_question: is_from_user,
+                is_from_user,
             });
         }
 

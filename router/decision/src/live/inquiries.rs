@@ -20,9 +20,9 @@ use tokio::time::timeout;
 use super::NewsBell;
 
 /// Answers take milliseconds. After this time the asker goes on without one.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The ids of all open questions together, and likewise their reports. It bounds the size of a message.
+/// The ids of all open inquiries together, and likewise their reports. It bounds the size of a message.
 const SUBJECTS_MAX: usize = PICK_REPORTS;
 
 type ObjectFinder = dyn Fn(&str) -> Option<EngineId> + Send + Sync;
@@ -31,7 +31,7 @@ type TicketTaker = dyn Fn(&v1::PickReport, bool) -> bool + Send + Sync;
 /// The other pickers of the pool, as far as the live view reaches them.
 pub struct OtherPickers {
     own_tag: u32,
-    questions: Mutex<Questions>,
+    inquiries: Mutex<Inquiries>,
     ids: Semaphore,
     reports: Semaphore,
     keys: Mutex<EngineKeys>,
@@ -41,24 +41,24 @@ pub struct OtherPickers {
 }
 
 #[derive(Default)]
-struct Questions {
+struct Inquiries {
     pickers: Vec<u64>,
     last_number: u64,
-    open: HashMap<u64, OpenQuestion>,
+    open: HashMap<u64, OpenInquiry>,
     /// By the pickers to which they go.
     unsent: BTreeMap<Vec<u64>, PickerNews>,
 }
 
-struct OpenQuestion {
+struct OpenInquiry {
     /// The pickers that have not answered yet.
     awaited: Vec<u64>,
     /// Dropped when nobody is awaited any more.
     reply: oneshot::Sender<v1::PickerAnswer>,
 }
 
-/// Closes a question when its asker stops waiting.
+/// Closes an inquiry when its asker stops waiting.
 struct Asking<'a> {
-    questions: &'a Mutex<Questions>,
+    inquiries: &'a Mutex<Inquiries>,
     number: u64,
 }
 
@@ -66,7 +66,7 @@ impl OtherPickers {
     pub(super) fn new(own_id: u64, keys: EngineKeys, bell: Arc<NewsBell>) -> Arc<Self> {
         Arc::new(Self {
             own_tag: tag_of(own_id),
-            questions: Mutex::default(),
+            inquiries: Mutex::default(),
             ids: Semaphore::new(SUBJECTS_MAX),
             reports: Semaphore::new(SUBJECTS_MAX),
             keys: Mutex::new(keys),
@@ -85,7 +85,7 @@ impl OtherPickers {
     /// Whether another picker with this tag is reached.
     #[must_use]
     pub fn has_tag(&self, tag: u32) -> bool {
-        let pickers = &self.questions.lock().pickers;
+        let pickers = &self.inquiries.lock().pickers;
         pickers.iter().any(|picker| tag_of(*picker) == tag)
     }
 
@@ -139,37 +139,37 @@ impl OtherPickers {
 
         let answered = async {
             let _permit = budget.acquire_many(count.try_into().ok()?).await.ok()?;
-            let (number, answer) = self.questions.lock().open(is_asked, subject)?;
+            let (number, answer) = self.inquiries.lock().open(is_asked, subject)?;
             let _asking = Asking {
-                questions: &self.questions,
+                inquiries: &self.inquiries,
                 number,
             };
 
             self.bell.ring();
             answer.await.ok()
         };
-        timeout(ANSWER_TIMEOUT, answered).await.ok()?
+        timeout(INQUIRY_TIMEOUT, answered).await.ok()?
     }
 
     /// Returns whether the pickers differ from those before.
     pub(super) fn set_pickers(&self, pickers: impl Iterator<Item = u64>) -> bool {
         let pickers: Vec<_> = pickers.collect();
-        let mut questions = self.questions.lock();
-        if questions.pickers == pickers {
+        let mut inquiries = self.inquiries.lock();
+        if inquiries.pickers == pickers {
             return false;
         }
 
-        questions.open.retain(|_, open| {
+        inquiries.open.retain(|_, open| {
             open.awaited.retain(|picker| pickers.contains(picker));
             !open.awaited.is_empty()
         });
-        questions.pickers = pickers;
+        inquiries.pickers = pickers;
         true
     }
 
-    /// Sends the questions and answers that have gathered.
+    /// Sends the inquiries and answers that have gathered.
     pub(super) fn send(&self, exchange: &Exchange) {
-        let unsent = std::mem::take(&mut self.questions.lock().unsent);
+        let unsent = std::mem::take(&mut self.inquiries.lock().unsent);
         for (pickers, news) in unsent {
             exchange.send_to(&pickers, &news.encoded());
         }
@@ -179,28 +179,28 @@ impl OtherPickers {
         let answers: Vec<_> = news
             .questions
             .iter()
-            .map(|question| self.answer(question))
+            .map(|inquiry| self.answer(inquiry))
             .collect();
 
-        let mut questions = self.questions.lock();
+        let mut inquiries = self.inquiries.lock();
         for answer in news.answers {
-            questions.take_answer(from, answer);
+            inquiries.take_answer(from, answer);
         }
 
         if !answers.is_empty() {
-            let unsent = questions.unsent.entry(vec![from]).or_default();
+            let unsent = inquiries.unsent.entry(vec![from]).or_default();
             unsent.answers.extend(answers);
             self.bell.ring();
         }
     }
 
-    fn answer(&self, question: &v1::PickerQuestion) -> v1::PickerAnswer {
+    fn answer(&self, inquiry: &v1::PickerQuestion) -> v1::PickerAnswer {
         let mut answer = v1::PickerAnswer {
-            number: question.number,
+            number: inquiry.number,
             ..v1::PickerAnswer::default()
         };
 
-        match &question.subject {
+        match &inquiry.subject {
             Some(Subject::StoredObject(id)) => answer.engine = self.key_of_engine_with(id),
             Some(Subject::Tickets(tickets)) => {
                 if let Some(take) = self.take_report.get() {
@@ -225,7 +225,7 @@ impl OtherPickers {
     }
 }
 
-impl Questions {
+impl Inquiries {
     /// `None` if there is nobody to ask.
     fn open(
         &mut self,
@@ -247,7 +247,7 @@ impl Questions {
         });
 
         let (reply, answer) = oneshot::channel();
-        self.open.insert(number, OpenQuestion { awaited, reply });
+        self.open.insert(number, OpenInquiry { awaited, reply });
         Some((number, answer))
     }
 
@@ -271,7 +271,7 @@ impl Questions {
 
 impl Drop for Asking<'_> {
     fn drop(&mut self) {
-        self.questions.lock().open.remove(&self.number);
+        self.inquiries.lock().open.remove(&self.number);
     }
 }
 

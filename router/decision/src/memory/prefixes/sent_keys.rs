@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use proto_api::v1;
 use tokio::time::Instant;
 
-use crate::history::Placement;
+use crate::memory::Placement;
 
 /// While an engine has more recent prompts than this, its matches by text are not checked.
 const PROMPTS_MAX: usize = 128;
@@ -93,8 +93,8 @@ impl RecentPrompts {
 
         // Engines that have left the pool are forgotten now and then, at a constant cost per prompt.
         self.last_number += 1;
-        let sweep_interval = (self.by_endpoint.len() + 1) * PROMPTS_MAX;
-        if self.last_number.is_multiple_of(sweep_interval as u64) {
+        let prune_interval = (self.by_endpoint.len() + 1) * PROMPTS_MAX;
+        if self.last_number.is_multiple_of(prune_interval as u64) {
             self.by_endpoint
                 .retain(|_, recent| recent.prompts.iter().any(is_current));
         }

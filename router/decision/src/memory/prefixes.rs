@@ -418,7 +418,7 @@ struct Known {
     recipients: HashMap<u64, Recipients>,
     /// By [`Known::key`]: the engine, and the time of its last request.
     placements: HashMap<u64, (EngineId, Instant)>,
-    /// Until when an engine's speculative routes are in doubt.
+    /// Until when an engine's speculative routes are distrusted.
     refusals: HashMap<EngineId, Instant>,
     /// Oldest first.
     confirmed: VecDeque<ConfirmedPrefix>,

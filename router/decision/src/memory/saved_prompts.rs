@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Placement;
-use super::memory::{CONFIRMED_TTL, ConfirmedPrefix, PrefixMemory};
+use super::prefixes::{CONFIRMED_TTL, ConfirmedPrefix, PrefixMemory};
 
 /// A killed process loses the prompts of this much time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,12 +1,12 @@
 //! What a picker remembers of earlier decisions. Metrics and events come late, so without this a whole
 //! burst would be decided on the state before its first request.
 //!
-//! The steps learn of earlier requests only through [`History`]. The requests in flight are those of all
+//! The steps learn of earlier requests only through [`PickerMemory`]. The requests in flight are those of all
 //! pickers. Where other pickers have sent a prefix is in the index, as routes.
 
 pub(crate) mod in_flight;
 pub(crate) mod media;
-pub(crate) mod memory;
+pub(crate) mod prefixes;
 pub(crate) mod saved_prompts;
 pub(crate) mod tenants;
 
@@ -20,7 +20,7 @@ use router_monitor::EngineId;
 
 use self::in_flight::InFlightTracker;
 use self::media::MediaMemory;
-use self::memory::PrefixMemory;
+use self::prefixes::PrefixMemory;
 use crate::PickerSettings;
 use crate::live::NewsBell;
 
@@ -30,7 +30,7 @@ const ADAPTER_USERS_MAX: usize = 4;
 /// Clients choose the names of adapters, so their number needs a limit.
 const ADAPTERS_MAX: usize = 16_384;
 
-pub(crate) struct History {
+pub(crate) struct PickerMemory {
     pub(crate) in_flight: Arc<InFlightTracker>,
     pub(crate) prefixes: Arc<PrefixMemory>,
     pub(crate) adapter_users: AdapterUsers,
@@ -38,7 +38,7 @@ pub(crate) struct History {
     picks: AtomicU64,
 }
 
-impl History {
+impl PickerMemory {
     pub(crate) fn new(settings: &PickerSettings, bell: &Arc<NewsBell>) -> Self {
         Self {
             in_flight: InFlightTracker::new(settings.policy, Arc::clone(bell)),
