@@ -96,7 +96,7 @@ pub struct Ledger<E> {
 /// The conversation that was resumed last.
 #[derive(Debug)]
 struct Resumption<E> {
-    conversation: u64,
+    conversation: ConversationHash,
     previous: PreviousTurn,
     /// Where it has lost a context by that.
     left: Vec<Placement<E>>,
@@ -178,7 +178,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
     pub fn newcomer(
         &self,
         engines: impl Iterator<Item = (E, Option<Load>)>,
-        conversation: u64,
+        conversation: ConversationHash,
         request: Newcomer,
     ) -> Option<Newcomer> {
         let mut newcomer = request;
@@ -206,7 +206,12 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
 
     /// The context that a turn would continue stops counting everywhere, because it has been evicted. Returns
     /// whether there was one.
-    pub fn forget_context(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> bool {
+    pub fn forget_context(
+        &mut self,
+        conversation: ConversationHash,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> bool {
         let mut had_context = false;
         for record in self.records.by_placement.values_mut() {
             let resumed = record.resume(conversation, prompt_tokens, now);
@@ -237,7 +242,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
     pub fn resume(
         &mut self,
         placement: Placement<E>,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
     ) -> bool {

@@ -46,7 +46,8 @@ pub use select::{
     Reason, Selection, SelectionError, SelectionRequest, WaitLimit, select, select_within,
 };
 pub use sent::{
-    FoundContext, PreviousTurn, Resumed, SentId, SentRequest, SentRequests, SharedPrefix, Usage,
+    ConversationHash, FoundContext, PreviousTurn, Resumed, SentId, SentRequest, SentRequests,
+    SharedPrefix, Usage,
 };
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

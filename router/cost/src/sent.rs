@@ -36,7 +36,7 @@ pub struct SentRequest {
     pub fetched_tokens: u32,
     /// The most tokens of the prompt that any endpoint holds.
     pub repeated_tokens: u32,
-    pub conversation: Option<u64>,
+    pub conversation: Option<ConversationHash>,
     /// The prompt of the conversation's previous turn; 0 if there was none. The ledger sets it.
     pub continued_tokens: u32,
     /// The ledger keeps that of the conversation's first turn.
@@ -47,6 +47,10 @@ pub struct SentRequest {
     /// `None` if its picker does not tell. It then counts against every priority.
     pub priority: Option<i32>,
 }
+
+/// The same for all turns of a conversation, on every picker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConversationHash(pub u64);
 
 /// The beginning that a conversation has in common with others, such as a system prompt. A cache holds it
 /// once for all of them.
@@ -152,7 +156,7 @@ impl SentRequests {
     /// What [`resume`](Self::resume) would find.
     pub fn find_context(
         &self,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
     ) -> FoundContext {
@@ -161,7 +165,12 @@ impl SentRequests {
 
     /// A conversation's next request is about to be sent. Its context stops counting here, and
     /// counts again wherever the request is sent.
-    pub fn resume(&mut self, conversation: u64, prompt_tokens: u32, now: Instant) -> Resumed {
+    pub fn resume(
+        &mut self,
+        conversation: ConversationHash,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> Resumed {
         self.conversations.resume(conversation, prompt_tokens, now)
     }
 
@@ -247,7 +256,7 @@ impl SentRequests {
     /// as when its end is reported late.
     pub(crate) fn previous_turn(
         &self,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
     ) -> Option<PreviousTurn> {
         self.conversations
@@ -255,7 +264,7 @@ impl SentRequests {
     }
 
     /// What the cache must hold for that context to last until the prompt is computed.
-    pub(crate) fn tokens_to_keep(&self, conversation: u64, prompt_tokens: u32) -> u64 {
+    pub(crate) fn tokens_to_keep(&self, conversation: ConversationHash, prompt_tokens: u32) -> u64 {
         self.conversations
             .tokens_to_keep(conversation, prompt_tokens)
     }

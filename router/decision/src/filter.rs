@@ -192,7 +192,7 @@ impl Supply for Filter {
         };
 
         Caches {
-            hash: group.hash(),
+            engines: group.hash(),
             demand: self.demand_of(group),
         }
     }

@@ -1,4 +1,4 @@
-//! A hash on which all pickers agree.
+//! Hashes on which all pickers agree. Each kind has a type, so that one cannot be taken for another.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -9,3 +9,28 @@ pub fn stable_hash(value: &impl Hash) -> u64 {
     value.hash(&mut hasher);
     hasher.finish()
 }
+
+/// Equal for the clients that have one tenant's share and limit in flow control.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TenantHash(pub u64);
+
+/// Equal for groups of the same engines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct EnginesHash(pub(crate) u64);
+
+impl EnginesHash {
+    /// No engine of this cluster was found, or none was looked for.
+    pub(crate) const NONE: Self = Self(0);
+}
+
+/// Equal for requests with the same requirements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct RequirementsHash(pub(crate) u64);
+
+/// Equal for all tries of one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct RequestHash(pub(crate) u64);
+
+/// Equal for the media items of one tenant that have the same `uuid`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct MediaHash(pub(crate) u64);

@@ -59,7 +59,7 @@ pub use decide::{
 pub use decider::Decider;
 pub use departed::DepartureRemover;
 pub use filter::EngineUse;
-pub use hash::stable_hash;
+pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
 pub use live::OtherPickers;
 pub use needs::{ModelNeed, Role};

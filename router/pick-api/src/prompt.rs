@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, json_in_utf8, limits, v1};
-use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed, stable_hash};
+use router_decision::{
+    KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
+};
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Roster};
 use router_openai::{Headers, parse_body};
@@ -146,7 +148,7 @@ impl Prompt {
             tokens,
             subset,
             client: Some(KnownClient {
-                tenant: stable_hash(&fields.tenant.as_str()),
+                tenant: TenantHash(stable_hash(&fields.tenant.as_str())),
                 priority: fields.priority,
                 tenant_name: (!fields.tenant.is_empty()).then(|| fields.tenant.as_str().into()),
                 ..KnownClient::default()

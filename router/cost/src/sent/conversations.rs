@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use super::{FoundContext, PreviousTurn, Resumed, SentRequest, SharedPrefix};
+use super::{ConversationHash, FoundContext, PreviousTurn, Resumed, SentRequest, SharedPrefix};
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -38,7 +38,7 @@ const WEIGHING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A conversation's id, and the number of a request. One id may have several contexts: side requests,
 /// sub-agents, or all users of an application.
-pub(crate) type ContextId = (u64, u64);
+pub(crate) type ContextId = (ConversationHash, u64);
 
 #[derive(Debug, Clone, Copy)]
 struct Context {
@@ -78,7 +78,7 @@ impl Context {
     }
 }
 
-fn ids_of(conversation: u64) -> RangeInclusive<ContextId> {
+fn ids_of(conversation: ConversationHash) -> RangeInclusive<ContextId> {
     (conversation, 0)..=(conversation, u64::MAX)
 }
 
@@ -121,7 +121,12 @@ impl Default for Conversations {
 }
 
 impl Conversations {
-    pub(crate) fn find(&self, conversation: u64, prompt_tokens: u32, now: Instant) -> FoundContext {
+    pub(crate) fn find(
+        &self,
+        conversation: ConversationHash,
+        prompt_tokens: u32,
+        now: Instant,
+    ) -> FoundContext {
         let paused = self.replaced_by(conversation, prompt_tokens, now);
         FoundContext {
             is_running: self.is_running(conversation),
@@ -132,7 +137,7 @@ impl Conversations {
     /// Removes the paused context that a new prompt of the conversation most likely replaces.
     pub(crate) fn resume(
         &mut self,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
     ) -> Resumed {
@@ -159,7 +164,7 @@ impl Conversations {
 
     pub(crate) fn previous_turn(
         &self,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
     ) -> Option<PreviousTurn> {
         let context = self.continued_by(conversation, prompt_tokens);
@@ -168,7 +173,7 @@ impl Conversations {
 
     /// What a cache must hold for a context to last until its next turn is computed: the context itself,
     /// those that have been used since, and those whose requests come first. Linear in the contexts.
-    pub(crate) fn tokens_to_keep(&self, conversation: u64, prompt_tokens: u32) -> u64 {
+    pub(crate) fn tokens_to_keep(&self, conversation: ConversationHash, prompt_tokens: u32) -> u64 {
         let Some(kept) = self.continued_by(conversation, prompt_tokens) else {
             return 0;
         };
@@ -179,12 +184,12 @@ impl Conversations {
         own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
     }
 
-    fn is_running(&self, conversation: u64) -> bool {
+    fn is_running(&self, conversation: ConversationHash) -> bool {
         let mut contexts = self.contexts.range(ids_of(conversation));
         contexts.any(|(_, context)| !context.is_paused)
     }
 
-    fn continued_by(&self, conversation: u64, prompt_tokens: u32) -> Option<&Context> {
+    fn continued_by(&self, conversation: ConversationHash, prompt_tokens: u32) -> Option<&Context> {
         self.contexts
             .range(ids_of(conversation))
             .map(|(_, context)| context)
@@ -194,7 +199,7 @@ impl Conversations {
 
     fn replaced_by(
         &self,
-        conversation: u64,
+        conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
     ) -> Option<(ContextId, Context)> {

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, AdapterState, Adapters, Candidate, Load, Policy, Reason, Selection,
-    SelectionRequest, SentId, SentRequest, SentRequests, select,
+    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, Reason,
+    Selection, SelectionRequest, SentId, SentRequest, SentRequests, select,
 };
 
 /// Tokens that all prompts share, and those of one prompt.
@@ -28,7 +28,7 @@ fn streamed(prompt_tokens: u32) -> SentRequest {
 
 fn turn(conversation: u64, prompt_tokens: u32) -> SentRequest {
     SentRequest {
-        conversation: Some(conversation),
+        conversation: Some(ConversationHash(conversation)),
         repeated_tokens: prompt_tokens / 20 * 19,
         ..streamed(prompt_tokens)
     }
@@ -227,7 +227,9 @@ fn a_conversation_counts_once_and_a_side_request_does_not_replace_it() {
         fleet.answer(0, &turn(1, tokens), 0.0);
         assert_eq!(fleet.in_flight(0).live_tokens, live);
     }
-    fleet.endpoints[0].0.resume(1, 70_000, fleet.now);
+    fleet.endpoints[0]
+        .0
+        .resume(ConversationHash(1), 70_000, fleet.now);
     assert_eq!(fleet.in_flight(0).live_tokens, 500.0);
     (0..2_000).for_each(|number| fleet.answer(0, &turn(number, 10), 0.0));
     assert_eq!(fleet.in_flight(0).live_tokens, 10_240.0, "the newest 1024");
@@ -266,7 +268,12 @@ fn many_users_of_one_id_do_not_make_other_conversations_seem_over() {
     fleet.answer(0, &turn(1, 100_000), 0.0);
     (0..500).for_each(|_| fleet.answer(0, &turn(2, 100), 0.01));
     (0..3).for_each(|_| _ = fleet.send(0, &turn(2, 1_000)));
-    assert!(fleet.endpoints[0].0.resume(2, 1_000, fleet.now).is_running);
+    assert!(
+        fleet.endpoints[0]
+            .0
+            .resume(ConversationHash(2), 1_000, fleet.now)
+            .is_running
+    );
     fleet.wait(5.0);
     let live = fleet.in_flight(0).live_tokens;
     assert!((102_000.0..=103_000.0).contains(&live), "{live}");

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    Backlog, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement, Policy, PrefillEnd,
-    SentRequest, SharedPrefix, WAIT_MAX,
+    Backlog, ConversationHash, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement,
+    Policy, PrefillEnd, SentRequest, SharedPrefix, WAIT_MAX,
 };
 
 const ENGINES: usize = 2;
@@ -67,13 +67,13 @@ impl Fleet {
         let request = SentRequest {
             prompt_tokens: CONTEXT,
             cached_tokens,
-            conversation: Some(conversation),
+            conversation: Some(ConversationHash(conversation)),
             shared,
             ..SentRequest::default()
         };
 
         let ledger = &mut self.ledger;
-        ledger.resume(placement, conversation, CONTEXT, self.now);
+        ledger.resume(placement, ConversationHash(conversation), CONTEXT, self.now);
         ledger.send(placement, request, self.now)
     }
 
@@ -96,7 +96,8 @@ impl Fleet {
 
     fn newcomer(&self, conversation: u64, request: Newcomer) -> Option<Newcomer> {
         let engines = (0..ENGINES).map(|engine| (engine, Some(self.load)));
-        self.ledger.newcomer(engines, conversation, request)
+        self.ledger
+            .newcomer(engines, ConversationHash(conversation), request)
     }
 
     fn demand(&mut self) -> Demand {

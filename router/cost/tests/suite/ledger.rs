@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use router_cost::{InFlight, Ledger, Placement, Policy, PrefillEnd, SentRequest};
+use router_cost::{ConversationHash, InFlight, Ledger, Placement, Policy, PrefillEnd, SentRequest};
 
 const ENGINES: usize = 3;
 const PICKERS: usize = 3;
@@ -23,7 +23,7 @@ fn ledger() -> Ledger<usize> {
 fn turn(conversation: u64, prompt_tokens: u32) -> SentRequest {
     SentRequest {
         prompt_tokens,
-        conversation: Some(conversation),
+        conversation: Some(ConversationHash(conversation)),
         is_streamed: true,
         ..SentRequest::default()
     }

@@ -13,13 +13,14 @@ use tokio::time::Instant;
 use super::entry::{Awaited, Entry};
 use super::request_queue::Position;
 use super::supply::{Caches, Supply};
+use crate::hash::{EnginesHash, RequirementsHash};
 
 pub(super) struct CacheRoom {
     supply: Arc<dyn Supply>,
     /// By number: the caches and the tokens of newcomers that have passed, and are not in flight yet.
-    reserved: HashMap<u64, (u64, u64)>,
+    reserved: HashMap<u64, (EnginesHash, u64)>,
     /// By the hash of the caches for which newcomers wait.
-    holding: HashMap<u64, Holding>,
+    holding: HashMap<EnginesHash, Holding>,
     /// A peer's load shows late what it was sent, so waiting newcomers go there one by one.
     next_to_peer_at: Instant,
 }
@@ -37,7 +38,7 @@ pub(super) struct RoomPass {
     /// Only scorers can tell that a context has been evicted, so without them all requests pass.
     has_scorers: bool,
     /// By the hash of the requirements: the caches, and whether there is a peer.
-    read: HashMap<u64, (Caches, bool)>,
+    read: HashMap<RequirementsHash, (Caches, bool)>,
     /// When the first of the waits ends by itself.
     pub(super) due_at: Option<Instant>,
 }
@@ -68,16 +69,21 @@ impl CacheRoom {
 
         // The demand is read under the queue's lock, so that it has every request whose reservation has ended.
         let caches = self.supply.caches(&entry.requirements);
-        entry.caches = caches.hash;
+        entry.caches = caches.engines;
 
         let now = Instant::now();
         let waited = now - position.since;
         let is_more_urgent = |holding: &Holding| holding.priority > Some(newcomer.priority);
-        if waited < WAIT_MAX && self.holding.get(&caches.hash).is_some_and(is_more_urgent) {
+        if waited < WAIT_MAX
+            && self
+                .holding
+                .get(&caches.engines)
+                .is_some_and(is_more_urgent)
+        {
             return false;
         }
 
-        let may_pass = newcomer.may_pass(&caches.demand, self.others(caches.hash, now), waited);
+        let may_pass = newcomer.may_pass(&caches.demand, self.others(caches.engines, now), waited);
         if may_pass {
             self.take(FoundRoom::Here, position, entry);
         }
@@ -90,7 +96,7 @@ impl CacheRoom {
         pass: &mut RoomPass,
         position: Position,
         entry: &mut Entry,
-        requirements_hash: u64,
+        requirements_hash: RequirementsHash,
     ) -> Option<FoundRoom> {
         let Some(newcomer) = entry.newcomer.filter(|_| pass.has_scorers) else {
             return Some(FoundRoom::Here);
@@ -105,13 +111,13 @@ impl CacheRoom {
         });
 
         // The engines may have changed since the last pass, which is no break in the wait.
-        if entry.caches != caches.hash {
+        if entry.caches != caches.engines {
             let since = self.holding_since(entry.caches, pass.now);
-            entry.caches = caches.hash;
+            entry.caches = caches.engines;
             add_waiting(&mut self.holding, entry, since);
         }
 
-        let others = self.others(caches.hash, pass.now);
+        let others = self.others(caches.engines, pass.now);
         if newcomer.may_pass(&caches.demand, others, pass.now - position.since) {
             return Some(FoundRoom::Here);
         }
@@ -154,13 +160,13 @@ impl CacheRoom {
         self.holding = holding;
     }
 
-    fn holding_since(&self, caches: u64, now: Instant) -> Instant {
+    fn holding_since(&self, caches: EnginesHash, now: Instant) -> Instant {
         self.holding
             .get(&caches)
             .map_or(now, |holding| holding.since)
     }
 
-    fn others(&self, caches: u64, now: Instant) -> OtherNewcomers {
+    fn others(&self, caches: EnginesHash, now: Instant) -> OtherNewcomers {
         let reserved = self.reserved.values().filter(|(other, _)| *other == caches);
         OtherNewcomers {
             reserved_tokens: reserved.map(|(_, tokens)| tokens).sum(),
@@ -180,7 +186,7 @@ impl RoomPass {
     }
 }
 
-fn add_waiting(all: &mut HashMap<u64, Holding>, entry: &Entry, since: Instant) {
+fn add_waiting(all: &mut HashMap<EnginesHash, Holding>, entry: &Entry, since: Instant) {
     if entry.newcomer.is_none() {
         return;
     }

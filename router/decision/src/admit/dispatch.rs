@@ -18,6 +18,7 @@ use super::other_queues::{Contender, OtherQueues, OthersPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
 use super::supply::{Capacity, Supply};
+use crate::hash::{EnginesHash, RequirementsHash};
 use crate::memory::tenants::{Account, Allowance, TenantPermit, Tenants};
 use crate::{FlowControlSettings, stable_hash};
 
@@ -36,7 +37,7 @@ pub(super) struct Dispatcher {
     contested: Contested,
     /// Admitted requests that are not in flight yet: from the request's number to the
     /// [`Capacity::endpoints`] whose capacity it takes.
-    admitted: HashMap<u64, u64>,
+    admitted: HashMap<u64, EnginesHash>,
     /// The logical clock, which numbers arrivals and gives flows their timestamps.
     clock: u64,
     others: OtherQueues,
@@ -47,7 +48,7 @@ pub(super) struct Dispatcher {
 
 pub(super) struct WaitingRequest {
     pub(super) entry: Entry,
-    requirements_hash: u64,
+    requirements_hash: RequirementsHash,
     grant: oneshot::Sender<Grant>,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct PassResult {
 struct Contested {
     accounts: HashSet<Account>,
     /// The highest priority that waits for some endpoints.
-    endpoints: HashMap<u64, i32>,
+    endpoints: HashMap<EnginesHash, i32>,
 }
 
 /// What one pass has read. Each capacity and allowance is read once, and then only reduced.
@@ -76,10 +77,10 @@ struct Pass {
     others: OthersPass,
     room: RoomPass,
     enough: usize,
-    /// By the hash of the requirements, and the priority.
-    capacities: HashMap<(u64, i32), Capacity>,
-    /// By the hash of the endpoints: requests that are admitted and not in flight yet.
-    taken: HashMap<u64, usize>,
+    /// By requirements and priority.
+    capacities: HashMap<(RequirementsHash, i32), Capacity>,
+    /// Requests that are admitted and not in flight yet.
+    taken: HashMap<EnginesHash, usize>,
     allowances: HashMap<Account, Allowance>,
     ready: ReadyFlows,
 }
@@ -207,7 +208,7 @@ impl Dispatcher {
 
         let (grant, granted) = oneshot::channel();
         let request = WaitingRequest {
-            requirements_hash: stable_hash(&entry.requirements),
+            requirements_hash: RequirementsHash(stable_hash(&entry.requirements)),
             entry,
             grant,
         };
@@ -273,7 +274,11 @@ impl Dispatcher {
             clock: self.clock,
             waiting: self.news.waiting.clone(),
             lengths: self.news.lengths.clone(),
-            admitted: self.admitted.values().copied().collect(),
+            admitted: self
+                .admitted
+                .values()
+                .map(|endpoints| endpoints.0)
+                .collect(),
             ..v1::QueueNews::default()
         }
     }
@@ -481,7 +486,7 @@ impl Dispatcher {
     }
 
     /// The endpoints of each request that is admitted at any picker, and not in flight yet.
-    fn all_admitted(&self) -> impl Iterator<Item = u64> {
+    fn all_admitted(&self) -> impl Iterator<Item = EnginesHash> {
         let own = self.admitted.values().copied();
         own.chain(self.others.admitted())
     }

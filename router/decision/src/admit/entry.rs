@@ -5,6 +5,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::Roster;
 
 use super::request_queue::FlowId;
+use crate::hash::EnginesHash;
 use crate::memory::tenants::{Account, Tenants};
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Purpose, Requirements};
 use crate::{ClientOrigin, RouteRequest};
@@ -30,8 +31,8 @@ pub(super) struct Entry {
     /// As of the last check: what the request waits for, and the hashes of the engines for whose capacity and
     /// caches it competes. Requests with different requirements may compete for the same engines.
     pub(super) awaited: Awaited,
-    pub(super) endpoints: u64,
-    pub(super) caches: u64,
+    pub(super) endpoints: EnginesHash,
+    pub(super) caches: EnginesHash,
 }
 
 /// The first condition that a request does not meet.
@@ -77,8 +78,8 @@ impl Entry {
             newcomer: None,
             may_go_to_peer: false,
             awaited: Awaited::Nothing,
-            endpoints: 0,
-            caches: 0,
+            endpoints: EnginesHash::NONE,
+            caches: EnginesHash::NONE,
         }
     }
 

@@ -10,15 +10,16 @@ use proto_api::v1::ShareNews;
 use quick_cache::unsync::Cache;
 
 use super::request_queue::FlowId;
+use crate::hash::{EnginesHash, TenantHash};
 
 /// Clients choose the tenants' names. A forgotten tenant starts at the virtual time.
 const FLOWS_MAX: usize = 16_384;
 
 pub(super) struct FairShares {
     /// By priority and engines.
-    virtual_times: Cache<(i32, u64), u64>,
+    virtual_times: Cache<(i32, EnginesHash), u64>,
     /// By flow and engines.
-    finishes: Cache<(FlowId, u64), u64>,
+    finishes: Cache<(FlowId, EnginesHash), u64>,
 }
 
 impl FairShares {
@@ -30,7 +31,7 @@ impl FairShares {
     }
 
     /// By how many tokens the flow's next request starts after the virtual time.
-    pub(super) fn lead(&self, flow: FlowId, endpoints: u64) -> u64 {
+    pub(super) fn lead(&self, flow: FlowId, endpoints: EnginesHash) -> u64 {
         let finish = self.finish(flow, endpoints);
         finish.saturating_sub(self.virtual_time(flow, endpoints))
     }
@@ -39,7 +40,7 @@ impl FairShares {
     pub(super) fn charge(
         &mut self,
         flow: FlowId,
-        endpoints: u64,
+        endpoints: EnginesHash,
         tokens: u64,
         flows: usize,
     ) -> ShareNews {
@@ -56,8 +57,8 @@ impl FairShares {
 
         let news = ShareNews {
             priority: flow.priority,
-            tenant: flow.tenant,
-            endpoints,
+            tenant: flow.tenant.0,
+            endpoints: endpoints.0,
             virtual_time: start.saturating_add(step),
             finish: start.saturating_add(tokens),
         };
@@ -66,28 +67,26 @@ impl FairShares {
     }
 
     pub(super) fn merge(&mut self, news: &ShareNews) {
-        let ShareNews {
-            priority,
-            tenant,
-            endpoints,
-            ..
-        } = *news;
-        let flow = FlowId { priority, tenant };
+        let flow = FlowId {
+            priority: news.priority,
+            tenant: TenantHash(news.tenant),
+        };
+        let endpoints = EnginesHash(news.endpoints);
 
         let virtual_time = news.virtual_time.max(self.virtual_time(flow, endpoints));
         self.virtual_times
-            .insert((priority, endpoints), virtual_time);
+            .insert((flow.priority, endpoints), virtual_time);
 
         let finish = news.finish.max(self.finish(flow, endpoints));
         self.finishes.insert((flow, endpoints), finish);
     }
 
-    pub(super) fn virtual_time(&self, flow: FlowId, endpoints: u64) -> u64 {
+    pub(super) fn virtual_time(&self, flow: FlowId, endpoints: EnginesHash) -> u64 {
         let known = self.virtual_times.get(&(flow.priority, endpoints));
         known.copied().unwrap_or(0)
     }
 
-    fn finish(&self, flow: FlowId, endpoints: u64) -> u64 {
+    fn finish(&self, flow: FlowId, endpoints: EnginesHash) -> u64 {
         self.finishes.get(&(flow, endpoints)).copied().unwrap_or(0)
     }
 }
@@ -96,33 +95,36 @@ impl FairShares {
 mod tests {
     use super::*;
 
+    const ENGINES: EnginesHash = EnginesHash(1);
+    const OTHER_ENGINES: EnginesHash = EnginesHash(2);
+
     fn flow(tenant: u64) -> FlowId {
         FlowId {
             priority: 0,
-            tenant,
+            tenant: TenantHash(tenant),
         }
     }
 
     #[test]
     fn ever_new_tenants_use_up_the_lead_of_another() {
         let mut shares = FairShares::new();
-        shares.charge(flow(0), 1, 1_000, 2);
-        assert!(shares.lead(flow(0), 1) > 0);
+        shares.charge(flow(0), ENGINES, 1_000, 2);
+        assert!(shares.lead(flow(0), ENGINES) > 0);
 
         for tenant in 1..=40 {
-            shares.charge(flow(tenant), 1, 100, 2);
+            shares.charge(flow(tenant), ENGINES, 100, 2);
         }
-        assert_eq!(shares.lead(flow(0), 1), 0);
+        assert_eq!(shares.lead(flow(0), ENGINES), 0);
     }
 
     #[test]
     fn the_traffic_of_other_engines_changes_no_lead() {
         let mut shares = FairShares::new();
-        shares.charge(flow(0), 1, 1_000, 2);
-        let lead = shares.lead(flow(0), 1);
+        shares.charge(flow(0), ENGINES, 1_000, 2);
+        let lead = shares.lead(flow(0), ENGINES);
 
-        shares.charge(flow(1), 2, 1_000_000, 2);
-        assert_eq!(shares.lead(flow(0), 1), lead);
-        assert_eq!(shares.lead(flow(1), 1), 0);
+        shares.charge(flow(1), OTHER_ENGINES, 1_000_000, 2);
+        assert_eq!(shares.lead(flow(0), ENGINES), lead);
+        assert_eq!(shares.lead(flow(1), ENGINES), 0);
     }
 }

@@ -6,21 +6,22 @@ use std::collections::BTreeMap;
 use proto_api::v1::FlowLength;
 
 use super::request_queue::FlowId;
+use crate::hash::EnginesHash;
 
 /// News names the tenants of so many flows.
 const NAMED_MAX: usize = 32;
 
 /// Takes the flow and the engines of each request.
-pub(super) fn count(requests: impl Iterator<Item = (FlowId, u64)>) -> Vec<FlowLength> {
+pub(super) fn count(requests: impl Iterator<Item = (FlowId, EnginesHash)>) -> Vec<FlowLength> {
     let mut requests = Vec::from_iter(requests);
     requests.sort_unstable();
 
-    let length_of = |same: &[(FlowId, u64)]| {
+    let length_of = |same: &[(FlowId, EnginesHash)]| {
         let (flow, endpoints) = same[0];
         FlowLength {
             priority: flow.priority,
-            endpoints,
-            tenant: Some(flow.tenant),
+            endpoints: endpoints.0,
+            tenant: Some(flow.tenant.0),
             flows: 1,
             requests: same.len() as u32,
         }
@@ -52,13 +53,13 @@ pub(super) fn summarize(mut lengths: Vec<FlowLength>) -> Vec<FlowLength> {
 
 /// The requests that get capacity at `endpoints` before a further one of the flow `own`. Other tenants of its
 /// priority are taken to get as many requests as its own. `lengths` may have a flow once for each picker.
-pub(super) fn ahead_of(own: FlowId, endpoints: u64, mut lengths: Vec<FlowLength>) -> usize {
-    lengths.retain(|length| length.endpoints == endpoints);
+pub(super) fn ahead_of(own: FlowId, endpoints: EnginesHash, mut lengths: Vec<FlowLength>) -> usize {
+    lengths.retain(|length| length.endpoints == endpoints.0);
     let flow_of = |length: &FlowLength| (length.priority, length.tenant);
     lengths.sort_by_key(flow_of);
 
     let requests_in = |length: &FlowLength| length.requests as usize;
-    let is_own = |length: &&FlowLength| flow_of(length) == (own.priority, Some(own.tenant));
+    let is_own = |length: &&FlowLength| flow_of(length) == (own.priority, Some(own.tenant.0));
     let requests_per_flow = lengths
         .iter()
         .filter(is_own)
@@ -86,11 +87,15 @@ mod tests {
     use std::iter::repeat_n;
 
     use super::*;
+    use crate::hash::TenantHash;
 
-    const ENGINES: u64 = 7;
+    const ENGINES: EnginesHash = EnginesHash(7);
 
     fn flow(priority: i32, tenant: u64) -> FlowId {
-        FlowId { priority, tenant }
+        FlowId {
+            priority,
+            tenant: TenantHash(tenant),
+        }
     }
 
     #[test]
@@ -104,7 +109,7 @@ mod tests {
         assert_eq!(ahead(flow(0, 3), ENGINES), 2);
         assert_eq!(ahead(flow(-1, 3), ENGINES), 202);
         assert_eq!(ahead(flow(1, 1), ENGINES), 0);
-        assert_eq!(ahead(flow(0, 1), ENGINES + 1), 0);
+        assert_eq!(ahead(flow(0, 1), EnginesHash(8)), 0);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use super::entry::Entry;
 use super::fair_shares::FairShares;
 use super::request_queue::{FlowId, Position};
 use crate::KeyLimit;
+use crate::hash::{EnginesHash, TenantHash};
 use crate::memory::tenants::Account;
 
 /// A picker that leaves the capacity for its request unused for this long is passed over, until it admits requests
@@ -36,7 +37,7 @@ struct OtherQueue {
     /// Pickers of release 39d9c9b8 send none.
     lengths: Vec<v1::FlowLength>,
     /// The engines of each request that is admitted and not in flight yet.
-    admitted: Vec<u64>,
+    admitted: Vec<EnginesHash>,
     /// For how long capacity has been left to the picker in vain, and the arrival of the request that it was
     /// left for.
     unused: Duration,
@@ -51,8 +52,8 @@ pub(super) struct Contender {
     pub(super) timestamp: u64,
     pub(super) arrival: u64,
     pub(super) picker: u64,
-    /// A hash of the engines that it waits for.
-    pub(super) endpoints: u64,
+    /// The engines that it waits for.
+    pub(super) endpoints: EnginesHash,
     pub(super) account: Account,
     /// What its picker will charge for it. Only news has that.
     pub(super) tokens: u32,
@@ -64,7 +65,7 @@ pub(super) struct Order {
     priority: Reverse<i32>,
     lead_tokens: u64,
     timestamp: u64,
-    tenant: u64,
+    tenant: TenantHash,
     arrival: u64,
     picker: u64,
 }
@@ -88,7 +89,7 @@ impl OtherQueues {
         let queue = self.by_picker.entry(picker).or_default();
         queue.waiting = news.waiting.iter().map(contender).collect();
         queue.lengths.clone_from(&news.lengths);
-        queue.admitted.clone_from(&news.admitted);
+        queue.admitted = news.admitted.iter().copied().map(EnginesHash).collect();
 
         // A request whose client has left passes the time on to the next one.
         let is_waiting =
@@ -114,7 +115,7 @@ impl OtherQueues {
     }
 
     /// The engines of each request that is admitted elsewhere and not in flight yet.
-    pub(super) fn admitted(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn admitted(&self) -> impl Iterator<Item = EnginesHash> {
         let queues = self.by_picker.values();
         queues.flat_map(|queue| queue.admitted.iter().copied())
     }
@@ -260,14 +261,14 @@ impl Contender {
 
     pub(super) fn news(&self) -> v1::WaitingRequest {
         let (account, key_requests) = match self.account {
-            Account::Tenant(tenant) => (tenant, 0),
+            Account::Tenant(tenant) => (tenant.0, 0),
             Account::Key(limit) => (limit.key, limit.requests.get()),
         };
 
         v1::WaitingRequest {
             flow: Some(self.flow.with_timestamp(self.timestamp)),
             arrival: self.arrival,
-            endpoints: self.endpoints,
+            endpoints: self.endpoints.0,
             tokens: self.tokens,
             account,
             key_requests,
@@ -281,8 +282,8 @@ impl Contender {
                 key: news.account,
                 requests,
             }),
-            None if news.account == 0 => Account::Tenant(flow.tenant),
-            None => Account::Tenant(news.account),
+            None if news.account == 0 => Account::Tenant(TenantHash(flow.tenant)),
+            None => Account::Tenant(TenantHash(news.account)),
         };
 
         Self {
@@ -290,7 +291,7 @@ impl Contender {
             timestamp: flow.turn,
             arrival: news.arrival,
             picker,
-            endpoints: news.endpoints,
+            endpoints: EnginesHash(news.endpoints),
             account,
             tokens: news.tokens,
         }
@@ -301,7 +302,7 @@ impl From<v1::FlowTurn> for FlowId {
     fn from(news: v1::FlowTurn) -> Self {
         Self {
             priority: news.priority,
-            tenant: news.tenant,
+            tenant: TenantHash(news.tenant),
         }
     }
 }
@@ -310,7 +311,7 @@ impl FlowId {
     pub(super) fn with_timestamp(self, timestamp: u64) -> v1::FlowTurn {
         v1::FlowTurn {
             priority: self.priority,
-            tenant: self.tenant,
+            tenant: self.tenant.0,
             turn: timestamp,
         }
     }

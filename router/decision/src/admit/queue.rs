@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use router_cost::Newcomer;
+use router_cost::{ConversationHash, Newcomer};
 use router_monitor::Engines;
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Notify, oneshot};
@@ -29,6 +29,7 @@ use super::entry::{Awaited, Entry};
 use super::request_queue::{FlowId, Position};
 use super::supply::Supply;
 use super::waiting::Waiting;
+use crate::hash::RequestHash;
 use crate::live::NewsBell;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::{TenantPermit, Tenants};
@@ -77,7 +78,7 @@ pub(super) struct QueueHandle<'a> {
     /// Room in the caches is reserved.
     pub(super) has_room: bool,
     /// The hash of a newcomer, under which its next try finds its age.
-    aging: Option<u64>,
+    newcomer_hash: Option<RequestHash>,
 }
 
 struct Wait {
@@ -173,8 +174,8 @@ impl Queue {
         &self,
         mut entry: Entry,
         newcomer: Newcomer,
-        request_hash: u64,
-        conversation: Option<u64>,
+        request_hash: RequestHash,
+        conversation: Option<ConversationHash>,
         without_room: WithoutRoom,
     ) -> Result<Option<QueueHandle<'_>>, Refused> {
         let earlier_try = self.ages.first_held_at(request_hash);
@@ -203,7 +204,7 @@ impl Queue {
 
         let mut handle = entered.inspect_err(|_| self.ages.note_refused(request_hash, since))?;
         handle.has_room = has_room;
-        handle.aging = Some(request_hash);
+        handle.newcomer_hash = Some(request_hash);
         Ok(Some(handle))
     }
 
@@ -272,7 +273,7 @@ impl Queue {
             wait: None,
             permit: None,
             has_room: false,
-            aging: None,
+            newcomer_hash: None,
         }
     }
 }
@@ -290,7 +291,7 @@ impl QueueHandle<'_> {
 
     /// Whether the request has come here as a newcomer to the caches.
     pub(super) fn is_newcomer(&self) -> bool {
-        self.aging.is_some()
+        self.newcomer_hash.is_some()
     }
 
     /// Waits for admission, and returns the time that this took. The time for which the request has been
@@ -332,7 +333,7 @@ impl QueueHandle<'_> {
 
     /// The request is in flight, where it takes its capacity and its room itself.
     pub(super) fn into_permit(mut self) -> Option<TenantPermit> {
-        if let Some(request_hash) = self.aging.take() {
+        if let Some(request_hash) = self.newcomer_hash.take() {
             self.queue.ages.note_admitted(request_hash);
         }
         self.permit.take()
@@ -340,7 +341,7 @@ impl QueueHandle<'_> {
 
     /// Lets the request's next entry into the queue find its age.
     pub(super) fn save_age(&self) {
-        if let Some(request_hash) = self.aging {
+        if let Some(request_hash) = self.newcomer_hash {
             self.queue
                 .ages
                 .note_refused(request_hash, self.position.since);

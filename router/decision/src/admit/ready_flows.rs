@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use super::fair_shares::FairShares;
 use super::other_queues::{Contender, Order, OthersPass};
 use super::request_queue::{FlowId, Position};
+use crate::hash::{EnginesHash, TenantHash};
 
 /// A flow, and its first request that had nothing to wait for.
 pub(super) type FlowHead = (FlowId, Position);
@@ -19,9 +20,9 @@ pub(super) struct ReadyFlows(BTreeMap<GroupId, Group>);
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct GroupId {
     priority: i32,
-    endpoints: u64,
+    endpoints: EnginesHash,
     /// A flow that also waits at another picker is a group of its own, because admissions there move it.
-    tenant: Option<u64>,
+    tenant: Option<TenantHash>,
 }
 
 /// The orders are without their leads.
@@ -91,7 +92,7 @@ impl GroupId {
 }
 
 impl Group {
-    fn first(&mut self, endpoints: u64, shares: &FairShares) -> Option<FlowHead> {
+    fn first(&mut self, endpoints: EnginesHash, shares: &FairShares) -> Option<FlowHead> {
         while let Some(&Reverse((lead_ends, order, head))) = self.with_lead.peek()
             && lead_ends <= shares.virtual_time(head.0, endpoints)
         {
@@ -126,13 +127,13 @@ mod tests {
         let mut requests = Vec::from_iter((0..60).map(|tenant| Contender {
             flow: FlowId {
                 priority: 0,
-                tenant,
+                tenant: TenantHash(tenant),
             },
             timestamp: tenant * 7 % 60,
             arrival: tenant,
             picker: 0,
-            endpoints: tenant % 2,
-            account: Account::Tenant(tenant),
+            endpoints: EnginesHash(tenant % 2),
+            account: Account::Tenant(TenantHash(tenant)),
             tokens: 0,
         }));
         for request in &requests {
@@ -153,7 +154,7 @@ mod tests {
             shares.charge(next.flow, next.endpoints, timestamp * timestamp % 997, 4);
             next.timestamp = timestamp;
             ready.push(&next, position, &others, &shares);
-            requests[next.flow.tenant as usize] = next;
+            requests[next.flow.tenant.0 as usize] = next;
         }
         assert_eq!(ready.take_all().len(), requests.len());
     }

@@ -6,6 +6,8 @@ use std::ops::RangeBounds;
 
 use tokio::time::Instant;
 
+use crate::hash::TenantHash;
+
 pub(super) struct RequestQueue<T> {
     flows: BTreeMap<FlowId, Flow<T>>,
     ranks: DisplacementRanks,
@@ -19,7 +21,7 @@ pub(super) struct RequestQueue<T> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct FlowId {
     pub(super) priority: i32,
-    pub(super) tenant: u64,
+    pub(super) tenant: TenantHash,
 }
 
 /// A request's position in its flow. The least is next.
@@ -280,7 +282,10 @@ mod tests {
         let mut queue = RequestQueue::new(requests_max, bytes_max);
         let since = Instant::now();
         for (number, &(priority, tenant, bytes)) in (1..).zip(requests) {
-            let flow = FlowId { priority, tenant };
+            let flow = FlowId {
+                priority,
+                tenant: TenantHash(tenant),
+            };
             let position = Position { since, number };
             if queue.make_place(flow, position, bytes) {
                 queue.push(flow, number, position, bytes, flow);

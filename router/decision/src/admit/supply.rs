@@ -5,6 +5,7 @@ use std::time::Duration;
 use router_cost::Demand;
 use router_openai::Refused;
 
+use crate::hash::EnginesHash;
 use crate::request::Requirements;
 
 pub(crate) trait Supply: Send + Sync {
@@ -41,27 +42,25 @@ pub(crate) enum Availability {
 /// The free capacity of the endpoints that meet some requirements.
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
-    /// A hash of their addresses.
-    pub(crate) endpoints: u64,
+    pub(crate) endpoints: EnginesHash,
     /// Requests until all of them are saturated.
     pub(crate) requests: usize,
 }
 
 /// The engines of this cluster in whose caches a request's conversation would stay.
 pub(crate) struct Caches {
-    /// Equal for the same engines.
-    pub(crate) hash: u64,
+    pub(crate) engines: EnginesHash,
     pub(crate) demand: Demand,
 }
 
 impl Capacity {
     pub(crate) const NONE: Self = Self {
-        endpoints: 0,
+        endpoints: EnginesHash::NONE,
         requests: 0,
     };
 
     pub(crate) const UNLIMITED: Self = Self {
-        endpoints: 0,
+        endpoints: EnginesHash::NONE,
         requests: usize::MAX,
     };
 }

@@ -298,7 +298,7 @@ impl<'a> Comparison<'a> {
         // requests of one conversation must not, or they would all go to one engine.
         let number = self.chooser.memory.count_pick();
         let seed = match self.request.hashes.conversation {
-            Some(conversation) if !records.is_conversation_running => conversation,
+            Some(conversation) if !records.is_conversation_running => conversation.0,
             _ => stable_hash(&(self.request.route.request_id.as_str(), number)),
         };
 

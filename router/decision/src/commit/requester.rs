@@ -53,7 +53,7 @@ impl Requester {
         let opening = request.hashes.conversation;
         self.conversation = match conversation_name(&request.route, &request.parsed) {
             Some(id) => Some(label_of_conversation_id(&unescaped(id))),
-            None => opening.map(label_of_conversation_opening),
+            None => opening.map(|hash| label_of_conversation_opening(hash.0)),
         };
     }
 }

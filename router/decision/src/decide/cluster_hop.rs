@@ -6,6 +6,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
+use crate::hash::TenantHash;
 use crate::objective::TtftObjective;
 use crate::{ClientOrigin, KnownClient};
 
@@ -18,7 +19,7 @@ pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
 
 #[derive(Debug, Clone)]
 pub struct ClusterHop {
-    pub(crate) tenant: u64,
+    pub(crate) tenant: TenantHash,
     pub(crate) is_limited: bool,
     pub(crate) priority: i32,
     /// The value of [`REGIONS_HEADER`]; `None` if any region will do.
@@ -34,7 +35,7 @@ impl ClusterHop {
     /// The headers for a peer. `reached` engines have had the request.
     #[must_use]
     pub fn headers(&self, peer: &Peer, reached: usize) -> Vec<(&'static str, String)> {
-        let client = format!("{:x} {}", self.tenant, self.priority);
+        let client = format!("{:x} {}", self.tenant.0, self.priority);
         let mut headers = vec![(HOP_HEADER, reached.to_string()), (CLIENT_HEADER, client)];
         headers.push((LIMITED_HEADER, self.is_limited.to_string()));
         headers.extend(self.objective.map(TtftObjective::header));
@@ -61,7 +62,7 @@ impl KnownClient {
     pub fn behind_peer(&self, value: &str, is_limited: bool) -> Option<Self> {
         let (tenant, priority) = value.split_once(' ')?;
         Some(Self {
-            tenant: u64::from_str_radix(tenant, 16).ok()?,
+            tenant: TenantHash(u64::from_str_radix(tenant, 16).ok()?),
             priority: Some(priority.parse().ok()?),
             tenant_name: None,
             origin: if is_limited {

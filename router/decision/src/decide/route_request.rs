@@ -8,6 +8,7 @@ use bytes::Bytes;
 use router_openai::Headers;
 use tokio::time::Instant;
 
+use crate::hash::TenantHash;
 use crate::{Subset, stable_hash};
 
 /// The headers that name the tenant, the newer name first.
@@ -40,10 +41,10 @@ pub struct RouteRequest {
 
 impl RouteRequest {
     /// All requests that name no tenant share one.
-    pub(crate) fn tenant(&self) -> u64 {
+    pub(crate) fn tenant(&self) -> TenantHash {
         match &self.client {
             Some(client) => client.tenant,
-            None => stable_hash(&self.tenant_header().unwrap_or_default()),
+            None => TenantHash(stable_hash(&self.tenant_header().unwrap_or_default())),
         }
     }
 
@@ -73,8 +74,7 @@ pub struct TokenPrompt {
 /// What the front end knows of a client from its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KnownClient {
-    /// Equal for the clients that have one tenant's share and limit in flow control.
-    pub tenant: u64,
+    pub tenant: TenantHash,
     /// `None`: that of the model.
     pub priority: Option<i32>,
     /// The names that decisions show. Never the key itself.

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::demand::DemandSnapshot;
 use super::rules;
+use crate::hash::EnginesHash;
 use crate::request::{Purpose, Requirements};
 use crate::{SubsetEntry, stable_hash};
 
@@ -100,7 +101,7 @@ impl EligibleSet {
 pub(super) struct Group {
     /// In the pool's order. A large group is sorted by address, so that all pickers draw alike.
     pub(super) engines: Vec<Arc<Engine>>,
-    hash: OnceLock<u64>,
+    hash: OnceLock<EnginesHash>,
     pub(super) demand: Mutex<Option<Box<DemandSnapshot>>>,
     /// Positions in `engines`. Each is listed with its port and without.
     by_address: OnceLock<HashMap<SubsetEntry, SmallVec<[u32; 2]>>>,
@@ -128,9 +129,10 @@ impl Group {
         self.engines.len() > COMPARED_WHOLE_MAX
     }
 
-    /// Equal for groups of the same engines.
-    pub(super) fn hash(&self) -> u64 {
-        *self.hash.get_or_init(|| stable_hash(&self.ids()))
+    pub(super) fn hash(&self) -> EnginesHash {
+        *self
+            .hash
+            .get_or_init(|| EnginesHash(stable_hash(&self.ids())))
     }
 
     /// The engines that an address can mean.

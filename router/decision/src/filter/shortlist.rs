@@ -24,13 +24,14 @@
 
 use std::sync::Arc;
 
-use router_cost::AdapterId;
+use router_cost::{AdapterId, ConversationHash};
 use router_monitor::{Engine, EngineId, HealthTier, Roster};
 use router_openai::Refused;
 
 use super::eligible_set::{EligibleSet, Group};
 use super::{Filter, rules};
 use crate::SubsetEntry;
+use crate::hash::MediaHash;
 use crate::memory::media::MediaHolders;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
@@ -51,7 +52,7 @@ pub(crate) struct Shortlist<'a> {
     is_whole: bool,
     /// The hash of a conversation that this picker does not remember. It seeds the draw, so that all
     /// pickers draw the same engines and break their ties alike.
-    new_conversation: Option<u64>,
+    new_conversation: Option<ConversationHash>,
     media_holders: MediaHolders,
 }
 
@@ -76,7 +77,7 @@ impl<'a> Shortlist<'a> {
         filter: &'a Filter,
         set: Arc<EligibleSet>,
         requirements: &'a Requirements,
-        conversation: Option<u64>,
+        conversation: Option<ConversationHash>,
     ) -> Result<Self, Refused> {
         let mut shortlist = Self {
             filter,
@@ -159,7 +160,7 @@ impl<'a> Shortlist<'a> {
     }
 
     /// Lists the engines that have received the media which the request names without their data.
-    pub(super) fn add_media_holders(&mut self, ids: &[u64]) {
+    pub(super) fn add_media_holders(&mut self, ids: &[MediaHash]) {
         self.media_holders = self.filter.memory.media.holders(ids);
         add_new(
             &mut self.listed,
@@ -302,7 +303,9 @@ impl<'a> Shortlist<'a> {
 
         for group in self.set.groups() {
             if group.is_large() {
-                let seed = self.new_conversation.unwrap_or_else(rand::random);
+                let seed = self
+                    .new_conversation
+                    .map_or_else(rand::random, |hash| hash.0);
                 add_new(&mut self.listed, group.draw(&self.filter.policy, seed));
             }
         }
@@ -312,7 +315,7 @@ impl<'a> Shortlist<'a> {
     fn forget_known_conversation(&mut self) -> bool {
         let memory = &self.filter.memory.prefixes;
         self.new_conversation
-            .take_if(|hash| memory.knows(*hash))
+            .take_if(|hash| memory.knows(hash.0))
             .is_some()
     }
 

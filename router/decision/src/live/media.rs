@@ -6,6 +6,7 @@ use proto_api::v1::{MediaNews, PickerNews};
 use router_monitor::EngineKeys;
 
 use super::{ChangesLost, Origin, Topic};
+use crate::hash::MediaHash;
 use crate::memory::media::{MediaMemory, MediaReceipt};
 
 pub(super) struct MediaTopic {
@@ -54,13 +55,14 @@ impl Topic for MediaTopic {
         // A whole part may be older than what this picker knows of an item.
         let mut receipts = Vec::from_iter(&news.media);
         if origin.is_whole {
-            receipts.retain(|receipt| !self.memory.contains(receipt.id));
+            receipts.retain(|receipt| !self.memory.contains(MediaHash(receipt.id)));
         }
 
         self.keys.refresh();
         for receipt in receipts {
             if let Some(engine) = self.keys.engine(receipt.engine) {
-                self.memory.add((receipt.id, engine.candidate_id()));
+                self.memory
+                    .add((MediaHash(receipt.id), engine.candidate_id()));
             }
         }
     }

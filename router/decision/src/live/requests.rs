@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use common_server::metrics::Gauge;
 use proto_api::v1::{self, PickerNews, PrefillOutcome};
-use router_cost::{AdapterId, PrefillEnd, RequestState, SentRequest, SharedPrefix};
+use router_cost::{
+    AdapterId, ConversationHash, PrefillEnd, RequestState, SentRequest, SharedPrefix,
+};
 use router_monitor::{EngineId, EngineKeys};
 
 use super::{ChangesLost, Origin, Topic};
@@ -108,7 +110,7 @@ impl RequestsTopic {
             cached_tokens: request.cached_tokens,
             fetched_tokens: request.fetched_tokens,
             repeated_tokens: request.repeated_tokens,
-            conversation: request.conversation,
+            conversation: request.conversation.map(|hash| hash.0),
             continued_tokens: request.continued_tokens,
             shared_hash: request.shared.hash,
             shared_tokens: request.shared.tokens,
@@ -151,7 +153,7 @@ impl RequestsTopic {
                 cached_tokens: news.cached_tokens,
                 fetched_tokens: news.fetched_tokens,
                 repeated_tokens: news.repeated_tokens,
-                conversation: news.conversation,
+                conversation: news.conversation.map(ConversationHash),
                 continued_tokens: news.continued_tokens,
                 shared: SharedPrefix {
                     hash: news.shared_hash,

@@ -13,6 +13,7 @@ use router_monitor::EngineId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::RouteRequest;
+use crate::hash::MediaHash;
 use crate::live::NewsBell;
 use crate::request::ParsedRequest;
 
@@ -25,8 +26,8 @@ const RECIPIENTS_MAX: usize = 4;
 /// Hashes of the uuids in a request. Two tenants may use one uuid for different items.
 #[derive(Default)]
 pub(crate) struct MediaIds {
-    pub(crate) with_data: Vec<u64>,
-    pub(crate) omitted: Vec<u64>,
+    pub(crate) with_data: Vec<MediaHash>,
+    pub(crate) omitted: Vec<MediaHash>,
 }
 
 impl MediaIds {
@@ -37,7 +38,10 @@ impl MediaIds {
         };
 
         for item in &fields.named_media {
-            let id = xxh3_64_with_seed(&body[item.uuid.clone()], route.tenant());
+            let id = MediaHash(xxh3_64_with_seed(
+                &body[item.uuid.clone()],
+                route.tenant().0,
+            ));
             if item.has_data {
                 ids.with_data.push(id);
             } else {
@@ -49,11 +53,11 @@ impl MediaIds {
 }
 
 /// An item's id, and the `candidate_id` of an engine that has received it.
-pub(crate) type MediaReceipt = (u64, EngineId);
+pub(crate) type MediaReceipt = (MediaHash, EngineId);
 
 pub(crate) struct MediaMemory {
     /// The newest first.
-    recipients: Mutex<Cache<u64, Vec<EngineId>>>,
+    recipients: Mutex<Cache<MediaHash, Vec<EngineId>>>,
     /// The receipts that other pickers have yet to hear of.
     unsent: Mutex<Vec<MediaReceipt>>,
     bell: Arc<NewsBell>,
@@ -68,13 +72,13 @@ impl MediaMemory {
         })
     }
 
-    pub(crate) fn holders(&self, ids: &[u64]) -> MediaHolders {
-        let recipients_of = |id: &u64| self.recipients.lock().get(id).cloned();
+    pub(crate) fn holders(&self, ids: &[MediaHash]) -> MediaHolders {
+        let recipients_of = |id: &MediaHash| self.recipients.lock().get(id).cloned();
         MediaHolders(ids.iter().filter_map(recipients_of).collect())
     }
 
     /// `None` without items.
-    pub(crate) fn pending(self: &Arc<Self>, ids: Vec<u64>) -> Option<Box<PendingMedia>> {
+    pub(crate) fn pending(self: &Arc<Self>, ids: Vec<MediaHash>) -> Option<Box<PendingMedia>> {
         if ids.is_empty() {
             return None;
         }
@@ -98,7 +102,7 @@ impl MediaMemory {
         true
     }
 
-    pub(crate) fn contains(&self, id: u64) -> bool {
+    pub(crate) fn contains(&self, id: MediaHash) -> bool {
         self.recipients.lock().peek(&id).is_some()
     }
 
@@ -123,7 +127,7 @@ impl MediaMemory {
 /// Items on their way to an engine.
 pub(crate) struct PendingMedia {
     memory: Arc<MediaMemory>,
-    ids: Vec<u64>,
+    ids: Vec<MediaHash>,
 }
 
 impl PendingMedia {

@@ -10,6 +10,7 @@ use proto_api::v1::TenantNews;
 use quick_cache::unsync::Cache;
 use tokio::sync::Notify;
 
+use crate::hash::{EnginesHash, TenantHash};
 use crate::live::{NewsBell, Origin};
 use crate::{FlowControlSettings, KeyLimit, stable_hash};
 
@@ -25,7 +26,7 @@ const GUESSED_REPLY_TOKENS: u32 = 256;
 pub(crate) struct Tenants {
     counts: Mutex<Counts>,
     /// By tenant and engines: the mean tokens of recent replies, and the number of those.
-    means: Mutex<Cache<(u64, u64), (f64, u32)>>,
+    means: Mutex<Cache<(TenantHash, EnginesHash), (f64, u32)>>,
     bell: Arc<NewsBell>,
     /// Notified when a request stops counting.
     ends: Arc<Notify>,
@@ -34,7 +35,7 @@ pub(crate) struct Tenants {
 /// The limit against which a request counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
-    Tenant(u64),
+    Tenant(TenantHash),
     Key(KeyLimit),
 }
 
@@ -59,10 +60,10 @@ pub(crate) struct Allowance {
 /// Counts a request for its tenant until it is dropped.
 pub(crate) struct TenantPermit {
     tenants: Arc<Tenants>,
-    tenant: u64,
+    tenant: TenantHash,
     account: Account,
-    /// A hash of the engines for which the request was admitted.
-    endpoints: u64,
+    /// The engines for which the request was admitted.
+    endpoints: EnginesHash,
 }
 
 impl Tenants {
@@ -91,7 +92,7 @@ impl Tenants {
     pub(crate) fn allowance(&self, account: Account) -> Allowance {
         let counts = self.counts.lock();
         let (tenant, picker_limit, cluster_limit) = match account {
-            Account::Tenant(tenant) => (tenant, counts.picker_limit, counts.cluster_limit),
+            Account::Tenant(tenant) => (tenant.0, counts.picker_limit, counts.cluster_limit),
             Account::Key(limit) => (limit.key, None, Some(limit.requests)),
         };
         let own = counts.own.get(&tenant).copied().unwrap_or(0);
@@ -117,9 +118,9 @@ impl Tenants {
     /// The caller has checked the [`allowance`](Self::allowance), under the lock of the queue.
     pub(crate) fn admit(
         self: &Arc<Self>,
-        tenant: u64,
+        tenant: TenantHash,
         account: Account,
-        endpoints: u64,
+        endpoints: EnginesHash,
     ) -> TenantPermit {
         self.change(account, |count| count + 1);
         TenantPermit {
@@ -131,7 +132,7 @@ impl Tenants {
     }
 
     /// At least 1.
-    pub(crate) fn mean_reply_tokens(&self, tenant: u64, endpoints: u64) -> u32 {
+    pub(crate) fn mean_reply_tokens(&self, tenant: TenantHash, endpoints: EnginesHash) -> u32 {
         match self.means.lock().get(&(tenant, endpoints)) {
             Some((mean, _)) => (*mean as u32).max(1),
             None => GUESSED_REPLY_TOKENS,
@@ -172,7 +173,7 @@ impl Tenants {
     fn change(&self, account: Account, new_count: impl FnOnce(u32) -> u32) {
         let mut counts = self.counts.lock();
         let (tenant, is_limited_in_cluster) = match account {
-            Account::Tenant(tenant) => (tenant, counts.cluster_limit.is_some()),
+            Account::Tenant(tenant) => (tenant.0, counts.cluster_limit.is_some()),
             Account::Key(limit) => (limit.key, true),
         };
 
@@ -203,7 +204,7 @@ impl Account {
     /// A second account with the same limit.
     pub(crate) fn for_forwarded_requests(self) -> Self {
         match self {
-            Self::Tenant(tenant) => Self::Tenant(stable_hash(&tenant)),
+            Self::Tenant(tenant) => Self::Tenant(TenantHash(stable_hash(&tenant))),
             Self::Key(limit) => Self::Key(KeyLimit {
                 key: stable_hash(&limit.key),
                 ..limit

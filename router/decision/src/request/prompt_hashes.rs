@@ -8,10 +8,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use proto_api::PromptPart;
+use router_cost::ConversationHash;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::ParsedRequest;
 use super::checkpoints::{Checkpoints, Part};
+use crate::hash::{RequestHash, TenantHash};
 use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
 use router_openai::{Member, Turn};
@@ -54,7 +56,7 @@ pub(crate) struct PromptHashes {
     pub(crate) id: Option<u64>,
     /// The same for all turns of a conversation, on every picker: `id`, else the hash of the
     /// prompt up to its first answer. `None` for a short prompt that is no chat.
-    pub(crate) conversation: Option<u64>,
+    pub(crate) conversation: Option<ConversationHash>,
     /// The hash of a chat up to its first answer, whatever its `id`.
     pub(crate) chat_opening: Option<u64>,
     /// Packed for the decision's report.
@@ -79,7 +81,7 @@ impl PromptHashes {
         hasher.add_cache_scope(request);
 
         // Tenants share prefixes, but neither conversations nor checkpoints.
-        let tenant = route.tenant();
+        let TenantHash(tenant) = route.tenant();
         let tenant_scope = hasher.state.digest() ^ tenant;
         hasher.checkpoints.scope = tenant_scope;
         let id = conversation_id(route, request, tenant_scope);
@@ -97,7 +99,7 @@ impl PromptHashes {
         Self {
             prefixes,
             id,
-            conversation: id.or(opening),
+            conversation: id.or(opening).map(ConversationHash),
             chat_opening: opening.filter(|_| is_chat),
             checkpoints,
         }
@@ -106,7 +108,9 @@ impl PromptHashes {
     /// Lengths are not remembered: they come from the prompt that is compared with these hashes.
     pub(crate) fn to_remember(&self) -> Vec<u64> {
         let prefixes = self.prefixes.iter().map(|prefix| prefix.hash);
-        prefixes.chain(self.conversation).collect()
+        prefixes
+            .chain(self.conversation.map(|hash| hash.0))
+            .collect()
     }
 
     /// Keeps a conversation at one scorer, and tells apart those that share a system prompt or an id.
@@ -122,9 +126,9 @@ impl PromptHashes {
     }
 
     /// The same for all tries of one request, on every picker.
-    pub(crate) fn of_request(&self) -> u64 {
+    pub(crate) fn of_request(&self) -> RequestHash {
         let whole = self.prefixes.last().map(|prefix| prefix.hash);
-        stable_hash(&(self.conversation, whole))
+        RequestHash(stable_hash(&(self.conversation, whole)))
     }
 
     /// The hash of the longest prefix that covers at most this share of the prompt; 0 if there is none.

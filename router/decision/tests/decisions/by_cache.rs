@@ -8,7 +8,7 @@ use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
     Decide, FlowControlSettings, KnownClient, ModelNeed, PickerSettings, RequestEvent, Role,
-    RouteRequest,
+    RouteRequest, TenantHash,
 };
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 use router_monitor::{EngineLoad, Outcome};
@@ -208,7 +208,7 @@ async fn room_for_one_admits_one_and_a_full_queue_refuses() {
 fn of_client(tenant: u64, priority: i32, conversation: &str) -> RouteRequest {
     RouteRequest {
         client: Some(KnownClient {
-            tenant,
+            tenant: TenantHash(tenant),
             priority: Some(priority),
             ..KnownClient::default()
         }),

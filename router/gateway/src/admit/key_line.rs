@@ -8,13 +8,12 @@
 //! sk-c47e…  peer=us-east
 //! ```
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::config::HumanDuration;
-use router_decision::{ClientOrigin, KeyLimit, KnownClient, stable_hash};
+use router_decision::{ClientOrigin, KeyLimit, KnownClient, TenantHash, stable_hash};
 use router_discovery::is_region;
 use router_monitor::Engine;
 
@@ -230,10 +229,8 @@ fn is_plain_name(name: &str) -> bool {
 
 /// A key without a tenant is its own tenant. The hash differs from that of a header's tenant, so that
 /// no header can name a key's tenant.
-fn tenant_hash(tenant: Option<&str>, key: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    tenant.ok_or(key).hash(&mut hasher);
-    hasher.finish()
+fn tenant_hash(tenant: Option<&str>, key: &str) -> TenantHash {
+    TenantHash(stable_hash(&tenant.ok_or(key)))
 }
 
 #[cfg(test)]

@@ -26,10 +26,14 @@ const SETUPS_KEPT: usize = 1_024;
 pub(crate) struct ConnectorTrials {
     /// This picker sends prompts to prefill engines itself.
     pub(super) is_in_use: AtomicBool,
-    by_setup: Mutex<HashMap<u64, Trial>>,
+    by_setup: Mutex<HashMap<SetupHash, Trial>>,
     /// By picker: the set-ups that it is trying, or that have ended an engine.
-    closed_elsewhere: Mutex<HashMap<u64, Vec<u64>>>,
+    closed_elsewhere: Mutex<HashMap<u64, Vec<SetupHash>>>,
 }
+
+/// Equal for engines of the same version and model.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct SetupHash(u64);
 
 enum Trial {
     Running {
@@ -140,7 +144,7 @@ impl Engine {
     }
 
     /// `None` unless this is a vLLM with an unknown connector.
-    fn unknown_setup(&self) -> Option<u64> {
+    fn unknown_setup(&self) -> Option<SetupHash> {
         if self.kind() != Some(EngineKind::Vllm) || self.connector() != KvConnector::Unknown {
             return None;
         }
@@ -149,7 +153,7 @@ impl Engine {
         let model = models.as_ref().and_then(|list| list.base_models().next());
         let mut hasher = DefaultHasher::new();
         (self.version(), model.map(|model| &model.id)).hash(&mut hasher);
-        Some(hasher.finish())
+        Some(SetupHash(hasher.finish()))
     }
 }
 
@@ -208,7 +212,7 @@ impl Engines {
         let mut setups: Vec<_> = by_setup
             .iter()
             .filter(|(_, trial)| !matches!(trial, Trial::Passed))
-            .map(|(setup, _)| *setup)
+            .map(|(setup, _)| setup.0)
             .collect();
         setups.sort_unstable();
         setups
@@ -220,7 +224,7 @@ impl Engines {
         if setups.is_empty() {
             by_picker.remove(&picker);
         } else {
-            by_picker.insert(picker, setups.to_vec());
+            by_picker.insert(picker, setups.iter().copied().map(SetupHash).collect());
         }
     }
 }

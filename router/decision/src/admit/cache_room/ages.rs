@@ -10,6 +10,7 @@ use quick_cache::unsync::Cache;
 use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
+use crate::hash::RequestHash;
 use crate::live::{ChangesLost, Origin, Topic};
 
 /// A request that is not tried again within this time begins a new wait.
@@ -22,7 +23,7 @@ const REQUESTS_MAX: usize = 16_384;
 pub(in crate::admit) struct Ages(Arc<Mutex<State>>);
 
 struct State {
-    by_request: Cache<u64, Refusal>,
+    by_request: Cache<RequestHash, Refusal>,
     /// What the other pickers have yet to learn.
     news: Vec<AgeNews>,
 }
@@ -43,13 +44,13 @@ impl Default for Ages {
 }
 
 impl Ages {
-    pub(in crate::admit) fn first_held_at(&self, request: u64) -> Option<Instant> {
+    pub(in crate::admit) fn first_held_at(&self, request: RequestHash) -> Option<Instant> {
         let refusal = *self.0.lock().by_request.get(&request)?;
         (refusal.refused_at.elapsed() < RETRY_WITHIN).then_some(refusal.first_held_at)
     }
 
     /// A try has ended without reaching an engine.
-    pub(in crate::admit) fn note_refused(&self, request: u64, first_held_at: Instant) {
+    pub(in crate::admit) fn note_refused(&self, request: RequestHash, first_held_at: Instant) {
         let mut state = self.0.lock();
         state.remember(request, first_held_at);
 
@@ -57,7 +58,7 @@ impl Ages {
         state.add_news(request, waited_ms.max(1));
     }
 
-    pub(in crate::admit) fn note_admitted(&self, request: u64) {
+    pub(in crate::admit) fn note_admitted(&self, request: RequestHash) {
         let mut state = self.0.lock();
         if state.by_request.remove(&request).is_some() {
             state.add_news(request, 0);
@@ -66,7 +67,7 @@ impl Ages {
 }
 
 impl State {
-    fn remember(&mut self, request: u64, first_held_at: Instant) {
+    fn remember(&mut self, request: RequestHash, first_held_at: Instant) {
         let refusal = Refusal {
             first_held_at,
             refused_at: Instant::now(),
@@ -74,9 +75,12 @@ impl State {
         self.by_request.insert(request, refusal);
     }
 
-    fn add_news(&mut self, request: u64, waited_ms: u64) {
+    fn add_news(&mut self, request: RequestHash, waited_ms: u64) {
         if self.news.len() < REQUESTS_MAX {
-            self.news.push(AgeNews { request, waited_ms });
+            self.news.push(AgeNews {
+                request: request.0,
+                waited_ms,
+            });
         }
     }
 }
@@ -96,15 +100,16 @@ impl Topic for Ages {
 
     fn read(&mut self, news: &PickerNews, _origin: Origin) {
         for age in &news.ages {
+            let request = RequestHash(age.request);
             let mut state = self.0.lock();
             if age.waited_ms == 0 {
-                state.by_request.remove(&age.request);
+                state.by_request.remove(&request);
                 continue;
             }
 
             let now = Instant::now();
             let waited = Duration::from_millis(age.waited_ms).min(WAIT_MAX);
-            state.remember(age.request, now.checked_sub(waited).unwrap_or(now));
+            state.remember(request, now.checked_sub(waited).unwrap_or(now));
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use proto_api::v1::{EvictionNews, PickerNews};
+use router_cost::ConversationHash;
 
 use crate::live::{ChangesLost, Origin, Topic};
 use crate::memory::in_flight::InFlightTracker;
@@ -28,9 +29,9 @@ impl Evictions {
     }
 
     /// A request is held back. Nothing happens if it is its conversation's first.
-    pub(in crate::admit) fn note(&self, conversation: u64, prompt_tokens: u32) {
+    pub(in crate::admit) fn note(&self, conversation: ConversationHash, prompt_tokens: u32) {
         let eviction = EvictionNews {
-            conversation,
+            conversation: conversation.0,
             prompt_tokens,
         };
         if self.forget_context(&eviction) {
@@ -43,9 +44,11 @@ impl Evictions {
     fn forget_context(&self, eviction: &EvictionNews) -> bool {
         let mut records = self.in_flight.lock();
         let now = records.now;
-        records
-            .ledger
-            .forget_context(eviction.conversation, eviction.prompt_tokens, now)
+        records.ledger.forget_context(
+            ConversationHash(eviction.conversation),
+            eviction.prompt_tokens,
+            now,
+        )
     }
 }
 

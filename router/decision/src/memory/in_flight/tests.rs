@@ -1,11 +1,13 @@
 use std::time::Duration;
 
+use router_cost::ConversationHash;
+
 use super::*;
 
 fn prompt(prompt_tokens: u32) -> SentRequest {
     SentRequest {
         prompt_tokens,
-        conversation: Some(1),
+        conversation: Some(ConversationHash(1)),
         is_streamed: true,
         ..SentRequest::default()
     }

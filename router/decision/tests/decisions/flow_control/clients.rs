@@ -1,6 +1,6 @@
 //! One client's or model's requests do not cost another its turn.
 
-use router_decision::{ClientOrigin, KeyLimit, KnownClient};
+use router_decision::{ClientOrigin, KeyLimit, KnownClient, TenantHash};
 use router_discovery::{HOP_HEADER, PeerSettings, PoolEndpoint};
 
 use super::*;
@@ -37,7 +37,7 @@ async fn a_full_queue_refuses_no_request_for_an_idle_engine() {
 async fn a_known_clients_priority_and_tenant_count_and_its_headers_do_not() {
     let known = |priority, request| RouteRequest {
         client: Some(KnownClient {
-            tenant: 7,
+            tenant: TenantHash(7),
             priority,
             ..KnownClient::default()
         }),
