@@ -1,46 +1,45 @@
-//! Admission by cache: whether the caches have room for a new or evicted conversation. `router/cost` has the
-//! rule, and this file keeps its inputs.
+//! Admission by cache: whether the caches have room for a newcomer, which is a request of a new or evicted
+//! conversation.
+//!
+//! [`Newcomer::may_pass`] is the rule for one newcomer. This file applies it to the queue:
+//!
+//! 1. A newcomer arrives, and [`CacheRoom::try_reserve`] lets it pass if it may.
+//! 2. Otherwise it waits. Each pass over the queue looks for room with [`CacheRoom::find`].
+//! 3. When the newcomer is admitted, [`CacheRoom::take`] reserves that room.
+//! 4. Once in flight, the request counts in the engines' demand. [`CacheRoom::release`] ends the reservation.
+//!
+//! `holds.rs` records for which caches newcomers wait. `ages.rs` lets a refused request keep its waiting time.
+//! `evictions.rs` tells the other pickers which contexts are gone.
 
 pub(super) mod ages;
 pub(super) mod evictions;
+mod holds;
 
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{ADMISSION_INTERVAL, OtherNewcomers, WAIT_MAX};
+use router_cost::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
 use tokio::time::Instant;
 
-use super::entry::{Awaited, Entry};
+use self::holds::Holds;
+use super::entry::Entry;
 use super::request_queue::Position;
 use super::supply::{Caches, Supply};
 use crate::hash::{EnginesHash, RequirementsHash};
 
 pub(super) struct CacheRoom {
     supply: Arc<dyn Supply>,
-    /// By number: the caches and the tokens of newcomers that have passed, and are not in flight yet.
-    reserved: HashMap<u64, (EnginesHash, u64)>,
-    /// By the hash of the caches for which newcomers wait.
-    holding: HashMap<EnginesHash, Holding>,
-    /// A peer's load shows late what it was sent, so waiting newcomers go there one by one.
+    /// By the number of the request's [`Position`].
+    reservations: HashMap<u64, Reservation>,
+    pub(super) holds: Holds,
+    /// When the next waiting newcomer may go to a peer.
     next_to_peer_at: Instant,
 }
 
-struct Holding {
-    /// Since when newcomers have waited, without a break.
-    since: Instant,
-    /// The highest among those that lack room.
-    priority: Option<i32>,
-}
-
-/// What one pass over the queue has read of the caches.
-pub(super) struct RoomPass {
-    now: Instant,
-    /// Only scorers can tell that a context has been evicted, so without them all requests pass.
-    has_scorers: bool,
-    /// By the hash of the requirements: the caches, and whether there is a peer.
-    read: HashMap<RequirementsHash, (Caches, bool)>,
-    /// When the first of the waits ends by itself.
-    pub(super) due_at: Option<Instant>,
+/// The room of a newcomer that has passed, and is not in flight yet.
+struct Reservation {
+    caches: EnginesHash,
+    tokens: u64,
 }
 
 /// Where a waiting newcomer finds room.
@@ -50,18 +49,33 @@ pub(super) enum FoundRoom {
     AtPeer,
 }
 
+/// The state of one pass over the queue.
+pub(super) struct RoomPass {
+    now: Instant,
+    has_scorers: bool,
+    /// Read once for all requests with the same requirements.
+    destinations: HashMap<RequirementsHash, Destinations>,
+    /// When the first of the waits ends by itself.
+    pub(super) due_at: Option<Instant>,
+}
+
+/// Where a request could go.
+struct Destinations {
+    caches: Caches,
+    has_peer: bool,
+}
+
 impl CacheRoom {
     pub(super) fn new(supply: Arc<dyn Supply>) -> Self {
         Self {
             supply,
-            reserved: HashMap::new(),
-            holding: HashMap::new(),
+            reservations: HashMap::new(),
+            holds: Holds::default(),
             next_to_peer_at: Instant::now(),
         }
     }
 
-    /// Reserves room for a request that has just come, if it may pass. It overtakes a higher priority only
-    /// when its tries have taken the longest wait.
+    /// Reserves room for a request that has just come. Returns false if the request may not pass.
     pub(super) fn try_reserve(&mut self, position: Position, entry: &mut Entry) -> bool {
         let Some(newcomer) = entry.newcomer else {
             return true;
@@ -71,25 +85,26 @@ impl CacheRoom {
         let caches = self.supply.caches(&entry.requirements);
         entry.caches = caches.engines;
 
+        // Waiting newcomers of a higher priority go first, unless this one's tries have taken the longest wait.
         let now = Instant::now();
-        let waited = now - position.since;
-        let is_more_urgent = |holding: &Holding| holding.priority > Some(newcomer.priority);
-        if waited < WAIT_MAX
+        let may_overtake = now - position.since >= WAIT_MAX;
+        if !may_overtake
             && self
-                .holding
-                .get(&caches.engines)
-                .is_some_and(is_more_urgent)
+                .holds
+                .has_priority_above(caches.engines, newcomer.priority)
         {
             return false;
         }
 
-        let may_pass = newcomer.may_pass(&caches.demand, self.others(caches.engines, now), waited);
+        let may_pass = self.may_pass(newcomer, position, &caches, now);
         if may_pass {
             self.take(FoundRoom::Here, position, entry);
         }
         may_pass
     }
 
+    /// Looks for room for a waiting request, and reserves none. `None` if the request must go on waiting.
+    ///
     /// A small newcomer overtakes those that do not fit, whose wait is bounded anyway.
     pub(super) fn find(
         &mut self,
@@ -98,80 +113,82 @@ impl CacheRoom {
         entry: &mut Entry,
         requirements_hash: RequirementsHash,
     ) -> Option<FoundRoom> {
-        let Some(newcomer) = entry.newcomer.filter(|_| pass.has_scorers) else {
+        let Some(newcomer) = entry.newcomer else {
             return Some(FoundRoom::Here);
         };
 
-        let (caches, has_peer) = pass.read.entry(requirements_hash).or_insert_with(|| {
-            let requirements = &entry.requirements;
-            (
-                self.supply.caches(requirements),
-                self.supply.has_peer(requirements),
-            )
-        });
-
-        // The engines may have changed since the last pass, which is no break in the wait.
-        if entry.caches != caches.engines {
-            let since = self.holding_since(entry.caches, pass.now);
-            entry.caches = caches.engines;
-            add_waiting(&mut self.holding, entry, since);
-        }
-
-        let others = self.others(caches.engines, pass.now);
-        if newcomer.may_pass(&caches.demand, others, pass.now - position.since) {
+        // Only scorers can tell that a context has been evicted, so without them all requests pass.
+        if !pass.has_scorers {
             return Some(FoundRoom::Here);
         }
 
-        let mut due_at = position.since + newcomer.longest_wait(&caches.demand);
-        if *has_peer && entry.may_go_to_peer {
-            if self.next_to_peer_at <= pass.now {
-                return Some(FoundRoom::AtPeer);
-            }
-            due_at = due_at.min(self.next_to_peer_at);
+        let read = || Destinations {
+            caches: self.supply.caches(&entry.requirements),
+            has_peer: self.supply.has_peer(&entry.requirements),
+        };
+        let Destinations { caches, has_peer } = pass
+            .destinations
+            .entry(requirements_hash)
+            .or_insert_with(read);
+        self.holds.follow_engines(entry, caches.engines, pass.now);
+
+        if self.may_pass(newcomer, position, caches, pass.now) {
+            return Some(FoundRoom::Here);
         }
-        pass.due_at = pass.due_at.into_iter().chain([due_at]).min();
+
+        let may_go_to_peer = *has_peer && entry.may_go_to_peer;
+        if may_go_to_peer && self.next_to_peer_at <= pass.now {
+            return Some(FoundRoom::AtPeer);
+        }
+
+        // Time alone can end the wait, and no event would start a pass then.
+        let longest_wait = newcomer.longest_wait(&caches.demand);
+        pass.repeat_by(position.since + longest_wait);
+        if may_go_to_peer {
+            pass.repeat_by(self.next_to_peer_at);
+        }
         None
     }
 
+    /// Gives an admitted request the room that was found for it.
     pub(super) fn take(&mut self, room: FoundRoom, position: Position, entry: &Entry) {
         if room == FoundRoom::AtPeer {
+            // A peer's load shows late what it was sent, so waiting newcomers go there one by one.
             self.next_to_peer_at = Instant::now() + ADMISSION_INTERVAL;
         } else if let Some(newcomer) = entry.newcomer {
-            self.reserved
-                .insert(position.number, (entry.caches, newcomer.tokens()));
+            let reservation = Reservation {
+                caches: entry.caches,
+                tokens: newcomer.tokens(),
+            };
+            self.reservations.insert(position.number, reservation);
         }
     }
 
+    /// The request is in flight, or its client has left.
     pub(super) fn release(&mut self, position: Position) {
-        self.reserved.remove(&position.number);
+        self.reservations.remove(&position.number);
     }
 
-    pub(super) fn note_waiting(&mut self, entry: &Entry) {
-        add_waiting(&mut self.holding, entry, Instant::now());
+    fn may_pass(
+        &self,
+        newcomer: Newcomer,
+        position: Position,
+        caches: &Caches,
+        now: Instant,
+    ) -> bool {
+        let others = OtherNewcomers {
+            reserved_tokens: self.reserved_tokens(caches.engines),
+            held_for: self.holds.since(caches.engines).map(|since| now - since),
+        };
+        newcomer.may_pass(&caches.demand, others, now - position.since)
     }
 
-    /// Forgets the caches for which none of `entries` waits.
-    pub(super) fn recount_waiting<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        let now = Instant::now();
-        let mut holding = HashMap::new();
-        for entry in entries {
-            add_waiting(&mut holding, entry, self.holding_since(entry.caches, now));
-        }
-        self.holding = holding;
-    }
-
-    fn holding_since(&self, caches: EnginesHash, now: Instant) -> Instant {
-        self.holding
-            .get(&caches)
-            .map_or(now, |holding| holding.since)
-    }
-
-    fn others(&self, caches: EnginesHash, now: Instant) -> OtherNewcomers {
-        let reserved = self.reserved.values().filter(|(other, _)| *other == caches);
-        OtherNewcomers {
-            reserved_tokens: reserved.map(|(_, tokens)| tokens).sum(),
-            held_for: self.holding.get(&caches).map(|holding| now - holding.since),
-        }
+    fn reserved_tokens(&self, caches: EnginesHash) -> u64 {
+        self.reservations
+            .values()
+            .filter(|reservation| reservation.caches == caches)
+            .map(|reservation| reservation.tokens)
+            .sum()
     }
 }
 
@@ -180,22 +197,13 @@ impl RoomPass {
         Self {
             now: Instant::now(),
             has_scorers,
-            read: HashMap::new(),
+            destinations: HashMap::new(),
             due_at: None,
         }
     }
-}
 
-fn add_waiting(all: &mut HashMap<EnginesHash, Holding>, entry: &Entry, since: Instant) {
-    if entry.newcomer.is_none() {
-        return;
-    }
-
-    let holding = all.entry(entry.caches).or_insert(Holding {
-        since,
-        priority: None,
-    });
-    if entry.awaited == Awaited::Room {
-        holding.priority = holding.priority.max(Some(entry.flow.priority));
+    /// Makes the next pass due at this time or sooner.
+    fn repeat_by(&mut self, time: Instant) {
+        self.due_at = Some(self.due_at.map_or(time, |due_at| due_at.min(time)));
     }
 }

@@ -200,7 +200,7 @@ impl Dispatcher {
     /// The receiver completes when the request is admitted, and fails when it is displaced.
     pub(super) fn push(&mut self, position: Position, entry: Entry) -> oneshot::Receiver<Grant> {
         self.contested.add(&entry);
-        self.room.note_waiting(&entry);
+        self.room.holds.add(&entry);
 
         // A tenant that already waits at another picker keeps its timestamp.
         let Entry { flow, bytes, .. } = entry;
@@ -406,7 +406,7 @@ impl Dispatcher {
 
     fn end_pass(&mut self, pass: &Pass) -> PassResult {
         let entries = || self.queue.contents().map(|(_, request)| &request.entry);
-        self.room.recount_waiting(entries());
+        self.room.holds.recount(entries());
         self.contested = Contested::default();
         for entry in entries() {
             self.contested.add(entry);
