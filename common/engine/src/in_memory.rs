@@ -9,7 +9,7 @@ use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use crate::location::connect_tcp;
+use crate::tcp::connect_tcp;
 
 pub(crate) type Transport = Either<TcpStream, DuplexStream>;
 

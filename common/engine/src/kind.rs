@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{RankHeaderSince, Release};
+use crate::{RankHeaderSince, RankRoute, Release};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -268,6 +268,17 @@ impl EngineKind {
     #[must_use]
     pub fn can_publish_events(self) -> bool {
         !matches!(self, Self::TensorrtLlm | Self::LlamaServer | Self::Ollama)
+    }
+
+    /// The first release that obeys the header on `route`, if `version` is known to be older.
+    #[must_use]
+    pub fn upgrade_for_ranks(self, version: &str, route: RankRoute) -> Option<Release> {
+        let since = self.traits().rank_header.as_ref()?;
+        let first = match route {
+            RankRoute::Responses => since.responses,
+            RankRoute::Other => since.other,
+        };
+        (Release::of(version)? < first).then_some(first)
     }
 }
 

@@ -8,19 +8,19 @@ use std::sync::{Arc, LazyLock};
 use hyper::http::uri::{Authority, Scheme, Uri};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
+#[cfg(not(feature = "in-memory"))]
+use tokio::net::TcpStream as Transport;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use common_server::config::host_port;
-use common_server::listener::prepare;
 use common_server::tls::system_authorities;
 
-#[cfg(not(feature = "in-memory"))]
-use self::{TcpStream as Transport, connect_tcp as connect_transport};
 #[cfg(feature = "in-memory")]
 use crate::in_memory::{Transport, connect_transport};
+#[cfg(not(feature = "in-memory"))]
+use crate::tcp::connect_tcp as connect_transport;
 
 /// Identifies an engine. Engines behind one ingress share the address, and those behind one host
 /// name share the URL.
@@ -54,12 +54,6 @@ impl EngineLocation {
 
 /// A connection to an engine.
 pub type EngineStream = Either<Transport, Box<TlsStream<Transport>>>;
-
-pub(crate) async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
-    prepare(&stream)?;
-    Ok(stream)
-}
 
 static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
     let mut trusted = RootCertStore::empty();

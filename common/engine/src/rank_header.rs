@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use crate::EngineKind;
-
 /// A build from a checkout without tags calls itself 0.0 or 0.1, however new it is.
 const FIRST_TAGGED: Release = Release(0, 2, 0);
 
@@ -29,7 +27,7 @@ pub struct Release(pub u32, pub u32, pub u32);
 
 impl Release {
     /// Ignores what follows the numbers, such as `rc1` or `+cpu`. `None` if `version` names no release.
-    fn of(version: &str) -> Option<Self> {
+    pub(crate) fn of(version: &str) -> Option<Self> {
         let version = version.trim_start_matches('v');
         let is_suffix = |char: char| !char.is_ascii_digit() && char != '.';
         let numbers = version.split(is_suffix).next()?;
@@ -44,19 +42,6 @@ impl Release {
 impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.0, self.1, self.2)
-    }
-}
-
-impl EngineKind {
-    /// The first release that obeys the header on `route`, if `version` is known to be older.
-    #[must_use]
-    pub fn upgrade_for_ranks(self, version: &str, route: RankRoute) -> Option<Release> {
-        let since = self.traits().rank_header.as_ref()?;
-        let first = match route {
-            RankRoute::Responses => since.responses,
-            RankRoute::Other => since.other,
-        };
-        (Release::of(version)? < first).then_some(first)
     }
 }
 

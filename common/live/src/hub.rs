@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use proto_api::v1;

@@ -18,7 +18,6 @@
 //! holds nothing that would be lost with it, and scorers need no leader and no agreement.
 
 mod addresses;
-mod exchange;
 mod hub;
 mod member;
 
@@ -31,9 +30,8 @@ use proto_api::v1;
 use tonic::Status;
 
 pub use addresses::{ScorerAddresses, ScorerChannel};
-pub use exchange::{Exchange, News, Received};
 pub use hub::{DEPARTED_TTL, Departure, DrainStore, Hub, HubTraffic, KnownProcess};
-pub use member::{DrainNewsByScorer, LinkState, Member};
+pub use member::{DrainNewsByScorer, Exchange, LinkState, Member, News, Received};
 
 /// The largest message of a stream, in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;

@@ -1,7 +1,8 @@
 //! A process's end of the streams: one task for each scorer, which joins it and joins again after a break.
 
 mod drains;
-pub(crate) mod link;
+mod exchange;
+mod link;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +16,9 @@ use tokio_util::task::TaskTracker;
 
 use self::drains::DrainLinks;
 pub use self::drains::DrainNewsByScorer;
+pub use self::exchange::{Exchange, News, Received};
 use self::link::{Link, LinkEvent, Target};
-use crate::{Exchange, Hub, ScorerAddresses, ScorerChannel, StatusSections};
+use crate::{Hub, ScorerAddresses, ScorerChannel, StatusSections};
 
 /// Messages of all scorers that wait for the [`Exchange`]. Beyond this the streams are not read.
 const EVENTS_MAX: usize = 256;

@@ -9,6 +9,7 @@
 //! ```
 
 mod boundary;
+mod caller;
 mod clients;
 mod layer;
 mod operators;
@@ -27,13 +28,15 @@ use parking_lot::RwLock;
 
 pub(crate) use self::boundary::is_local;
 pub use self::boundary::{Boundary, is_from_other_site, is_loopback};
+pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
-pub use self::layer::{GuardedBody, GuardedService};
+pub use self::layer::GuardedService;
 pub use self::operators::{OperatorCalls, check_operator};
 pub use self::reviews::AccountOfToken;
 use self::reviews::Reviews;
+pub use self::revocable::GuardedBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;

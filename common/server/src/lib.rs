@@ -16,6 +16,7 @@ pub mod http;
 pub mod listener;
 pub mod memory;
 pub mod metrics;
+pub mod port;
 pub mod process_client;
 pub mod reload;
 pub mod telemetry;

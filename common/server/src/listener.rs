@@ -8,7 +8,6 @@
 
 mod connection;
 mod permits;
-mod port;
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +23,6 @@ use connection::OpeningRules;
 pub use connection::{ClientInfo, Connection};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
-pub use port::{BoundPort, PortError};
 
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -14,10 +14,8 @@
 //! | `follower` | a picker applies the drains of its pools, and reports |
 //! | `ending` | when a drain ends because its engine has left |
 //! | `memory` | a picker corrects the drains of a store that was restored or emptied |
-//! | `at_picker` | a picker's answers to `pool drain` and `pool add` |
-//! | `without_picker` | the answers of any other process |
+//! | `without_picker` | the answers to `pool drain` and `pool add` of a process without a picker. A picker's are in `pool/drain.rs` |
 
-mod at_picker;
 mod cluster;
 mod ending;
 mod follower;
@@ -34,20 +32,20 @@ pub use self::without_picker::drain_routes;
 
 /// A pool as its pickers name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct PoolName {
+pub(crate) struct PoolName {
     /// `epp.cluster`, or empty.
-    cluster: String,
+    pub(crate) cluster: String,
     /// `namespace/name`.
-    name: String,
+    pub(crate) name: String,
 }
 
 /// A drain that the store has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct PoolDrain {
+pub(crate) struct PoolDrain {
     id: DrainId,
     began_at: Timestamp,
     pool: PoolName,
-    target: DrainTarget,
+    pub(crate) target: DrainTarget,
 }
 
 impl PoolDrain {
@@ -75,13 +73,13 @@ impl PoolDrain {
     }
 
     /// Whether an operator means this drain by `id`, which has selected `endpoints`.
-    fn is_meant_by(&self, id: &str, endpoints: &[DrainTarget]) -> bool {
+    pub(crate) fn is_meant_by(&self, id: &str, endpoints: &[DrainTarget]) -> bool {
         let covers = |endpoint| self.target.covers(endpoint);
         self.target.matches_id(id) || endpoints.iter().any(covers)
     }
 }
 
 /// What `pool add` says of a terminating pod.
-fn stays_drained(id: &str) -> String {
+pub(crate) fn stays_drained(id: &str) -> String {
     format!("{id} stays drained, because Kubernetes is ending its pod")
 }

@@ -2,7 +2,6 @@
 //! from the pool at each scrape, and the deletion costs of pods. No request of a client passes through
 //! this crate.
 
-mod administer;
 mod deletion_costs;
 mod drains;
 mod listing;
@@ -10,10 +9,9 @@ mod metrics;
 mod operators;
 mod pool;
 
-pub use administer::Administration;
 pub use drains::{DrainFollower, drain_routes};
 pub use listing::{
     DrainAnswer, DrainProgress, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
 };
 pub use metrics::register_metrics;
-pub use pool::PoolAdmin;
+pub use pool::{Administration, PoolAdmin};

@@ -1,5 +1,8 @@
 //! `GET /v1/pool`, `GET /v1/pool/drains`, and `POST /v1/pool/{add,drain,remove}` with `{"endpoint": "..."}`.
 
+mod administer;
+mod drain;
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -7,20 +10,20 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use common_server::diagnosis::Level;
 use ipnet::IpNet;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines, Roster};
-use serde::Deserialize;
 
-use crate::administer::administer;
+pub use self::administer::Administration;
+use self::administer::administer;
 use crate::drains::DrainFollower;
 use crate::listing::{
     DrainAnswer, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
 };
-use crate::operators::{HttpError, authorize};
+use crate::operators::{HttpError, PoolEdit, authorize};
 
 /// Lists and changes a picker's pool for operators.
 pub struct PoolAdmin {
@@ -177,15 +180,6 @@ fn listed_peer(engine: &Engine) -> Option<ListedPeer> {
 
 async fn list(State(admin): State<Arc<PoolAdmin>>) -> Json<PoolListing> {
     Json(admin.listing())
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct PoolEdit {
-    pub(crate) endpoint: String,
-    /// Limits a drain to the picker that is asked.
-    #[serde(default)]
-    pub(crate) this_picker: bool,
 }
 
 async fn drain_progress(

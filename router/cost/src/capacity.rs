@@ -16,12 +16,14 @@
 //! | autoscalers | `Policy::utilization` |
 
 mod cache_writes;
+mod counters;
 mod learning;
 
-pub use self::learning::{CapacityLearner, Counters};
-use crate::candidate::{InFlight, Load, share};
+pub use self::counters::Counters;
+pub use self::learning::CapacityLearner;
+use crate::load::{EngineCapacity, InFlight, Load};
 use crate::policy::Policy;
-use crate::speed::PrefillSpeed;
+use crate::share::share;
 
 /// Above this usage of the KV cache a prompt may have to wait, because replies grow.
 const FULL_KV_USAGE: f64 = 0.85;
@@ -38,23 +40,6 @@ pub(crate) const BATCH_SHARE_TARGET: f64 = 0.8;
 /// The same for the KV cache, as a share of `saturated_kv_usage`.
 const KV_SHARE_TARGET: f64 = 0.875;
 
-/// What has been learnt of an engine, or of one of its ranks. The default is that nothing is known.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct EngineCapacity {
-    /// The most requests that have run at once.
-    pub largest_batch: u32,
-    /// Further requests wait, even if the KV cache has room.
-    pub is_batch_limited: bool,
-    /// No queue has confirmed the limit lately. One request more may be sent, or a wrong limit would never show.
-    pub needs_probe: bool,
-    /// For how long a request stays in the batch; 0: unknown.
-    pub request_seconds: f64,
-    /// The running requests of the last minutes, as a moving mean; 0: unknown.
-    pub mean_running: f32,
-    /// Of one rank, by the engine's own times.
-    pub prefill: PrefillSpeed,
-}
-
 /// How a new request relates to the known requests at an engine. By default it waits behind all but the
 /// deferred ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,12 +53,6 @@ pub struct Precedence {
     pub has_only_highest: bool,
     /// The requests that may wait for a LoRA slot, if the new one needs a slot too.
     pub without_slot: u32,
-}
-
-impl EngineCapacity {
-    pub fn batch_limit(&self) -> Option<u32> {
-        (self.is_batch_limited && self.largest_batch > 0).then_some(self.largest_batch)
-    }
 }
 
 impl Load {
@@ -157,6 +136,20 @@ pub(crate) fn cache_seconds(usage: f64, reply_seconds: f64) -> f64 {
 }
 
 impl Policy {
+    /// The tokens that an engine can keep. Its tier has a copy of what is in its KV cache. `None` if it does
+    /// not report its size.
+    pub(crate) fn cache_tokens(&self, load: &Load) -> Option<u32> {
+        (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens_at(Some(load))))
+    }
+
+    /// The size of an engine's CPU tier: the setting, or else the engine's report. 0: unknown.
+    pub(crate) fn tier_tokens_at(&self, load: Option<&Load>) -> u32 {
+        match load {
+            Some(load) if self.tier_tokens == 0 => load.tier_tokens,
+            _ => self.tier_tokens,
+        }
+    }
+
     /// Whether a load is beyond `saturated_waiting` or `saturated_kv_usage`.
     pub fn is_saturated(&self, load: &Load) -> bool {
         load.queued() > self.saturated_waiting || share(load.kv_usage) > self.saturated_kv_usage

@@ -6,11 +6,12 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use self::occupancy::Occupancy;
-use crate::candidate::{Load, share};
 use crate::cost::mean;
+use crate::load::Load;
 use crate::policy::Policy;
 use crate::sent::Usage;
 use crate::sent::work::WorkRates;
+use crate::share::share;
 use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
 /// The shares of the caches and of the engines' time for prefill that the right number of engines uses. The

@@ -19,8 +19,8 @@ use hashbrown::HashMap;
 use self::other_parts::OtherPart;
 use self::own_part::OwnPart;
 use crate::{
-    AdapterId, AdapterState, Adapters, InFlight, Load, Newcomer, Policy, PreviousTurn, SentId,
-    SentRequest, SentRequests, Usage,
+    AdapterId, AdapterState, Adapters, ConversationHash, InFlight, Load, Newcomer, Policy,
+    PreviousTurn, SentId, SentRequest, SentRequests, Usage,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause

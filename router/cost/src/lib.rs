@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `cost` | The terms of the cost. **Begin there to add one.** |
 //! | `select` | The entry point, [`select()`], which ranks the candidates by their costs |
-//! | `candidate`, `policy` | The inputs: what is known of each endpoint, and the settings |
+//! | `request`, `candidate`, `load`, `policy` | The inputs: the request, what is known of each endpoint, and the settings |
 //! | `capacity` | How much one engine can take, and how that is learnt |
 //! | `sent`, `speed`, `adapters` | The record of one endpoint, from which a caller fills in a [`Candidate`] |
 //! | `ledger` | The records of all endpoints, with the requests of all pickers |
@@ -28,23 +28,26 @@ mod cost;
 mod demand;
 mod jitter;
 mod ledger;
+mod load;
 mod policy;
+mod request;
 mod select;
 mod sent;
+mod share;
 mod shortlist;
 mod speed;
 
 pub use adapters::{AdapterId, AdapterState, Adapters};
 pub use admission::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
-pub use candidate::{Candidate, InFlight, Load, share_of_others};
-pub use capacity::{CapacityLearner, Counters, EngineCapacity, Precedence};
+pub use candidate::{Candidate, share_of_others};
+pub use capacity::{CapacityLearner, Counters, Precedence};
 pub use cost::Cost;
 pub use demand::{Backlog, Demand, Member};
 pub use ledger::{Ledger, NEWS_INTERVAL, Placement, PrefillEnd, RequestState, URGENT_NEWS_PAUSE};
+pub use load::{EngineCapacity, InFlight, Load};
 pub use policy::Policy;
-pub use select::{
-    Reason, Selection, SelectionError, SelectionRequest, WaitLimit, select, select_within,
-};
+pub use request::SelectionRequest;
+pub use select::{Reason, Selection, SelectionError, WaitLimit, select, select_within};
 pub use sent::{
     ConversationHash, FoundContext, PreviousTurn, Resumed, SentId, SentRequest, SentRequests,
     SharedPrefix, Usage,

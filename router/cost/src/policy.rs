@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::candidate::{Load, share};
+use crate::share::share;
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -117,20 +117,6 @@ impl Policy {
             if !(0.0..=1.0).contains(&value) {
                 wrong(key, value, "a number from 0 to 1");
             }
-        }
-    }
-
-    /// The tokens that an engine can keep. Its tier has a copy of what is in its KV cache. `None` if it does
-    /// not report its size.
-    pub(crate) fn cache_tokens(&self, load: &Load) -> Option<u32> {
-        (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens_at(Some(load))))
-    }
-
-    /// The size of an engine's CPU tier: the setting, or else the engine's report. 0: unknown.
-    pub(crate) fn tier_tokens_at(&self, load: Option<&Load>) -> u32 {
-        match load {
-            Some(load) if self.tier_tokens == 0 => load.tier_tokens,
-            _ => self.tier_tokens,
         }
     }
 

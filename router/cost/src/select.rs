@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use self::ranking::{RankedCandidate, Ranking};
 pub use self::wait_limit::WaitLimit;
-use crate::candidate::{Candidate, share};
+use crate::candidate::Candidate;
 use crate::cost::{Cost, CostModel, mean, peer};
 use crate::jitter::Jitter;
 use crate::policy::Policy;
+use crate::request::SelectionRequest;
+use crate::share::share;
 
 /// How many candidates' costs a selection reports.
 const COSTS_REPORTED: usize = 8;
@@ -24,22 +26,6 @@ const LOAD_SECONDS_MAX: f64 = 0.4;
 
 /// How widely requests are spread because news is under way, as a multiple of the time for a usual prompt.
 const UNHEARD_SPREAD: f64 = 2.0;
-
-/// What the selection needs to know of a request.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SelectionRequest {
-    /// Tokens of the prompt; 0: unknown.
-    pub prompt_tokens: u32,
-    /// Below 0 the request is shed when every endpoint is saturated.
-    pub priority: i32,
-    /// Decides among near-ties. Requests with the same seed break ties the same way.
-    pub seed: u64,
-    /// How many endpoints to rank; 0 counts as 1.
-    pub choices: usize,
-    /// Share of the pool's requests that only engines' metrics show: 0 to 1. The larger it is, the
-    /// wider requests are spread, because their senders see the same endpoint idle as this picker.
-    pub others: f64,
-}
 
 /// Where a request should go.
 #[derive(Debug, Clone, PartialEq)]

@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
-use crate::candidate::{Candidate, InFlight, Load};
+use crate::candidate::Candidate;
 use crate::capacity::Precedence;
+use crate::load::{InFlight, Load};
 use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, Conversations};
 use crate::sent::prefills::{Prefills, Progress};

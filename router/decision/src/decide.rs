@@ -2,10 +2,7 @@
 //! as [`Routed`] says, and reports what becomes of it.
 
 mod cluster_hop;
-mod prefill;
-mod route_request;
 mod routed;
-mod subset;
 
 use std::time::Duration;
 
@@ -14,18 +11,13 @@ use bytes::Bytes;
 use router_monitor::PickerLoad;
 use router_openai::{Refused, RefusedKind};
 
-use crate::{OtherPickers, ScoreError};
+use crate::{OtherPickers, RouteRequest, ScoreError};
 
-pub use cluster_hop::{ClusterHop, LIMITED_HEADER, REGIONS_HEADER};
-pub use prefill::{Prefill, can_transfer, needs_prefill};
-pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
-pub use route_request::{ClientOrigin, KeyLimit, KnownClient, RouteRequest, TokenPrompt};
+pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
 pub(crate) use routed::host_of;
 pub use routed::{
     P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER, Transfers,
 };
-pub(crate) use subset::AddressSet;
-pub use subset::{Subset, SubsetEntry, allowed};
 
 #[async_trait]
 pub trait Decide: Send + Sync + 'static {

@@ -42,6 +42,7 @@ mod needs;
 // What the steps share.
 mod hash;
 mod memory;
+mod news;
 mod objective;
 mod refusals;
 mod request;
@@ -51,22 +52,25 @@ mod stats;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClientOrigin, ClusterHop, Decide, KeyLimit, KnownClient, LIMITED_HEADER, P2pSource,
-    PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, REGIONS_HEADER, RouteRequest, Routed,
-    SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt, Transfers, allowed, can_transfer,
-    needs_prefill,
+    ClusterHop, Decide, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS,
+    Routed, SOURCE_HEADER, Transfers,
 };
 pub use decider::Decider;
 pub use departed::DepartureRemover;
 pub use filter::EngineUse;
 pub use hash::{TenantHash, stable_hash};
-pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
+pub use lifecycle::{
+    End, Explanation, Prefill, RequestEvent, ResponseObserver, can_transfer, needs_prefill,
+};
 pub use live::OtherPickers;
 pub use needs::{ModelNeed, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
-pub use request::{Requirements, reads_header};
+pub use request::{
+    ClientOrigin, KeyLimit, KnownClient, REGIONS_HEADER, Requirements, RouteRequest, Subset,
+    SubsetEntry, TokenPrompt, allowed, reads_header,
+};
 pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,

@@ -11,6 +11,7 @@ mod driver;
 mod machine;
 mod observer;
 mod prediction;
+mod prefill;
 mod summary;
 
 use std::sync::Arc;
@@ -23,9 +24,11 @@ use crate::memory::prefixes::PendingPrefix;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
-use crate::{DecisionStats, Mode, Prefill, Scorers};
+use crate::{DecisionStats, Mode, Scorers};
 
 pub use observer::{Explanation, RequestEvent, ResponseObserver};
+pub use prefill::{Prefill, can_transfer, needs_prefill};
+pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 pub use router_openai::End;
 
 /// What a decision hands over when it has committed a request to an engine.

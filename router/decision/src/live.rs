@@ -26,7 +26,6 @@ mod trials;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use common_live::{Exchange, News, Received};
@@ -34,7 +33,6 @@ use common_server::metrics::Gauge;
 use proto_api::v1::PickerNews;
 use router_cost::{NEWS_INTERVAL, URGENT_NEWS_PAUSE};
 use router_monitor::{EngineKeys, Engines, SampleExchange};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
@@ -45,6 +43,7 @@ use self::samples::SamplesTopic;
 use self::trials::TrialsTopic;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::media::MediaMemory;
+use crate::news::{NewsBell, Origin, Topic};
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
@@ -52,50 +51,6 @@ pub use inquiries::OtherPickers;
 
 /// A picker without others only follows its pool's name, and discards its news.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);
-
-/// One kind of news. Each topic has fields of its own in [`PickerNews`].
-pub(crate) trait Topic: Send + 'static {
-    /// Writes what has changed since the last call.
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost>;
-
-    /// Nobody is there to read the changes.
-    fn discard_changes(&mut self);
-
-    fn write_whole(&mut self, news: &mut PickerNews);
-
-    fn read(&mut self, news: &PickerNews, origin: Origin);
-
-    /// Forgets a picker's part.
-    fn end_part(&mut self, picker: u64);
-}
-
-/// A topic cannot say what has changed, so the other pickers need the whole part.
-#[derive(Debug)]
-pub(crate) struct ChangesLost;
-
-#[derive(Clone, Copy)]
-pub(crate) struct Origin {
-    pub(crate) picker: u64,
-    pub(crate) sent_at: std::time::Instant,
-    /// The news replaces all that is known of that picker.
-    pub(crate) is_whole: bool,
-}
-
-/// Tells the task that there is urgent news.
-#[derive(Default)]
-pub(crate) struct NewsBell {
-    rung: Notify,
-    has_listeners: AtomicBool,
-}
-
-impl NewsBell {
-    /// Costs nothing while there is no other picker.
-    pub(crate) fn ring(&self) {
-        if self.has_listeners.load(Relaxed) {
-            self.rung.notify_one();
-        }
-    }
-}
 
 /// What the task is made of.
 pub(crate) struct LiveParts<'a> {
@@ -189,7 +144,7 @@ impl NewsTask {
                     self.count_others(&bell);
                     is_urgent |= self.exchange.is_whole_due();
                 }
-                () = bell.rung.notified(), if !is_urgent => is_urgent = true,
+                () = bell.rung(), if !is_urgent => is_urgent = true,
                 () = sleep_until(due_at) => {}
             }
 
@@ -281,7 +236,7 @@ impl NewsTask {
     fn count_others(&self, bell: &NewsBell) {
         if self.others.set_pickers(self.exchange.others()) {
             let count = self.exchange.others().len();
-            bell.has_listeners.store(count > 0, Relaxed);
+            bell.set_listeners(count);
             self.other_pickers.set(count as u64);
             tracing::info!(others = count, "pickers in the live view");
         }

@@ -22,7 +22,7 @@ use self::in_flight::InFlightTracker;
 use self::media::MediaMemory;
 use self::prefixes::PrefixMemory;
 use crate::PickerSettings;
-use crate::live::NewsBell;
+use crate::news::NewsBell;
 
 /// The engines that are remembered for one adapter.
 const ADAPTER_USERS_MAX: usize = 4;

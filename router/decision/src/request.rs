@@ -4,7 +4,9 @@ mod checkpoints;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
 mod requirements;
+mod route_request;
 mod split;
+mod subset;
 
 use std::ops::Range;
 use std::sync::Once;
@@ -19,10 +21,12 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
-use crate::RouteRequest;
 
 pub(crate) use requirements::Purpose;
-pub use requirements::Requirements;
+pub use requirements::{REGIONS_HEADER, Requirements};
+pub use route_request::{ClientOrigin, KeyLimit, KnownClient, RouteRequest, TokenPrompt};
+pub(crate) use subset::AddressSet;
+pub use subset::{Subset, SubsetEntry, allowed};
 
 /// For a prompt whose tokens are unknown.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;

@@ -13,7 +13,12 @@ use futures::future::{BoxFuture, join_all};
 use http::Uri;
 
 use crate::PeerSettings;
-use crate::view::{BOOTSTRAP_PORT, ROLE};
+
+/// The label for a pod's part in a request. A pod without it serves whole requests.
+pub(crate) const ROLE: &str = "llm-d.ai/role";
+
+/// The label for the port at which SGLang's prefill engine meets decode engines.
+pub(crate) const BOOTSTRAP_PORT: &str = "sglang.ai/bootstrap-port";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most characters of an invalid endpoint that an error quotes.

@@ -16,6 +16,7 @@ mod groups;
 #[cfg(test)]
 mod hostile;
 mod mistake;
+mod name;
 mod node;
 mod picker_config;
 mod pool;
@@ -25,13 +26,12 @@ mod resource;
 mod routing;
 
 pub(crate) use document::{Document, documents};
-pub(crate) use endpoints::{DELETION_COST, Readiness};
+pub(crate) use endpoints::{DELETION_COST, Readiness, ResolvedEndpoint};
 pub(crate) use groups::{add_workers, selector_of_sets};
 pub use mistake::{ManifestMistake, ManifestMistakes, ManifestOrigin};
+pub(crate) use name::ResourceName;
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;
 pub(crate) use pool::{InferencePool, PoolChoice};
-pub(crate) use resolve::{PoolRules, Resolved, ResolvedEndpoint, endpoints_of, resolve, rules_of};
-pub(crate) use resource::{
-    Kind, Read, Resource, ResourceName, Spec, is_about_routing, read_object,
-};
+pub(crate) use resolve::{PoolRules, Resolved, endpoints_of, resolve, rules_of};
+pub(crate) use resource::{Kind, Read, Resource, Spec, is_about_routing, read_object};

@@ -4,13 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::endpoint::PoolEndpoint;
-
-/// The label for a pod's part in a request. A pod without it serves whole requests.
-pub(crate) const ROLE: &str = "llm-d.ai/role";
-
-/// The label for the port at which SGLang's prefill engine meets decode engines.
-pub(crate) const BOOTSTRAP_PORT: &str = "sglang.ai/bootstrap-port";
+use crate::endpoint::{BOOTSTRAP_PORT, PoolEndpoint, ROLE};
 
 /// Roles of pods that answer requests; `both` is the older name of `prefill-decode`.
 const DECODE_ROLES: [&str; 4] = ["decode", "prefill-decode", "encode-prefill-decode", "both"];

@@ -7,6 +7,7 @@
 //!                              state machine
 //! ```
 
+mod answers;
 mod driver;
 mod health;
 mod limits;

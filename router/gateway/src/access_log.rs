@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::metrics::{Counter, Declare, Gauge, Registry};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use router_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::admit::api_keys::{KeyOwner, UsedKey};
-use crate::respond::early::EarlyHead;
-
-pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+use crate::admit::api_keys::{KeyOwner, KeyStats, UsedKey};
+use crate::early_head::EarlyHead;
+use crate::request::REQUEST_ID;
 
 #[derive(Debug)]
 pub struct GatewayStats {
@@ -56,18 +55,6 @@ impl Default for GatewayStats {
             registry: all.into(),
         }
     }
-}
-
-/// The counts of the keys that have one name.
-#[derive(Debug, Default)]
-pub struct KeyStats {
-    pub requests: Counter,
-    /// Requests with a status from 400 on, or whose response has failed midway.
-    pub errors: Counter,
-    /// Tokens are counted only for responses with `usage`.
-    pub prompt_tokens: Counter,
-    pub cached_tokens: Counter,
-    pub completion_tokens: Counter,
 }
 
 /// One request's access log line, written on drop.

@@ -20,22 +20,23 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::access_log::{AccessLine, GatewayStats, REQUEST_ID};
+use crate::access_log::{AccessLine, GatewayStats};
 use crate::admit::api_keys::{Keys, UsedKey};
 use crate::admit::body::BodyMemory;
 use crate::admit::circles::CircleGuard;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
 use crate::admit::permits::PermitLimit;
+use crate::early_head::EarlyHead;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::SamplePermits;
 use crate::own_answers::{self, refusal};
+use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
-use crate::respond::early::{EarlyHead, error_event};
+use crate::respond::early::{error_event, respond_early};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
 use crate::send::peers::{CLUSTER_HEADER, REACHED_HEADER, allowed_clusters, take_passed_models};
-use crate::send::request::EngineRequest;
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
 use crate::subset::search::{Location, SearchQueue};
@@ -134,7 +135,7 @@ impl Gateway {
         // hyper reserves a future's size for as long as the connection lasts. The memory of a boxed
         // future is free while the answer streams.
         let answering = Box::pin(self.answer(client, request, early_head.clone()));
-        early_head.respond(answering, comment_interval)
+        respond_early(early_head, answering, comment_interval)
     }
 
     async fn answer(

@@ -11,17 +11,19 @@
 
 mod access_log;
 mod admit;
+mod early_head;
 mod gateway;
 mod key_metrics;
 mod own_answers;
+mod request;
 mod respond;
 mod send;
 mod server;
 mod settings;
 mod subset;
 
-pub use access_log::{GatewayStats, KeyStats};
-pub use admit::api_keys::{Keys, KeysError};
+pub use access_log::GatewayStats;
+pub use admit::api_keys::{KeyStats, Keys, KeysError};
 pub use gateway::Gateway;
 pub use key_metrics::KeyCollector;
 pub use server::{PROTOCOLS, serve, serve_connections};

@@ -6,7 +6,6 @@ mod candidates;
 pub(crate) mod connection;
 pub(crate) mod peers;
 mod plain;
-pub(crate) mod request;
 mod suspects;
 mod transfers;
 mod tries;

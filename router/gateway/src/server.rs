@@ -10,7 +10,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::{BoundPort, ListenerSettings};
+use common_server::listener::ListenerSettings;
+use common_server::port::BoundPort;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use hyper::service::service_fn;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
-use crate::send::request::EngineRequest;
+use crate::request::EngineRequest;
 use named_model::models_beside_json;
 pub(crate) use named_model::unread_model;
 

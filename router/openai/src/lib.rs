@@ -5,7 +5,7 @@
 //!
 //! | step | types | module |
 //! |---|---|---|
-//! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request` |
+//! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request`, `headers` |
 //! | decompress the body | [`BodyDecoder`] | `encoding` |
 //! | check what the client tells an engine | [`Steering`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
@@ -16,6 +16,7 @@
 //! | judge its end | [`End`] | `response` |
 
 mod encoding;
+mod headers;
 mod refusal;
 mod request;
 mod response;
@@ -23,16 +24,17 @@ mod text;
 mod transfer_bodies;
 
 pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
+pub use headers::{CLIENT_HEADER, Headers};
 pub use refusal::{Immediate, RESERVE, Refused, RefusedKind};
 pub use request::body::{BodyError, BodyFields, Member, Turn};
-pub use request::headers::{CLIENT_HEADER, Headers};
 pub use request::multimodal::{MEDIA_BYTES, NamedMedia, text_bytes, with_hashed_media};
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
 pub use response::end::{End, ResponseFault};
+pub use response::first_events::Progress;
 pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
-pub use response::sse::{Progress, has_only_comments};
+pub use response::sse::has_only_comments;
 pub use response::tap::ResponseTap;
 pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};

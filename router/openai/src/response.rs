@@ -1,7 +1,7 @@
 //! What an engine answers. Responses are read while they stream through, in bounded memory.
 
 pub(crate) mod end;
-mod first_events;
+pub(crate) mod first_events;
 pub(crate) mod halves;
 mod last_events;
 pub(crate) mod model_name;

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::access::Right;
-use common_server::audit::Caller;
+use common_server::access::{Caller, Right};
 use common_server::guard::RequestTimeout;
 use ipnet::IpNet;
 use proto_api::v1::picker_server::{self, PickerServer};

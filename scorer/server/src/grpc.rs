@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use common_server::admin::Readiness;
 use common_server::guard::RequestTimeout;
-use common_server::listener::BoundPort;
+use common_server::port::BoundPort;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use indexer_store::IndexWatch;

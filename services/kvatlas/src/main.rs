@@ -48,7 +48,7 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
             roles::run(Role::Standalone, &args, flags, roles::standalone::start).await
         }
         Command::Gateway(args) => {
-            roles::run(Role::Gateway, &args, flags, roles::gateway::start).await
+            roles::run(Role::Gateway, &args, flags, roles::start_gateway).await
         }
         Command::Ingestor(args) => {
             roles::run(Role::Ingestor, &args, flags, roles::ingestor::start).await

@@ -22,4 +22,16 @@ pub(crate) mod standalone;
 pub(crate) mod store;
 mod warm_up;
 
+use anyhow::Result;
+use services_config::Config;
+
 pub(crate) use process::{Process, Reloads, run, tune_system};
+
+/// Without configured scorers, a gateway's process also runs a scorer, a store and an ingestor.
+pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
+    if config.epp.scorers.is_empty() {
+        standalone::start_gateway(config, process).await
+    } else {
+        gateway::start(config, process).await
+    }
+}

@@ -8,6 +8,7 @@ mod backlog;
 mod ingestors;
 mod pool;
 mod processes;
+mod publisher_context;
 mod publishers;
 mod scorer;
 mod shared_store;

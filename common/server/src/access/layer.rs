@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame};
 use tonic::Status;
 use tower::{Layer, Service};
 
-use super::revocable::Revocable;
+use super::revocable::{GuardedBody, Revocable};
 use super::{AllowedClients, Denied};
 use crate::http::error_response;
 
@@ -71,18 +71,6 @@ where
             Ok(response.map(|body| Revocable::response(body, claim)))
         })
     }
-}
-
-/// The body of a protocol, which knows how that protocol refuses a client.
-pub trait GuardedBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
-    fn boxed(body: impl Body<Data = Bytes, Error = Self::Error> + Send + 'static) -> Self;
-
-    fn refusal(denied: Denied) -> Response<Self>;
-
-    fn error(denied: Denied) -> Self::Error;
-
-    /// The end of a response that has begun.
-    fn last_frame(denied: Denied) -> Result<Frame<Bytes>, Self::Error>;
 }
 
 impl GuardedBody for axum::body::Body {

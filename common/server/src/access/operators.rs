@@ -7,8 +7,7 @@ use std::sync::Arc;
 use axum::http::Request;
 use ipnet::IpNet;
 
-use super::Denied;
-use crate::audit::Caller;
+use super::{Caller, Denied};
 
 /// The gRPC calls of a port that change a pool, and the networks that may make them.
 #[derive(Clone)]

@@ -5,10 +5,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Bytes;
+use axum::http::Response;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::{Claim, Denied, GuardedBody};
+use super::{Claim, Denied};
+
+/// The body of a protocol, which knows how that protocol refuses a client.
+pub trait GuardedBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
+    fn boxed(body: impl Body<Data = Bytes, Error = Self::Error> + Send + 'static) -> Self;
+
+    fn refusal(denied: Denied) -> Response<Self>;
+
+    fn error(denied: Denied) -> Self::Error;
+
+    /// The end of a response that has begun.
+    fn last_frame(denied: Denied) -> Result<Frame<Bytes>, Self::Error>;
+}
 
 pub(super) struct Revocable<B> {
     /// `None` after the revocation, which frees all that the stream has held.

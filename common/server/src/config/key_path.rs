@@ -3,7 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::sources::MAX_DEPTH;
+/// The deepest nesting of sections and lists.
+pub(super) const MAX_DEPTH: usize = 16;
 
 /// A path of keys from the root of the configuration. Elements of a list are
 /// numbers. Keys that contain a dot are written in double quotes.

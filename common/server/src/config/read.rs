@@ -10,8 +10,7 @@ use serde_path_to_error::{Path, Segment};
 use serde_yaml_ng::Value;
 
 use super::key_path::KeyPath;
-use super::mistakes::Mistakes;
-use super::sources::NO_BREAK_SPACE;
+use super::mistakes::{Mistakes, NO_BREAK_SPACE};
 use super::text::from_home;
 
 /// Deserialization gives up after this many attempts: such a file is not a KVAtlas configuration.

@@ -7,17 +7,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_yaml_ng::{Mapping, Value};
 
-use super::key_path::KeyPath;
+use super::key_path::{KeyPath, MAX_DEPTH};
 use super::lines::{line_of, nearest_line_of};
-use super::mistakes::{Mistakes, Origin};
+use super::mistakes::{Mistakes, NO_BREAK_SPACE, Origin};
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The deepest nesting of sections and lists.
-pub(super) const MAX_DEPTH: usize = 16;
 /// The deepest nesting of brackets. Parsing time is quadratic in it.
 pub const OPEN_BRACKETS_MAX: usize = 1_000;
 const ENV_PREFIX: &str = "KVATLAS__";
@@ -253,8 +251,6 @@ fn stray_character_in(line: &str) -> Option<&'static str> {
         None
     }
 }
-
-pub(super) const NO_BREAK_SPACE: &str = "a no-break space where YAML wants an ordinary one";
 
 /// Converts all keys to strings. Drops a list setting without a value (`key:`), so that its default
 /// applies.

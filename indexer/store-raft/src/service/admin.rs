@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use proto_api::v1::store_admin_server::StoreAdmin;
 use proto_api::v1::{
     InitialiseStoreRequest, JoinStoreRequest, StoreAdminReply, StoreNodeRequest, StoreStatus,

@@ -19,7 +19,7 @@ use crate::listing::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
 /// How long a command waits until the pickers have applied its change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct ClusterDrains {
+pub(crate) struct ClusterDrains {
     pub(super) member: Arc<Member>,
     /// By cluster.
     known: Mutex<BTreeMap<String, KnownSet>>,
@@ -58,7 +58,7 @@ impl ClusterDrains {
     ///
     /// # Errors
     /// Why the store may lack some of the drains.
-    pub(super) async fn begin(&self, wanted: &[(PoolName, DrainTarget)]) -> Result<(), String> {
+    pub(crate) async fn begin(&self, wanted: &[(PoolName, DrainTarget)]) -> Result<(), String> {
         let mut changes: BTreeMap<&str, DrainChange> = BTreeMap::new();
         for (pool, target) in wanted {
             let change = changes.entry(&pool.cluster).or_default();
@@ -95,7 +95,7 @@ impl ClusterDrains {
     ///
     /// # Errors
     /// Why the store may still have some of the drains.
-    pub(super) async fn end(&self, drains: &[PoolDrain]) -> Result<(), String> {
+    pub(crate) async fn end(&self, drains: &[PoolDrain]) -> Result<(), String> {
         let mut changes: BTreeMap<&str, DrainChange> = BTreeMap::new();
         for drain in drains {
             let change = changes.entry(&drain.pool.cluster).or_default();
@@ -110,7 +110,7 @@ impl ClusterDrains {
     }
 
     /// The answer about `endpoints`, for which the store has `drains`.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &self,
         endpoints: Vec<EndpointListing>,
         drains: &[PoolDrain],
@@ -176,7 +176,7 @@ impl ClusterDrains {
     }
 
     /// The names of the other pickers that are joined and serve any of these pools.
-    pub(super) fn other_pickers(&self, wanted: &[(PoolName, DrainTarget)]) -> BTreeSet<String> {
+    pub(crate) fn other_pickers(&self, wanted: &[(PoolName, DrainTarget)]) -> BTreeSet<String> {
         let news = self.news();
         let pickers = Pickers::of(&news);
 

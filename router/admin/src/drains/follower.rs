@@ -37,12 +37,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 const START_TICK: Duration = Duration::from_millis(5);
 
 pub struct DrainFollower {
-    pub(super) cluster: ClusterDrains,
+    pub(crate) cluster: ClusterDrains,
     pub(super) control: PoolControl,
     pub(super) engines: Arc<Engines>,
     decider: Arc<Decider>,
     /// `epp.cluster`, or empty.
-    pub(super) cluster_name: String,
+    pub(crate) cluster_name: String,
     has_scorers: bool,
     memory: Mutex<DrainMemory>,
     /// `None` until any scorer has been heard.
@@ -138,7 +138,7 @@ impl DrainFollower {
     }
 
     /// The names of this picker's pools.
-    pub(super) fn pools(&self) -> Vec<String> {
+    pub(crate) fn pools(&self) -> Vec<String> {
         let view = self.control.view();
         if view.pools.is_empty() {
             return vec![view.pool.clone()];
@@ -168,7 +168,7 @@ impl DrainFollower {
 
     /// The store's drains of this picker's pools, corrected after a restore. `None` until any scorer has
     /// been heard.
-    pub(super) fn stored(&self) -> Option<Vec<PoolDrain>> {
+    pub(crate) fn stored(&self) -> Option<Vec<PoolDrain>> {
         let pools = self.pools();
         let mut memory = self.memory.lock();
         let (stored, restores) = self.cluster.with_restores(&self.cluster_name)?;
@@ -179,14 +179,14 @@ impl DrainFollower {
     }
 
     /// Whether this picker has scorers, and none of them tells it the store's drains at present.
-    pub(super) fn misses_store(&self) -> bool {
+    pub(crate) fn misses_store(&self) -> bool {
         let news = self.cluster.news();
         let mut sets = news.values().map(|news| &news.sets);
         self.has_scorers && !sets.any(|sets| sets.contains_key(&self.cluster_name))
     }
 
     /// Stops obeying these drains, although the store has them.
-    pub(super) fn lift(&self, drains: &[PoolDrain]) {
+    pub(crate) fn lift(&self, drains: &[PoolDrain]) {
         for known in self
             .followed
             .lock()
@@ -198,7 +198,7 @@ impl DrainFollower {
     }
 
     /// Puts the store's drains in force, and reports.
-    pub(super) fn step(&self) {
+    pub(crate) fn step(&self) {
         let mut followed = self.followed.lock();
         let mut report = v1::DrainReport {
             cluster: self.cluster_name.clone(),

@@ -11,7 +11,7 @@ use axum::http::{Extensions, StatusCode, Uri};
 use axum::response::Json;
 use axum::routing::{get, post};
 use common_live::Member;
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use ipnet::IpNet;
 use proto_model::DrainedEndpoint;
 use router_discovery::DrainTarget;
@@ -20,8 +20,7 @@ use tower::ServiceExt;
 use super::cluster::ClusterDrains;
 use super::{PoolDrain, PoolName, stays_drained};
 use crate::listing::{DrainAnswer, EndpointListing, PoolListing};
-use crate::operators::{HttpError, authorize};
-use crate::pool::PoolEdit;
+use crate::operators::{HttpError, PoolEdit, authorize};
 
 const ONLY_AT_PICKER: &str = "this process has no pool of its own. It drains an endpoint for all \
     pickers, and ends that drain; for anything else ask a gateway or a picker\n";

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use crate::candidate::{Candidate, InFlight, share_of_others};
+use crate::candidate::{Candidate, share_of_others};
 use crate::cost::{Cost, CostModel, mean};
+use crate::load::InFlight;
 use crate::policy::Policy;
 
 /// What leaving the cluster costs beside the round trip: a second decision, a longer upload, and a

@@ -1,9 +1,11 @@
 //! What the cost needs to know of the pool as a whole. All of it is means over the candidates, so a
 //! sample of a large pool gives about the same.
 
-use crate::candidate::{Candidate, Load, share};
+use crate::candidate::Candidate;
 use crate::cost::mean;
+use crate::load::Load;
 use crate::policy::Policy;
+use crate::share::share;
 use crate::speed::{DecodeSpeed, PrefillSpeed};
 
 /// The size of a KV cache if no engine reports one.

@@ -1,10 +1,11 @@
 //! The engines that the requests in flight at a group need.
 
 use super::Member;
-use crate::candidate::{Load, share};
 use crate::capacity::BATCH_SHARE_TARGET;
 use crate::cost::mean;
+use crate::load::Load;
 use crate::policy::Policy;
+use crate::share::share;
 
 /// Until a limit is known, a batch is taken to have so many times the places of the largest one seen. The group
 /// then shrinks step by step, and meets the limit with a short queue.

@@ -30,9 +30,9 @@ use super::request_queue::{FlowId, Position};
 use super::supply::Supply;
 use super::waiting::Waiting;
 use crate::hash::RequestHash;
-use crate::live::NewsBell;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::{TenantPermit, Tenants};
+use crate::news::NewsBell;
 use crate::objective::TtftObjective;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, Scorers};
 

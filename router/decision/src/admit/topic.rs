@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_api::v1::{PickerNews, QueueNews};
 
 use super::queue::Queue;
-use crate::live::{ChangesLost, Origin, Topic};
+use crate::news::{ChangesLost, Origin, Topic};
 
 pub(super) struct QueueTopic {
     queue: Arc<Queue>,

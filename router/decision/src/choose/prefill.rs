@@ -10,8 +10,8 @@ use router_openai::{Refused, RefusedKind};
 use super::Assignment;
 use super::comparison::Comparison;
 use crate::admit::Admitted;
-use crate::decide::{is_sglang, prefill_attempt};
 use crate::filter::{Eligible, keep_best};
+use crate::lifecycle::{is_sglang, prefill_attempt};
 use crate::{PickerSettings, can_transfer, needs_prefill, no_prefill};
 
 /// The preference by which llm-d's coordinator wants a request served only from the cache.

@@ -8,11 +8,7 @@ use router_openai::CLIENT_HEADER;
 
 use crate::hash::TenantHash;
 use crate::objective::TtftObjective;
-use crate::{ClientOrigin, KnownClient};
-
-/// The regions in which a request may be served, with commas between them. If the header stands
-/// several times, a region must be in each.
-pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
+use crate::{ClientOrigin, KnownClient, REGIONS_HEADER};
 
 /// `true` if a request counts against a limit in the cluster where it entered. Only a peer's key is believed.
 pub const LIMITED_HEADER: &str = "x-kvatlas-limited";

@@ -8,7 +8,7 @@ use router_monitor::Engine;
 use router_openai::{ApiPath, ModelNameRestorer, TransferBodies, parse_body};
 use serde_json::{Value, json};
 
-use super::PrefillPrompt;
+use crate::lifecycle::PrefillPrompt;
 use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
 /// Tells an engine with several data-parallel ranks which one to use.

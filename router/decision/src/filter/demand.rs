@@ -7,19 +7,10 @@ use router_monitor::{Engine, HealthTier};
 use tokio::time::Instant;
 
 use super::Filter;
-use super::eligible_set::Group;
+use super::eligible_set::{DemandSnapshot, Group};
 
 /// Engines that are read under one lock, which every pick needs.
 const READ_AT_ONCE: usize = 32;
-
-/// The demand of a large group, which is too costly to read for each request.
-#[derive(Clone, Copy)]
-pub(super) struct DemandSnapshot {
-    demand: Demand,
-    read_at: Instant,
-    /// The ledger's sum before the demand was read.
-    added_tokens: u64,
-}
 
 impl Filter {
     pub(super) fn demand_of(&self, group: &Group) -> Demand {

@@ -11,13 +11,12 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use router_cost::{COMPARED_WHOLE_MAX, Policy, draw};
+use router_cost::{COMPARED_WHOLE_MAX, Demand, Policy, draw};
 use router_monitor::{Engine, EngineId, Engines, Roster, SleepCounts};
 use router_openai::Refused;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::demand::DemandSnapshot;
 use super::rules;
 use crate::hash::EnginesHash;
 use crate::request::{Purpose, Requirements};
@@ -110,6 +109,15 @@ pub(super) struct Group {
     saturated_at: Mutex<Option<Instant>>,
     /// The recent counts that found no capacity or no known load, by their asker.
     empty_counts: Mutex<HashMap<u64, (Instant, Option<usize>)>>,
+}
+
+/// The demand of a large group, which is too costly to read for each request.
+#[derive(Clone, Copy)]
+pub(super) struct DemandSnapshot {
+    pub(super) demand: Demand,
+    pub(super) read_at: Instant,
+    /// The ledger's sum before the demand was read.
+    pub(super) added_tokens: u64,
 }
 
 impl Group {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{AdapterNews, PickerNews};
 use router_monitor::{AdapterRecord, Engines};
 
-use super::{ChangesLost, Origin, Topic};
+use crate::news::{ChangesLost, Origin, Topic};
 
 pub(super) struct AdaptersTopic {
     engines: Arc<Engines>,

@@ -9,7 +9,7 @@ use proto_api::v1::{BacklogNews, ModelBacklog, PickerNews};
 use router_cost::Backlog;
 use tokio::time::Instant;
 
-use super::{ChangesLost, Origin, Topic};
+use crate::news::{ChangesLost, Origin, Topic};
 
 /// Counting visits every waiting request, so the others are told only this often.
 const INTERVAL: Duration = Duration::from_millis(250);

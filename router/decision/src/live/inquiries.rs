@@ -17,7 +17,7 @@ use router_monitor::{EngineId, EngineKeys};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use super::NewsBell;
+use crate::news::NewsBell;
 
 /// Answers take milliseconds. After this time the asker goes on without one.
 const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use proto_api::v1::{MediaNews, PickerNews};
 use router_monitor::EngineKeys;
 
-use super::{ChangesLost, Origin, Topic};
 use crate::hash::MediaHash;
 use crate::memory::media::{MediaMemory, MediaReceipt};
+use crate::news::{ChangesLost, Origin, Topic};
 
 pub(super) struct MediaTopic {
     memory: Arc<MediaMemory>,
@@ -25,7 +25,7 @@ impl MediaTopic {
         }
 
         self.keys.refresh();
-        for &(id, engine) in receipts {
+        for &(MediaHash(id), engine) in receipts {
             if let Some(engine) = self.keys.key(engine) {
                 news.media.push(MediaNews { id, engine });
             }

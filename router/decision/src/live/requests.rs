@@ -12,9 +12,9 @@ use router_cost::{
 };
 use router_monitor::{EngineId, EngineKeys};
 
-use super::{ChangesLost, Origin, Topic};
 use crate::memory::Placement;
 use crate::memory::in_flight::InFlightTracker;
+use crate::news::{ChangesLost, Origin, Topic};
 
 /// What news is taken to spend on the network, which no age shows.
 const NETWORK_TIME: Duration = Duration::from_millis(1);

@@ -7,8 +7,8 @@ use router_cost::NEWS_INTERVAL;
 use router_monitor::{EngineKeys, SampleExchange};
 use tokio::time::Instant;
 
-use super::{ChangesLost, Origin, Topic};
 use crate::PickerSettings;
+use crate::news::{ChangesLost, Origin, Topic};
 
 /// Samples are sent this often within one interval between scrapes.
 const BATCHES_PER_INTERVAL: u32 = 4;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{ConnectorNews, PickerNews};
 use router_monitor::Engines;
 
-use super::{ChangesLost, Origin, Topic};
+use crate::news::{ChangesLost, Origin, Topic};
 
 pub(super) struct TrialsTopic {
     engines: Arc<Engines>,

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Placement;
-use crate::live::NewsBell;
+use crate::news::NewsBell;
 
 pub(crate) struct InFlightTracker {
     ledger: Mutex<Ledger<EngineId>>,

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::RouteRequest;
 use crate::hash::MediaHash;
-use crate::live::NewsBell;
+use crate::news::NewsBell;
 use crate::request::ParsedRequest;
 
 /// Clients choose the uuids, so their number needs a limit. It also limits one piece of news.

@@ -14,9 +14,12 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine};
 use router_openai::{ApiPath, Headers, RESERVE};
 
-use crate::decide::AddressSet;
-use crate::request::ParsedRequest;
-use crate::{REGIONS_HEADER, RouteRequest};
+use crate::RouteRequest;
+use crate::request::{AddressSet, ParsedRequest};
+
+/// The regions in which a request may be served, with commas between them. If the header stands
+/// several times, a region must be in each.
+pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
 
 /// The headers from which requirements are read.
 pub(super) const HEADERS: [&str; 2] = [HOP_HEADER, REGIONS_HEADER];

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use serde_json::Value;
 
 use super::mistake::{ManifestOrigin, quoted};
 use super::node::{ManifestFields, ManifestNode};
+use crate::endpoint::PoolEndpoint;
 use crate::endpoint::PoolEndpoint;
 
 /// The most endpoints in one list.
@@ -37,6 +39,12 @@ pub(crate) struct EngineAddress {
     pub(crate) readiness: Readiness,
     /// The pod's [`DELETION_COST`]. Endpoints lack it, so that a patch of it changes no view.
     pub(crate) deletion_cost: i32,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ResolvedEndpoint {
+    pub(crate) endpoint: Arc<PoolEndpoint>,
+    pub(crate) readiness: Readiness,
 }
 
 /// Of two pods at one address, the one with the greater readiness counts.

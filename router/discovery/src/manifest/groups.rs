@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::resolve::ResolvedEndpoint;
+use super::endpoints::ResolvedEndpoint;
 use super::resource::{Resource, Spec};
 use crate::PoolEndpoint;
 

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::mistake::quoted;
+use super::name::ResourceName;
 use super::node::{ManifestFields, ManifestNode};
-use super::resource::ResourceName;
 use crate::view::{EstimatedRouting, Strategy};
 
 /// Chooses how endpoints are picked where no policy does.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::endpoints::Readiness;
+use super::endpoints::{Readiness, ResolvedEndpoint};
 use super::groups::add_workers;
 use super::mistake::ManifestMistake;
 use super::pool::{InferencePool, PoolChoice};
@@ -41,12 +41,6 @@ pub(crate) struct Resolved {
     pub(crate) pool: String,
     pub(crate) rules: PoolRules,
     pub(crate) endpoints: BTreeMap<SocketAddr, ResolvedEndpoint>,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ResolvedEndpoint {
-    pub(crate) endpoint: Arc<PoolEndpoint>,
-    pub(crate) readiness: Readiness,
 }
 
 impl Resolved {

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::endpoints::{EngineAddress, endpoint_list, pod};
 use super::mistake::{ManifestMistake, ManifestOrigin, quoted};
+use super::name::ResourceName;
 use super::node::{DocumentMistakes, ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup, inference_pool};
 use super::references::PoolReferences;
@@ -16,19 +17,6 @@ use crate::view::{ModelRule, Strategy};
 /// The deepest nesting of `List` objects.
 const LIST_DEPTH_MAX: usize = 4;
 const LIST_ITEMS_MAX: usize = 20_000;
-
-/// Names one resource of a kind.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ResourceName {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
-}
-
-impl fmt::Display for ResourceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
 
 /// A valid manifest of a kind that the picker uses.
 #[derive(Debug, Clone, PartialEq)]

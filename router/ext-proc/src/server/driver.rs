@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Code, Status};
 
+use super::answers::{Answers, WaitingAnswer};
 use super::limits::{BufferedBytes, StreamContext, StreamPermit};
 use super::messages::{HEADERS_BYTES_MAX, MessageError, Messages};
-use super::service::{Answers, WaitingAnswer};
 use crate::envoy::ProcessingRequest;
 use crate::guesses::EnvoyObserver;
 use crate::stream::{

@@ -22,8 +22,9 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::server::NamedService;
 
+use super::answers::{Answers, WaitingAnswer};
 use super::driver::StreamDriver;
-use super::limits::{BufferedBytes, StreamContext, StreamPermit};
+use super::limits::{StreamContext, StreamPermit};
 use super::messages::Messages;
 use crate::stream::PickerMessage;
 use crate::wire;
@@ -34,25 +35,6 @@ const ANSWERS_QUEUED_MAX: usize = 4;
 /// How long a finished stream is still read, until the gateway closes it. Otherwise messages in
 /// transit would cause errors.
 const LINGER: Duration = Duration::from_secs(2);
-
-pub(super) type Answers = mpsc::Sender<WaitingAnswer>;
-
-/// An answer that the gateway has not taken yet.
-pub(super) struct WaitingAnswer {
-    /// A gRPC message, or how the stream ends.
-    pub(super) message: Result<Bytes, Status>,
-    /// Released when the gateway reads the answer.
-    pub(super) held: Option<BufferedBytes>,
-}
-
-impl From<Status> for WaitingAnswer {
-    fn from(status: Status) -> Self {
-        Self {
-            message: Err(status),
-            held: None,
-        }
-    }
-}
 
 #[derive(Clone)]
 pub(super) struct Processor {

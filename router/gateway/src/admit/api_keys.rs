@@ -14,13 +14,13 @@ use common_engine::EngineKey;
 use common_server::access::{bearer_token, digest};
 use common_server::config::{entries, read_text};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::metrics::Counter;
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
 use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
-use crate::access_log::KeyStats;
 use crate::admit::key_line::{self, KeyAttributes};
 
 /// The longest file of keys. It is enough for a million keys.
@@ -63,6 +63,18 @@ struct KeyTable {
     wrong: Option<String>,
     /// The first line that is probably meant otherwise.
     first_warning: Option<String>,
+}
+
+/// The counts of the keys that have one name.
+#[derive(Debug, Default)]
+pub struct KeyStats {
+    pub requests: Counter,
+    /// Requests with a status from 400 on, or whose response has failed midway.
+    pub errors: Counter,
+    /// Tokens are counted only for responses with `usage`.
+    pub prompt_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub completion_tokens: Counter,
 }
 
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use router_openai::{Refused, RefusedKind, Steering};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::send::request::EngineRequest;
+use crate::request::EngineRequest;
 
 /// The routes that read `keep_alive`.
 const PATHS: [&str; 4] = [

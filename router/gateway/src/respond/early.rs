@@ -6,41 +6,24 @@
 
 use std::future::poll_fn;
 use std::mem::take;
-use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Response};
+use http::Response;
 use hyper::body::{Body, Frame};
-use parking_lot::Mutex;
 use router_openai::{ApiPath, Refused, ResponseTap};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::body::{CUT_DELAY, PolledFrame, ResponseBody};
 use super::silence::{AFTER_COMMENT, COMMENT};
+use crate::early_head::EarlyHead;
 use crate::send::connection::EngineError;
 
 /// Handles a request until its tries are over.
 type Answering = BoxFuture<'static, Response<ResponseBody>>;
-
-/// What a request's tries have for the client before they are over. It needs no waker, because its reader
-/// is the task that polls the tries.
-#[derive(Clone, Default)]
-pub(crate) struct EarlyHead(Arc<Mutex<Offer>>);
-
-#[derive(Default)]
-struct Offer {
-    headers: Option<HeaderMap>,
-    /// The engine of the last head.
-    engine: Option<SocketAddr>,
-    /// The engine's newest keep-alive comments.
-    comments: Bytes,
-    sent_at: Option<Instant>,
-}
 
 /// The body behind an early head.
 pub(crate) struct EarlyBody {
@@ -60,68 +43,32 @@ enum Stage {
     Failing(ResponseBody),
 }
 
-impl EarlyHead {
-    /// The response of `answering`, or an earlier one if `answering` offers a head and then has to wait.
-    pub(crate) async fn respond(
-        self,
-        mut answering: Answering,
-        comment_interval: Duration,
-    ) -> Response<ResponseBody> {
-        let began = Instant::now();
-        let finished = poll_fn(|cx| match answering.as_mut().poll(cx) {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending if self.0.lock().headers.is_some() => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        });
-        if let Some(response) = finished.await {
-            return response;
-        }
-
-        let headers = self.take_for_sending();
-        let mut response = Response::new(ResponseBody::Early(Box::new(EarlyBody {
-            stage: Stage::Trying(answering),
-            head: self,
-            comment_interval,
-            timer: Box::pin(sleep_until(began + comment_interval)),
-            ends_with_comment: false,
-        })));
-        *response.headers_mut() = headers;
-        response
+/// The response of `answering`, or an earlier one if `answering` offers a head and then has to wait.
+pub(crate) async fn respond_early(
+    head: EarlyHead,
+    mut answering: Answering,
+    comment_interval: Duration,
+) -> Response<ResponseBody> {
+    let began = Instant::now();
+    let finished = poll_fn(|cx| match answering.as_mut().poll(cx) {
+        Poll::Ready(response) => Poll::Ready(Some(response)),
+        Poll::Pending if head.is_offered() => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    });
+    if let Some(response) = finished.await {
+        return response;
     }
 
-    /// Offers the head of an event stream with status 200. The client gets only one head.
-    pub(crate) fn offer(&self, engine: SocketAddr, headers: HeaderMap) {
-        let mut offer = self.0.lock();
-        offer.engine = Some(engine);
-        offer.headers = offer.sent_at.is_none().then_some(headers);
-    }
-
-    pub(crate) fn pass_comments(&self, comments: Bytes) {
-        self.0.lock().comments = comments;
-    }
-
-    /// The comments that the client has not got.
-    pub(crate) fn take_comments(&self) -> Bytes {
-        take(&mut self.0.lock().comments)
-    }
-
-    pub(crate) fn is_sent(&self) -> bool {
-        self.sent_at().is_some()
-    }
-
-    pub(crate) fn sent_at(&self) -> Option<Instant> {
-        self.0.lock().sent_at
-    }
-
-    pub(crate) fn engine(&self) -> Option<SocketAddr> {
-        self.0.lock().engine
-    }
-
-    fn take_for_sending(&self) -> HeaderMap {
-        let mut offer = self.0.lock();
-        offer.sent_at = Some(Instant::now());
-        offer.headers.take().unwrap_or_default()
-    }
+    let headers = head.take_for_sending();
+    let mut response = Response::new(ResponseBody::Early(Box::new(EarlyBody {
+        stage: Stage::Trying(answering),
+        head,
+        comment_interval,
+        timer: Box::pin(sleep_until(began + comment_interval)),
+        ends_with_comment: false,
+    })));
+    *response.headers_mut() = headers;
+    response
 }
 
 impl EarlyBody {

@@ -17,8 +17,8 @@ use crate::access_log::AccessLine;
 use crate::admit::api_keys::UsedKey;
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
+use crate::request::remove_hop_by_hop_headers;
 use crate::respond::body::ResponseBody;
-use crate::send::request::remove_hop_by_hop_headers;
 use crate::send::upstream::EngineAnswer;
 
 /// A client that wants to speak another protocol.

@@ -7,11 +7,11 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use super::request::EngineRequest;
 use super::tries::Origin;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::gateway::Gateway;
+use crate::request::EngineRequest;
 
 /// Names the cluster in its answers to a peer. An error without this header comes from a proxy on the
 /// way.

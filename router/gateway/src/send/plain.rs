@@ -17,10 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
-use super::request::remove_hop_by_hop_headers;
 use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
 use super::{Answered, EngineTry, Sender};
-use crate::access_log::REQUEST_ID;
+use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
 
 /// How often a waiting request asks whether it has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -26,15 +26,12 @@ use tokio::time::{Instant, timeout};
 use self::vllm::withdrawn;
 use super::connection::EngineError;
 use super::tries::{Help, Side};
-use super::upstream::EngineAnswer;
+use super::upstream::{EngineAnswer, TRANSFER_STEP_MAX};
 use super::{Answered, EngineTry, Sender, Tried};
 use crate::settings::GatewaySettings;
 
 /// How often a waiting request looks at the states of its engines.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The longest that one step may keep a KV transfer waiting. Three steps fit into its lease.
-pub(super) const STEP_MAX: Duration = Duration::from_secs(8);
 
 impl Sender<'_> {
     pub(super) async fn send_with_helper(
@@ -176,7 +173,7 @@ async fn watched<T>(work: impl Future<Output = T>, mut is_lost: impl FnMut() -> 
         let began = Instant::now();
         let polled = timeout(WATCH_INTERVAL, &mut work).await;
 
-        if began.elapsed() >= STEP_MAX {
+        if began.elapsed() >= TRANSFER_STEP_MAX {
             return None;
         }
         if polled.is_ok() || is_lost() {

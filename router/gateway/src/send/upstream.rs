@@ -17,8 +17,10 @@ use router_openai::{PrefillHalf, Progress};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
-use super::transfers::STEP_MAX;
 use crate::settings::GatewaySettings;
+
+/// The longest that one step may keep a KV transfer waiting. Three steps fit into its lease.
+pub(super) const TRANSFER_STEP_MAX: Duration = Duration::from_secs(8);
 
 /// Engines close unused connections after 5 s.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -171,7 +173,7 @@ impl Upstream {
         request: Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
-        let within = settings.connect_timeout.min(STEP_MAX);
+        let within = settings.connect_timeout.min(TRANSFER_STEP_MAX);
         let connection = match self.idle_connection() {
             Some(connection) => connection,
             None => self.connect(within).await?,

@@ -7,7 +7,7 @@ use memchr::memmem::{find, find_iter};
 use router_openai::parse_body;
 use serde::Deserialize;
 
-use crate::send::request::EngineRequest;
+use crate::request::EngineRequest;
 
 /// How much of a form's field `model` is read, with its headers.
 const FIELD_BYTES_MAX: usize = 2048;

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::search::{Location, Query};
 use crate::admit::circles::VIA_HEADER;
 use crate::gateway::Gateway;
-use crate::send::request::EngineRequest;
+use crate::request::EngineRequest;
 
 /// The number of objects, and of conversations, whose engines are remembered.
 const OBJECTS_MAX: usize = 100_000;

@@ -3,8 +3,6 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::sse::Progress;
-
 /// Responses and messages begin with these events, also if the request then fails.
 const OPENING_EVENTS: [&str; 5] = [
     "message_start",
@@ -22,6 +20,17 @@ const STATUS_BY_MESSAGE: [(&str, u16); 5] = [
     ("maximum context length", 400),
     ("exceeds the maximum allowed length", 400),
 ];
+
+/// What a piece of a response's body says about the engine's work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// Only comments, events that also precede a failure, or an unfinished event.
+    None,
+    /// The engine has generated something.
+    Token,
+    /// A stream has begun with status 200, and has an error with this status before any token.
+    Error(u16),
+}
 
 /// The members that tell a failure from a token. The others can be long, and are skipped.
 #[derive(Default, Deserialize)]

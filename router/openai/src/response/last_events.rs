@@ -6,8 +6,7 @@ use memchr::memmem::Finder;
 use serde_json::json;
 
 use super::end::{End, ResponseFault};
-use super::first_events::progress_of;
-use super::sse::Progress;
+use super::first_events::{Progress, progress_of};
 use crate::{ApiPath, Refused};
 
 /// The last events of messages and responses. The other APIs end with `[DONE]`.

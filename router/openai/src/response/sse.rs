@@ -3,18 +3,7 @@
 use memchr::{memchr2, memmem};
 use serde::de::IgnoredAny;
 
-use super::first_events::progress_of;
-
-/// What a piece of a response's body says about the engine's work.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
-    /// Only comments, events that also precede a failure, or an unfinished event.
-    None,
-    /// The engine has generated something.
-    Token,
-    /// A stream has begun with status 200, and has an error with this status before any token.
-    Error(u16),
-}
+use super::first_events::{Progress, progress_of};
 
 impl Progress {
     /// Judges a stream that has had no token yet. `opening` begins between two events, and may end

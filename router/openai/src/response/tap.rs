@@ -1,8 +1,9 @@
 //! Follows a response's body while it streams through: its first token, its usage, and its end.
 
 use super::end::{End, ResponseFault};
+use super::first_events::Progress;
 use super::last_events::LastEvents;
-use super::sse::{Lines, Opening, Progress, has_only_comments};
+use super::sse::{Lines, Opening, has_only_comments};
 use super::usage::{Tail, Usage, in_line, media_type};
 use crate::encoding::{Coding, Inflater};
 use crate::{ApiPath, Refused};

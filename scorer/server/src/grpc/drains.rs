@@ -1,6 +1,6 @@
 //! `kvatlas.v1.Drains`.
 
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use proto_api::v1::drains_server::Drains as DrainsRpc;
 use proto_api::v1::{ChangeDrainsRequest, DrainChange, DrainSet};
 use tonic::{Request, Response, Status};

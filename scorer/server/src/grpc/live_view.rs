@@ -1,7 +1,7 @@
 //! `kvatlas.v1.LiveView`.
 
 use common_live::ScorerStream;
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use proto_api::v1::ProcessMessage;
 use proto_api::v1::live_view_server::LiveView;
 use tonic::{Request, Response, Status, Streaming};

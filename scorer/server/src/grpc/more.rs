@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use common_server::admin::Readiness;
-use common_server::listener::{BoundPort, ListenerSettings};
+use common_server::listener::ListenerSettings;
+use common_server::port::BoundPort;
 use futures::future::BoxFuture;
 use proto_api::{Failure, FailureKind};
 use tokio_util::sync::CancellationToken;

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use common_server::access::AllowedClients;
 use common_server::guard::{RequestTimeout, catch_panics};
-use common_server::listener::{BoundPort, Connection, ListenerSettings};
+use common_server::listener::{Connection, ListenerSettings};
+use common_server::port::BoundPort;
 use common_server::telemetry::TraceRequests;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use proto_api::v1::routes_server::Routes as RoutesRpc;
 use proto_api::v1::{
     RecordRouteRequest, RecordRouteResponse, RemoveEndpointRequest, RemoveEndpointResponse,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use common_server::access::AllowedClients;
-use common_server::listener::BoundPort;
+use common_server::port::BoundPort;
 use common_server::tls::TlsSource;
 use router_decision::{PickerSettings, Scorers};
 use router_gateway::{Gateway, GatewaySettings, KeyCollector, Keys, PROTOCOLS};
@@ -27,17 +27,13 @@ use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_admin, bound_url};
 use super::scorer::Tokenizers;
 use super::warm_up::{WarmUp, wait_briefly};
-use super::{Process, Reloads, standalone};
+use super::{Process, Reloads};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
 
-/// Without configured scorers, the process also runs a scorer, a store and an ingestor.
-pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    if config.epp.scorers.is_empty() {
-        return standalone::start_gateway(config, process).await;
-    }
-
+/// A gateway whose scorers are other processes.
+pub(super) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let pool = Pool::open(config).await?;
     let scorers = Scorers::start(picker_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;

@@ -14,7 +14,7 @@ use axum::{Json, Router};
 use common_engine::Descriptions;
 use common_server::admin::ReadyGate;
 use common_server::config::ByteSize;
-use common_server::listener::BoundPort;
+use common_server::port::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
 use ipnet::IpNet;
 use proto_model::Revision;

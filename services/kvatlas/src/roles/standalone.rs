@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use common_server::admin::ReadyGate;
-use common_server::listener::BoundPort;
+use common_server::port::BoundPort;
 use indexer_ingest::{Monitor, wait_for_replays};
 use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;

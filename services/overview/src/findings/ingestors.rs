@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use router_admin::PoolListing;
 
-use super::publishers::PublisherContext;
+use super::publisher_context::PublisherContext;
 use crate::names::address_of;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use common_server::diagnosis::Diagnosis;
 use proto_api::v1::{EndpointInfo, LearningPhase, Trust, TrustReason};
 
-use super::publishers::{PublisherContext, warning};
+use super::publisher_context::{PublisherContext, warning};
 use crate::learning::phase_of;
 use crate::names::{NAMES_MAX, publisher_name, some_names};
 use crate::trust::meaning_of;

@@ -11,7 +11,7 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use common_live::{LinkState, Member, ScorerChannel};
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use common_server::diagnosis::with_causes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

@@ -11,7 +11,7 @@ use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
 use crate::hash::RequestHash;
-use crate::live::{ChangesLost, Origin, Topic};
+use crate::news::{ChangesLost, Origin, Topic};
 
 /// A request that is not tried again within this time begins a new wait.
 const RETRY_WITHIN: Duration = Duration::from_secs(120);

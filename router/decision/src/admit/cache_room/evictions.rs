@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use proto_api::v1::{EvictionNews, PickerNews};
 use router_cost::ConversationHash;
 
-use crate::live::{ChangesLost, Origin, Topic};
 use crate::memory::in_flight::InFlightTracker;
+use crate::news::{ChangesLost, Origin, Topic};
 
 /// Further contexts in one piece of news are left to fade at the other pickers.
 const NEWS_MAX: usize = 1_024;

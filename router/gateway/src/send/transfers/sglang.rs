@@ -10,7 +10,7 @@ use router_monitor::PairWait;
 use router_openai::TransferBodies;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
+use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
 use crate::send::tries::Side;
 use crate::send::upstream::EngineAnswer;
@@ -93,7 +93,7 @@ impl Sender<'_> {
         };
         let Some(prefill_answer) = prefill_answer else {
             // The prefill engine's answer is about to end. To close it would abort its request.
-            tokio::spawn(timeout(STEP_MAX, prefilled));
+            tokio::spawn(timeout(TRANSFER_STEP_MAX, prefilled));
             return Tried::at_engine(answered);
         };
         Tried::at_engine(with_prefill_half(answered, bodies, prefill_answer).await)

@@ -12,7 +12,7 @@ use router_monitor::{Engine, Outcome, Path, PathFault};
 use router_openai::{End, ResponseTap, TransferBodies, TransferId};
 use tokio::time::{Instant, timeout};
 
-use super::{STEP_MAX, until_first_token, watched, with_prefill_half};
+use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};
 use crate::send::connection::EngineError;
 use crate::send::tries::{Help, Side};
 use crate::send::{Answered, EngineTry, Sender, Tried};
@@ -180,7 +180,11 @@ impl Sender<'_> {
 
         // A sidecar keeps the request from its engine for as long as the prefill takes.
         let has_sidecar = self.changes.header(PREFILL_HEADER).is_some();
-        let patience = if has_sidecar { Duration::MAX } else { STEP_MAX };
+        let patience = if has_sidecar {
+            Duration::MAX
+        } else {
+            TRANSFER_STEP_MAX
+        };
         let head_timeout = if is_streamed { patience } else { Duration::MAX };
 
         let upstream = self.gateway.upstreams.of(engine);

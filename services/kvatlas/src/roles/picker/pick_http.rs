@@ -9,7 +9,7 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use common_server::guard::catch_panics;
 use common_server::telemetry::TraceRequests;
 use proto_api::v1::pick_report::Event;

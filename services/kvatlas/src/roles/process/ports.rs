@@ -11,7 +11,7 @@ use common_server::access::{AccountOfToken, AllowedClients, Boundary, OperatorCa
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
 use common_server::http::with_json_errors;
-use common_server::listener::{BoundPort, PortError};
+use common_server::port::{BoundPort, PortError};
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
 use services_config::{Config, Role};

@@ -10,12 +10,12 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::uri::PathAndQuery;
 use axum::http::{Request, StatusCode};
 use common_engine::Action;
-use common_server::audit::Caller;
+use common_server::access::Caller;
 use router_monitor::{Administered, Engine};
 use serde::{Deserialize, Serialize};
 
+use super::PoolAdmin;
 use crate::operators::{HttpError, authorize};
-use crate::pool::PoolAdmin;
 
 /// The body of `POST /v1/pool/administer`.
 #[derive(Serialize, Deserialize)]

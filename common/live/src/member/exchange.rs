@@ -14,8 +14,8 @@ use bytes::Bytes;
 use proto_api::v1::{self, EnvelopeKind};
 use tokio::sync::mpsc;
 
-use crate::member::Shared;
-use crate::member::link::{Link, LinkEvent};
+use super::Shared;
+use super::link::{Link, LinkEvent};
 
 pub struct Exchange {
     member: Arc<Shared>,

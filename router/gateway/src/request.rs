@@ -18,8 +18,9 @@ use router_monitor::AllowedClusters;
 use router_openai::Headers;
 use tokio::time::Instant;
 
-use crate::access_log::REQUEST_ID;
-use crate::respond::early::EarlyHead;
+use crate::early_head::EarlyHead;
+
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// These headers name the engines that help with the prompt.
 const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, SOURCE_HEADER];
@@ -41,20 +42,20 @@ pub(crate) struct EngineRequest {
 }
 
 /// What a decision changes in a request.
-pub(super) struct Changes {
-    pub(super) body: Option<Bytes>,
-    pub(super) set_headers: Vec<(&'static str, String)>,
-    pub(super) remove_headers: Vec<&'static str>,
+pub(crate) struct Changes {
+    pub(crate) body: Option<Bytes>,
+    pub(crate) set_headers: Vec<(&'static str, String)>,
+    pub(crate) remove_headers: Vec<&'static str>,
 }
 
 impl Changes {
-    pub(super) fn header(&self, wanted: &str) -> Option<&str> {
+    pub(crate) fn header(&self, wanted: &str) -> Option<&str> {
         let (_, value) = self.set_headers.iter().find(|(name, _)| *name == wanted)?;
         Some(value)
     }
 
     /// The request stops naming a prefill engine or a P2P source in its headers.
-    pub(super) fn remove_helpers(&mut self) {
+    pub(crate) fn remove_helpers(&mut self) {
         self.set_headers
             .retain(|(name, _)| !HELPER_HEADERS.contains(name));
     }
@@ -114,7 +115,7 @@ impl EngineRequest {
     }
 
     /// The request with the decision's changes applied.
-    pub(super) fn build(
+    pub(crate) fn build(
         &self,
         changes: &Changes,
         names_helpers: bool,

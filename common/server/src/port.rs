@@ -8,9 +8,9 @@ use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::{Listener, ListenerSettings};
 use crate::access::AllowedClients;
 use crate::config::{BindError, ListenAddress};
+use crate::listener::{Listener, ListenerSettings};
 use crate::tls::{Certificates, TlsError, TlsSource};
 
 /// How often certificate files are reloaded.

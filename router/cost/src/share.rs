@@ -1,0 +1,10 @@
+//! Keeps a share within its range, whatever an engine or an operator has given.
+
+/// Clamps to 0 to 1. NaN becomes 0.
+pub(crate) fn share(value: f64) -> f64 {
+    if value.is_nan() {
+        0.0
+    } else {
+        value.clamp(0.0, 1.0)
+    }
+}

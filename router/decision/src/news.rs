@@ -1,0 +1,59 @@
+//! What a module needs to have news for the other pickers. The task in `live.rs` sends and receives it.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use proto_api::v1::PickerNews;
+use tokio::sync::Notify;
+
+/// One kind of news. Each topic has fields of its own in [`PickerNews`].
+pub(crate) trait Topic: Send + 'static {
+    /// Writes what has changed since the last call.
+    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost>;
+
+    /// Nobody is there to read the changes.
+    fn discard_changes(&mut self);
+
+    fn write_whole(&mut self, news: &mut PickerNews);
+
+    fn read(&mut self, news: &PickerNews, origin: Origin);
+
+    /// Forgets a picker's part.
+    fn end_part(&mut self, picker: u64);
+}
+
+/// A topic cannot say what has changed, so the other pickers need the whole part.
+#[derive(Debug)]
+pub(crate) struct ChangesLost;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    pub(crate) picker: u64,
+    pub(crate) sent_at: std::time::Instant,
+    /// The news replaces all that is known of that picker.
+    pub(crate) is_whole: bool,
+}
+
+/// Tells the task that there is urgent news.
+#[derive(Default)]
+pub(crate) struct NewsBell {
+    rung: Notify,
+    has_listeners: AtomicBool,
+}
+
+impl NewsBell {
+    /// Costs nothing while there is no other picker.
+    pub(crate) fn ring(&self) {
+        if self.has_listeners.load(Relaxed) {
+            self.rung.notify_one();
+        }
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn rung(&self) {
+        self.rung.notified().await;
+    }
+
+    pub(crate) fn set_listeners(&self, count: usize) {
+        self.has_listeners.store(count > 0, Relaxed);
+    }
+}

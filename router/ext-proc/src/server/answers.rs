@@ -1,0 +1,26 @@
+//! The queue from a stream's driver to its gRPC response.
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::limits::BufferedBytes;
+
+pub(super) type Answers = mpsc::Sender<WaitingAnswer>;
+
+/// An answer that the gateway has not taken yet.
+pub(super) struct WaitingAnswer {
+    /// A gRPC message, or how the stream ends.
+    pub(super) message: Result<Bytes, Status>,
+    /// Released when the gateway reads the answer.
+    pub(super) held: Option<BufferedBytes>,
+}
+
+impl From<Status> for WaitingAnswer {
+    fn from(status: Status) -> Self {
+        Self {
+            message: Err(status),
+            held: None,
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! What the checks of publishers and of their trust have in common.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_api::Candidate;
+
+use crate::names::address_of;
+
+/// What is known of publishers besides the scorer's list.
+#[derive(Debug, Default)]
+pub(super) struct PublisherContext<'a> {
+    /// Publishers whose lack of trust is explained by an ingestor's finding.
+    pub(super) explained: BTreeSet<&'a str>,
+    /// Publishers that are connected to an ingestor.
+    pub(super) connected: BTreeSet<&'a str>,
+    /// Publishers that were connected to an ingestor, and are to none.
+    pub(super) disconnected: BTreeSet<&'a str>,
+    /// Publishers whose replay socket an ingestor knows.
+    pub(super) with_replay: BTreeSet<&'a str>,
+    /// Publishers with messages that an ingestor could not recover.
+    pub(super) with_losses: BTreeSet<&'a str>,
+    /// The index is full, which makes every publisher suspect.
+    pub(super) is_index_full: bool,
+    /// The scorer has lost its store, so it sees no lease renewed.
+    pub(super) is_scorer_stale: bool,
+    /// The engines of the pool, and whether their kind can publish events.
+    pub(super) engines: BTreeMap<SocketAddr, bool>,
+    /// The hosts from which a connection has published nothing yet.
+    pub(super) silent_hosts: BTreeSet<IpAddr>,
+    /// The addresses of other clusters' gateways. They get requests, and have no events.
+    pub(super) peers: BTreeSet<String>,
+    /// The addresses of the engines whose lack of events has a finding with its cause.
+    pub(super) missing: BTreeSet<String>,
+}
+
+impl PublisherContext<'_> {
+    /// Whether a silent connection comes from the host of this publisher or address. An engine
+    /// that has just started publishes nothing before its first request.
+    pub(super) fn may_be_idle(&self, name: &str) -> bool {
+        let host = Candidate::host_of(address_of(name)).parse();
+        host.is_ok_and(|host| self.silent_hosts.contains(&host))
+    }
+
+    /// Whether there is a harmless reason why the engine at this address has published nothing.
+    pub(super) fn explains_silence(&self, address: &str) -> bool {
+        let can_publish = address
+            .parse()
+            .ok()
+            .and_then(|engine| self.engines.get(&engine));
+        can_publish == Some(&false)
+            || self.peers.contains(address)
+            || self.may_be_idle(address)
+            || self
+                .connected
+                .iter()
+                .any(|name| address_of(name) == address)
+    }
+}
+
+pub(super) fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: subject.to_owned(),
+        seen: seen.to_owned(),
+        expected: expected.to_owned(),
+        advice: advice.to_owned(),
+    }
+}
