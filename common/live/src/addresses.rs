@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::access::TokenFile;
+use common_server::dns::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT};
 use common_server::telemetry::inject_current;
 use common_server::tls::{ClientTls, TlsClient};
 use futures::future::join_all;
@@ -22,11 +23,8 @@ use tonic::transport::{Channel, Endpoint};
 
 const SCORERS_MAX: usize = 64;
 
-/// Names are looked up at the longer interval, and at the shorter one while a scorer is missing.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Names are looked up this often while a scorer is missing.
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
-
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

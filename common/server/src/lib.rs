@@ -9,6 +9,7 @@ pub mod audit;
 pub mod backoff;
 pub mod config;
 pub mod diagnosis;
+pub mod dns;
 pub mod drain;
 pub mod escape;
 pub mod guard;

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -11,10 +10,8 @@ use tokio_util::sync::CancellationToken;
 use crate::access::AllowedClients;
 use crate::config::{BindError, ListenAddress};
 use crate::listener::{Listener, ListenerSettings};
+use crate::reload::CERTIFICATE_INTERVAL;
 use crate::tls::{Certificates, TlsError, TlsSource};
-
-/// How often certificate files are reloaded.
-const CERTIFICATE_RELOAD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
@@ -40,7 +37,7 @@ impl BoundPort {
         access: AllowedClients,
     ) -> BoxFuture<'a, Result<Self, PortError>> {
         Box::pin(async move {
-            let certificates = Certificates::load(tls, protocols, CERTIFICATE_RELOAD).await?;
+            let certificates = Certificates::load(tls, protocols, CERTIFICATE_INTERVAL).await?;
             let tcp = address.bind().await?;
             Ok(Self {
                 tcp,

@@ -71,7 +71,7 @@ pub use request::{
     ClientOrigin, KeyLimit, KnownClient, REGIONS_HEADER, Requirements, RouteRequest, Subset,
     SubsetEntry, TokenPrompt, allowed, reads_header,
 };
-pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
+pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };

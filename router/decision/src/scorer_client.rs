@@ -19,6 +19,7 @@ mod reporter;
 
 pub use api::{ScorerApi, ScorerRequest};
 pub(crate) use reporter::DecisionReport;
+pub use reporter::REPORT_INTERVAL;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
+use common_server::dns::LOOKUP_INTERVAL;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -35,8 +35,6 @@ use crate::rewrites::Rewrites;
 use crate::source::{Discovery, SourceStatus, replace};
 use crate::view::PoolView;
 
-/// How often host names are looked up again.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Host names that are resolved concurrently.
 const CONCURRENT_LOOKUPS: usize = 32;
 /// The limit on endpoints that operators add, and separately on those that engines announce.

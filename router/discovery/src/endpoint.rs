@@ -5,10 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use common_engine::{BaseUrl, EngineLocation};
 use common_server::config::host_port;
+use common_server::dns::LOOKUP_TIMEOUT;
 use futures::future::{BoxFuture, join_all};
 use http::Uri;
 
@@ -20,7 +20,6 @@ pub(crate) const ROLE: &str = "llm-d.ai/role";
 /// The label for the port at which SGLang's prefill engine meets decode engines.
 pub(crate) const BOOTSTRAP_PORT: &str = "sglang.ai/bootstrap-port";
 
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most characters of an invalid endpoint that an error quotes.
 const QUOTED_CHARS: usize = 100;
 

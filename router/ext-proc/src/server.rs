@@ -18,7 +18,7 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::{Listener, ListenerSettings};
+use common_server::listener::{Listener, ListenerSettings, PING_INTERVAL};
 use common_server::tls::{Certificates, TlsError};
 use futures::future::{BoxFuture, try_join_all};
 use router_decision::Decide;
@@ -36,11 +36,8 @@ use service::Processor;
 pub use router_decision::ServeSettings as Settings;
 pub use stats::StreamStats;
 
-/// The interval of HTTP/2 pings.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-
-/// A connection that has not answered by then is dead.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A connection that has not answered a ping within this time is dead.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time for connections to close after the drain timeout.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);
@@ -181,8 +178,8 @@ fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &He
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(STREAM_WINDOW_BYTES)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
         // Gateways reset every stream as soon as they have their last answer, and
         // a burst of clients that leave resets many at once. Neither is abuse, and
         // these counters end the whole connection, with every request on it.

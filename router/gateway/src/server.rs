@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::ListenerSettings;
+use common_server::listener::{ListenerSettings, PING_INTERVAL};
 use common_server::port::BoundPort;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
@@ -29,9 +29,6 @@ use self_wakes::without_self_wakes;
 /// How long a connection may be unused, and the head of a request may take. Longer than
 /// clients keep connections, so that none is closed while a request is on its way.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The interval of HTTP/2 pings.
-const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Protocols that are offered under TLS, the preferred one first.
 pub const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
@@ -118,7 +115,7 @@ fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
     http.http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(u32::try_from(requests_max).unwrap_or(u32::MAX))
-        .keep_alive_interval(KEEPALIVE);
+        .keep_alive_interval(PING_INTERVAL);
     http
 }
 

@@ -32,6 +32,7 @@ use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
 use self::contact::Contact;
+pub(crate) use self::contact::SILENT_AFTER;
 use self::failures::Failures;
 pub(crate) use self::generation::GenerationCheck;
 use self::generation::GenerationChecks;
@@ -40,7 +41,7 @@ use self::prefill_rate::PrefillRate;
 use self::progress::Progress;
 pub(crate) use self::progress::{ABANDONED_AFTER, Activity, Waiting};
 pub use self::request::{Outcome, PromptSize};
-pub(crate) use self::stall::MEDIA_TIME;
+pub(crate) use self::stall::{DOUBTED_AFTER, MEDIA_TIME};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
 use crate::probes::HalfOpenProbe;
 

@@ -25,7 +25,8 @@ const RECORDS_MAX: usize = 4_096;
 const RECORD_BYTES_MAX: usize = 2_048;
 /// A record from further in the future is ignored, so that a later command can always have a higher version.
 const CLOCK_SKEW_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the engines' lists of models are compared with the kept adapters.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An operator's last command for an adapter at the engines of one base model.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +80,7 @@ impl Engines {
         let table = &self.shared.kept_adapters;
         let mut examined = (0, 0);
         loop {
-            sleep(CONFIRM_INTERVAL).await;
+            sleep(WATCH_INTERVAL).await;
             let state = (self.generation(), table.borrow().changes);
             if std::mem::replace(&mut examined, state) == state {
                 continue;

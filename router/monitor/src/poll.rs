@@ -53,6 +53,11 @@ const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
 /// Changes within this time are published together.
 const PUBLISH_GAP: Duration = Duration::from_millis(20);
 
+/// The shortest time between two polls of one kind, however often requests ask for one.
+const GAP_MIN: Duration = Duration::from_millis(200);
+/// The gap grows with the engines that are polled together, so that they get at most a thousand polls a second.
+const GAP_PER_ENGINE: Duration = Duration::from_millis(1);
+
 /// Other failures to connect, such as a lack of file descriptors, say nothing about open connections.
 const REMOTE_ERRORS: [ErrorKind; 5] = [
     ErrorKind::ConnectionRefused,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use common_server::dns::LOOKUP_INTERVAL;
 use hashbrown::HashMap;
 use proto_api::{Candidate, Failure, limits};
 use router_decision::{Subset, SubsetEntry};
@@ -12,9 +13,6 @@ use router_monitor::{Cause, Engine, Engines};
 use tokio::time::{Instant, timeout};
 
 use crate::at_most;
-
-/// How long a candidate's addresses are used before they are found again.
-const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// How long a request waits for the first check of new engines, which tells their models.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -159,7 +157,7 @@ impl NamedCandidates {
         let roster = self.engines.current();
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
 
-        if !Arc::ptr_eq(&cache.view, &roster.view) || cache.since.elapsed() > CACHE_TTL {
+        if !Arc::ptr_eq(&cache.view, &roster.view) || cache.since.elapsed() > LOOKUP_INTERVAL {
             cache.view = Arc::clone(&roster.view);
             cache.since = Instant::now();
             cache.addresses.clear();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use proto_api::conversation_label;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
+use router_decision::REPORT_INTERVAL;
 use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ const LISTED_MAX: usize = 20;
 const SEARCHED_MAX: usize = 1000;
 
 /// How long pickers may take to report a request that has just ended.
-const REPORT_DELAY_MAX: Duration = Duration::from_millis(800);
+const REPORT_DELAY_MAX: Duration = REPORT_INTERVAL.saturating_add(Duration::from_millis(300));
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Decisions {

@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
-use std::time::Duration;
 
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -19,8 +18,7 @@ use tower::{ServiceExt, service_fn};
 
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+use crate::reload::CERTIFICATE_INTERVAL;
 
 /// The system's authorities, read once.
 static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> =
@@ -168,7 +166,7 @@ impl ClientFiles {
 /// dropped.
 async fn check_files(files: Weak<ClientFiles>) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(CERTIFICATE_INTERVAL).await;
         let Some(files) = files.upgrade() else { return };
         let _ = files.read().await;
     }

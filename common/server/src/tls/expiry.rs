@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,11 +12,9 @@ use x509_parser::time::ASN1Time;
 
 use super::{certificates, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
+use crate::reload::CERTIFICATE_INTERVAL;
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
-
-/// The check interval for certificates that no port serves.
-const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type GaugeByFile = Family<[(&'static str, String); 1], Gauge>;
 
@@ -43,7 +40,7 @@ pub fn watch_certificate(file: &Path) {
                 expiry.end = Expiry::new(&file, &chain).end;
             }
             expiry.check();
-            tokio::time::sleep(WATCH_INTERVAL).await;
+            tokio::time::sleep(CERTIFICATE_INTERVAL).await;
         }
     });
 }

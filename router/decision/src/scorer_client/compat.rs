@@ -17,7 +17,7 @@ use crate::stable_hash;
 
 /// A picker that has not heard of other pickers sends no samples, and looks for others this often.
 const PAUSE_ALONE: Duration = Duration::from_secs(1);
-const ALONE_AFTER: Duration = Duration::from_secs(3);
+const ALONE_AFTER: Duration = PAUSE_ALONE.saturating_mul(3);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 

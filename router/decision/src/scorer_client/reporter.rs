@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::ScorerClient;
 
 /// The longest delay until a scorer can explain a request.
-const INTERVAL: Duration = Duration::from_millis(500);
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -121,7 +121,7 @@ impl Reports {
 }
 
 pub(super) async fn run(shared: Arc<ScorerClient>, stop: CancellationToken) {
-    let mut tick = tokio::time::interval(INTERVAL);
+    let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         send(&shared).await;

@@ -21,9 +21,6 @@ use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
 use super::{Answered, EngineTry, Sender};
 use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
 
-/// How often a waiting request asks whether it has timed out.
-const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// How long the head of a stream waits for the first event of an engine that works.
 const HEAD_HELD_MAX: Duration = Duration::from_secs(15);
 
@@ -251,7 +248,7 @@ impl Sender<'_> {
         let began = Instant::now();
         let given_up = async {
             loop {
-                sleep(TIMEOUT_CHECK_INTERVAL).await;
+                sleep(Engine::SILENCE_CHECK_INTERVAL).await;
 
                 let silence = engine.unanswered_for().min(began.elapsed());
                 let is_lost_for_good = silence >= engine.response_patience();

@@ -27,7 +27,7 @@ use crate::gateway::Gateway;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A peer waits for its own engines.
-const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+const PEER_LOOKUP_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul(2);
 
 const GONE_AFTER: Duration = Duration::from_secs(60);
 

@@ -15,15 +15,13 @@ use parking_lot::Mutex;
 use router_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::{Instant, sleep};
 
-use crate::health::Health;
+use crate::health::{Health, SILENT_AFTER};
 use crate::{ClusterLoad, Engine, EngineId, EngineLoad, MeanLoad};
 
 /// The pause between two queries. The mean of many engines changes slowly.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A peer that has not answered for this long is lost.
-const LOST_AFTER: Duration = Duration::from_secs(3);
 /// A peer whose last load is older gets no new requests while others can serve them.
-const FRESH_FOR: Duration = Duration::from_millis(1500);
+const FRESH_FOR: Duration = INTERVAL.saturating_mul(3);
 /// The delay is the least of this many, because the others include handshakes and queues.
 const ROUND_TRIPS: usize = 8;
 
@@ -250,7 +248,7 @@ impl PeerPoller<'_> {
         };
         let answer = self
             .engine
-            .query(&self.engine.client, &path, LOST_AFTER)
+            .query(&self.engine.client, &path, SILENT_AFTER)
             .await;
         let round_trip = sent_at.elapsed();
         self.note_whether_lost(&answer);
@@ -284,7 +282,7 @@ impl PeerPoller<'_> {
             self.heard_at = Instant::now();
         }
 
-        let is_lost = self.heard_at.elapsed() >= LOST_AFTER;
+        let is_lost = self.heard_at.elapsed() >= SILENT_AFTER;
         self.peer.is_lost.store(is_lost, Relaxed);
     }
 
@@ -301,7 +299,9 @@ impl PeerPoller<'_> {
         }
 
         let engine = self.engine;
-        if let Ok(answer) = engine.query(&engine.client, "/v1/models", LOST_AFTER).await
+        if let Ok(answer) = engine
+            .query(&engine.client, "/v1/models", SILENT_AFTER)
+            .await
             && let Some(models) = ModelList::read(&answer.body)
         {
             engine.listed(models);

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// An engine or a peer that has answered nothing for this long is silent.
+pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3);
+
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
     heard_at: Option<Instant>,
@@ -57,9 +60,6 @@ impl Contact {
 /// What follows from them.
 impl Contact {
     pub(super) fn is_silent(&self, now: Instant) -> bool {
-        /// An engine that has answered nothing for this long is silent.
-        const SILENT_AFTER: Duration = Duration::from_secs(3);
-
         self.unanswered_since
             .is_some_and(|since| now.duration_since(since) >= SILENT_AFTER)
     }

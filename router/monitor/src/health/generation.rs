@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// The least time between two checks that an engine passes, or does not know.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Longer than [`INTERVAL`], so that the next answer comes in time.
-const PASS_COUNTS_FOR: Duration = Duration::from_secs(40);
+const PASS_COUNTS_FOR: Duration = INTERVAL.saturating_add(Duration::from_secs(10));
 /// The check's own token shows in the metrics within this time.
 const OWN_WORK_WITHIN: Duration = Duration::from_secs(2);
 

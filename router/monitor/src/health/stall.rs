@@ -76,7 +76,7 @@ impl Health {
 const SEVERAL: u32 = 3;
 
 /// An engine begins to look stalled when requests are overdue by this time.
-const DOUBTED_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const DOUBTED_AFTER: Duration = Duration::from_secs(3);
 
 /// The doubt.
 impl Health {

@@ -13,11 +13,10 @@ use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
 
 use super::commands::OPTIONS;
-use super::{AdapterRecord, KeptAdapter};
+use super::{AdapterRecord, KeptAdapter, WATCH_INTERVAL};
 use crate::Engine;
 use crate::engines::administer_one;
 
-const INTERVAL: Duration = Duration::from_millis(500);
 /// An engine may have to download the adapter.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
@@ -59,7 +58,7 @@ impl Engine {
 
         loop {
             // With the jitter, other pickers mostly find the work done.
-            let pause = INTERVAL.mul_f64(rand::random_range(0.5..1.5));
+            let pause = WATCH_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
             sleep(pause).await;
             if self.process.lock().run != run {
                 return;

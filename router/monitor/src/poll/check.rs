@@ -7,12 +7,11 @@ use common_engine::{EngineClient, EngineKind, Identity, ModelList};
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::GAP_MIN;
 use crate::Engine;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest time between two checks, however often requests ask for one.
-const CHECK_GAP: Duration = Duration::from_millis(200);
 /// How often version and event sources are queried without a sign of a restart.
 const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -52,9 +51,9 @@ impl Engine {
 
     async fn next_check_due(&self) {
         let checked_at = Instant::now();
-        sleep(CHECK_GAP).await;
+        sleep(GAP_MIN).await;
 
-        let pause = (CHECK_INTERVAL - CHECK_GAP).mul_f64(rand::random_range(0.8..1.0));
+        let pause = (CHECK_INTERVAL - GAP_MIN).mul_f64(rand::random_range(0.8..1.0));
         loop {
             let is_wanted = timeout(pause, self.check_now.notified()).await.is_ok();
             if is_wanted || !self.is_checked_elsewhere(checked_at) {

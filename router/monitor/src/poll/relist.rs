@@ -16,13 +16,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::{GAP_MIN, GAP_PER_ENGINE};
 use crate::{Engine, Engines, HealthTier};
 
-/// The shortest time between the starts of two listings.
-const GAP_MIN: Duration = Duration::from_millis(200);
-/// In a large pool the gap grows, so that all engines together are asked at most a thousand times
-/// a second.
-const GAP_PER_ENGINE: Duration = Duration::from_millis(1);
 /// How long a listing waits for slow engines.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -22,13 +22,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::{GAP_MIN, GAP_PER_ENGINE};
 use crate::{Cause, Engine, EngineState, Engines};
 
-/// The shortest pause between a round and the next one that requests want.
-const GAP_MIN: Duration = Duration::from_millis(200);
-/// The shortest pause before a round that follows a wake-up, and its part for each engine.
+/// The shortest pause before a round that follows a wake-up.
 const GAP_AFTER_WAKE: Duration = Duration::from_millis(10);
-const GAP_PER_ENGINE: Duration = Duration::from_millis(1);
 /// The pause is this many times as long as the round, so that slow engines delay few requests.
 const GAP_PER_ROUND_TIME: u32 = 3;
 /// How long a round waits for slow engines.

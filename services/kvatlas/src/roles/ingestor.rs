@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::pool_engines::follow_engines;
 use super::open_store::OpenStore;
 use super::overview::{self, RoleParts};
+use super::process::READINESS_TICK;
 use super::process::ports::{bind_http, bound_url};
 use super::{Process, Reloads};
 
-const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
 /// A store that has not answered for this long is probed.

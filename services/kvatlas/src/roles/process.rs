@@ -28,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::ports::answer_http;
 
+/// How often a role checks whether it is ready.
+pub(super) const READINESS_TICK: Duration = Duration::from_millis(100);
+
 /// How often the progress of loading a store is reported.
 const PROGRESS_TICK: Duration = Duration::from_millis(200);
 

@@ -34,9 +34,8 @@ use super::Process;
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
 use super::picker::routes_without_picker;
+use super::process::READINESS_TICK;
 use super::process::ports::{answer_http, bind_admin, bind_grpc, bound_url};
-
-const READINESS_TICK: Duration = Duration::from_millis(100);
 
 /// How often a new scorer polls whether its models are loaded.
 const LOADING_TICK: Duration = Duration::from_millis(10);

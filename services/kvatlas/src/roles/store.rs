@@ -22,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
 use super::overview::{self, RoleParts};
+use super::process::READINESS_TICK;
 use super::process::ports::{allowed_clients, bind_http, bound_url};
 use super::{Process, Reloads};
 
-const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(3);
 

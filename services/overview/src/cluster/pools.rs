@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use router_admin::{EndpointListing, PoolListing};
 
-use super::pacer::pools_pause_max;
+use super::pacer::{STATUS_INTERVAL, pools_pause_max};
 use super::processes::{ProcessState, Processes};
 use super::status::{EndpointLoad, PickerPool};
 use crate::names::{FIXED_POOL, some_names};
@@ -14,7 +14,7 @@ use crate::onsets::Onsets;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that
 /// is shorter than this is not reported. The pause between the lists of a large pool is added.
-const DISAGREEMENT_MIN: Duration = Duration::from_secs(3);
+const DISAGREEMENT_MIN: Duration = STATUS_INTERVAL.saturating_mul(3);
 
 /// The state of an endpoint at a picker that does not have it.
 const NOT_LISTED: &str = "not listed";
