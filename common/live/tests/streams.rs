@@ -196,13 +196,26 @@ async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
     })
     .await;
 
-    let decision = v1::Decision::default().encoded();
-    for way in &ways {
-        assert!(member.report(&way.address.to_string(), std::slice::from_ref(&decision)));
+    for id in ["counted", "last"] {
+        let decision = v1::Decision {
+            request_id: id.to_owned(),
+            ..v1::Decision::default()
+        };
+        for way in &ways {
+            assert!(member.report(&way.address.to_string(), &[decision.encoded()]));
+        }
     }
-    member.leave().await;
-    eventually("report", || !reported.lock().is_empty()).await;
-    assert_eq!(reported.lock().len(), 1);
+
+    // A stream keeps its order, so a copy of the first report would come before the last report.
+    let copies_of = |id: &str| {
+        let reported = reported.lock();
+        reported
+            .iter()
+            .filter(|decision| decision.request_id == id)
+            .count()
+    };
+    eventually("last report", || copies_of("last") > 0).await;
+    assert_eq!(copies_of("counted"), 1);
 }
 
 #[tokio::test]
