@@ -1,5 +1,7 @@
 //! Configured models and shared tiers of which the index has no sign.
 
+use std::net::SocketAddr;
+
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
@@ -23,11 +25,8 @@ pub(super) fn unknown_tier_endpoints(
     }
 
     let is_known = |named: Candidate| {
-        let (socket, host) = (named.address().parse(), named.address().parse());
-        pooled
-            .iter()
-            .any(|own| socket == Ok(*own) || host == Ok(own.ip()))
-            || index.iter().any(|endpoint| is_named(&named, endpoint))
+        let is_pooled = pooled.iter().any(|address| names_address(&named, *address));
+        is_pooled || index.iter().any(|endpoint| names_indexed(&named, endpoint))
     };
     let finding = |tier: &SharedTierSettings| {
         let mut unknown: Vec<_> = tier.endpoints.iter().map(String::as_str).collect();
@@ -44,15 +43,24 @@ pub(super) fn unknown_tier_endpoints(
     evidence.shared_tiers.iter().filter_map(finding).collect()
 }
 
-fn is_named(named: &Candidate, indexed: &EndpointInfo) -> bool {
-    let (own, other) = (named.address(), indexed.address.as_str());
+/// The name may leave out the port.
+fn names_address(named: &Candidate, address: SocketAddr) -> bool {
+    let text = named.address();
+    text.parse() == Ok(address) || text.parse() == Ok(address.ip())
+}
+
+fn names_indexed(named: &Candidate, indexed: &EndpointInfo) -> bool {
+    let named_address = named.address();
+    let indexed_address = indexed.address.as_str();
     let is_in_cluster = named
         .cluster()
         .is_none_or(|cluster| cluster == indexed.cluster);
 
     // Either may leave out the port.
-    is_in_cluster
-        && (own == other || own == Candidate::host_of(other) || other == Candidate::host_of(own))
+    let has_address = named_address == indexed_address
+        || named_address == Candidate::host_of(indexed_address)
+        || indexed_address == Candidate::host_of(named_address);
+    is_in_cluster && has_address
 }
 
 /// These are no findings, because a model may be scaled to zero, and a tier may get only evicted blocks.
