@@ -48,9 +48,10 @@ pub struct PickerSettings {
     pub manifests: Vec<PathBuf>,
     /// [Engines to route to](../guides/engines/manage.md#add-engines), in addition to those in
     /// manifests. Write `host:port`, `http://host:port` or `https://host:port/prefix`, optionally
-    /// followed by `=name`. The value `announced` adds every engine that publishes KV events to
-    /// this process. The value `candidates` adds the engines that schedulers pass to the [Pick
-    /// API](api/pick.md#candidates).
+    /// followed by `=name`. Write `host:port+worker+worker` for an engine with [workers on other
+    /// hosts](../guides/engines/multi-node.md). The value `announced` adds every engine that publishes
+    /// KV events to this process. The value `candidates` adds the engines that schedulers pass to the
+    /// [Pick API](api/pick.md#candidates).
     pub endpoints: Vec<String>,
     /// The prefill engines for [disaggregated prefill](../guides/engines/disaggregated-prefill.md).
     /// SGLang's bootstrap port may follow an address: `http://host:30000 8998`.
