@@ -7,6 +7,7 @@ mod compat;
 mod config;
 mod doctor;
 mod endpoints;
+mod engine_names;
 mod find_process;
 mod forget;
 mod pool;

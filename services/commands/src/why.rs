@@ -12,6 +12,7 @@ use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::WhyArgs;
+use crate::engine_names::EngineNames;
 use crate::table::{Table, ago, escaped, or_dash};
 
 /// Decisions that the command lists.
@@ -77,6 +78,15 @@ pub(crate) async fn run(mut args: WhyArgs) -> Result<ExitCode> {
         found = fetch_decisions(&args, SEARCHED_MAX).await?;
         found.keep_request(&beginning)?;
         args.request_id = Some(beginning);
+    }
+
+    if !args.ask.json
+        && !found.decisions.is_empty()
+        && let Some(names) = EngineNames::fetch(&args.ask).await
+    {
+        for decision in &mut found.decisions {
+            names.apply_to(decision);
+        }
     }
 
     if args.ask.json {
