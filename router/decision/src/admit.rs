@@ -176,11 +176,7 @@ impl Admitter {
         }
 
         request.queue_handle = self.enter(&request)?;
-        if request
-            .queue_handle
-            .as_ref()
-            .is_some_and(QueueHandle::is_waiting)
-        {
+        if request.is_waiting() {
             // The box keeps this rare future from enlarging that of every request.
             return Box::pin(self.readmit(request, parsing)).await;
         }
@@ -239,11 +235,7 @@ impl Admitter {
         mut request: Admitted<'a>,
         parsing: Parsing,
     ) -> Result<Admitted<'a>, Refused> {
-        while request
-            .queue_handle
-            .as_ref()
-            .is_some_and(QueueHandle::is_waiting)
-        {
+        while request.is_waiting() {
             let awaited_model = request.model().to_owned();
             request = self.wait_and_parse(request, parsing).await?;
 
@@ -463,6 +455,12 @@ impl Admitted<'_> {
             .take()
             .and_then(QueueHandle::into_permit)
             .or(of_room)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.queue_handle
+            .as_ref()
+            .is_some_and(QueueHandle::is_waiting)
     }
 
     fn entry(&self) -> Entry {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use router_monitor::PickerLoad;
 use router_openai::{Refused, RefusedKind};
 
-use crate::{OtherPickers, RouteRequest, ScoreError};
+use crate::{KnownClient, OtherPickers, RouteRequest, ScoreError};
 
 pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
 pub(crate) use routed::host_of;

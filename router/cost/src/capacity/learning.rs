@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::cache_writes::CacheWrites;
 use super::{Counters, FULL_KV_USAGE, unreserved};
 use crate::load::{EngineCapacity, Load};

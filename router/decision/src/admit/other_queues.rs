@@ -20,8 +20,8 @@ use crate::KeyLimit;
 use crate::hash::{EnginesHash, TenantHash};
 use crate::memory::tenants::Account;
 
-/// A picker that leaves the capacity for its request unused for this long is passed over, until it admits requests
-/// again. It may be frozen, or see less capacity than this one.
+/// A picker that leaves the capacity for its request unused for this long is passed over, until it admits
+/// requests again. It may be frozen, or see less capacity than this one.
 const GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default)]

@@ -42,7 +42,7 @@ pub(crate) struct PrefillPrompt {
 
 impl Prefill {
     /// For a retry of a request to which the decision gave no prefill engine.
-    pub(super) fn unplanned(engine: &Arc<Engine>, prompt: PrefillPrompt) -> Self {
+    pub(crate) fn unplanned(engine: &Arc<Engine>, prompt: PrefillPrompt) -> Self {
         let sent = SentRequest {
             prompt_tokens: prompt.tokens,
             ..SentRequest::default()
@@ -63,7 +63,7 @@ impl Prefill {
     }
 
     /// The decision's engines, best first.
-    pub(super) fn choices(&self) -> impl Iterator<Item = &Arc<Engine>> {
+    pub(crate) fn choices(&self) -> impl Iterator<Item = &Arc<Engine>> {
         let fallbacks = self.fallbacks.iter().map(|(engine, _)| engine);
         [&self.engine].into_iter().chain(fallbacks)
     }
@@ -125,7 +125,7 @@ impl Prefill {
         self.predicted.take()
     }
 
-    pub(super) fn move_to(&mut self, engine: &Arc<Engine>) {
+    pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
         let fallback = self.fallbacks.iter().find(|(known, _)| known == engine);
         self.predicted = fallback.and_then(|(_, predicted)| *predicted);
 

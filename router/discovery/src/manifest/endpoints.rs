@@ -10,7 +10,6 @@ use serde_json::Value;
 use super::mistake::{ManifestOrigin, quoted};
 use super::node::{ManifestFields, ManifestNode};
 use crate::endpoint::PoolEndpoint;
-use crate::endpoint::PoolEndpoint;
 
 /// The most endpoints in one list.
 const ENDPOINTS_MAX: usize = 10_000;
