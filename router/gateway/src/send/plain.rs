@@ -1,6 +1,7 @@
 //! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
 use std::mem::take;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -40,7 +41,7 @@ impl Sender<'_> {
         let engine = &current.path.engine;
         let sendings = AtomicUsize::new(0);
         let answered = self
-            .unless_given_up(engine, self.answer_to(current, &sendings))
+            .unless_given_up(engine, pin!(self.answer_to(current, &sendings)))
             .await;
 
         if engine.peer().is_some() && sendings.into_inner() > 1 {
@@ -53,7 +54,7 @@ impl Sender<'_> {
         }
 
         self.offer_head(engine, &answer);
-        self.unless_given_up(engine, self.until_first_event(engine, answer))
+        self.unless_given_up(engine, pin!(self.until_first_event(engine, answer)))
             .await
     }
 
@@ -239,11 +240,11 @@ impl Sender<'_> {
     }
 
     /// Stops waiting for `answer` when the engine is lost or the request has timed out, if the request
-    /// can go elsewhere.
+    /// can go elsewhere. `answer` is borrowed, because this future would hold an owned one twice.
     pub(super) async fn unless_given_up(
         &self,
         engine: &Arc<Engine>,
-        answer: impl Future<Output = Answered>,
+        answer: Pin<&mut impl Future<Output = Answered>>,
     ) -> Answered {
         let began = Instant::now();
         let given_up = async {

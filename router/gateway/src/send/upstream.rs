@@ -159,7 +159,8 @@ impl Upstream {
 
         // The request may be what has ended the engine's process, so its first error counts.
         let connect = |first_error: Option<EngineError>| async move {
-            let connected = self.connect(settings.connect_timeout).await;
+            // The box keeps the handshakes from enlarging the future of every request.
+            let connected = Box::pin(self.connect(settings.connect_timeout)).await;
             connected.map_err(|error| first_error.unwrap_or(error))
         };
 

@@ -1,6 +1,7 @@
 //! Scrapes one engine's metrics, unless another picker scrapes it.
 
 use std::error::Error;
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -120,24 +121,34 @@ impl<'e> Scraper<'e> {
     /// The load of the ranks behind the engine's address.
     async fn fetch_sample(&self) -> Result<EngineLoad, ScrapeError> {
         let began = Instant::now();
-        let mut from_metrics = self.fetch_metrics().await;
+        let from_metrics = self.fetch_metrics().await;
 
-        let Some(ranks) = self.engine.reported_ranks() else {
-            // SGLang's metrics do not tell which of their ranks this address serves.
-            if let Ok(sample) = &mut from_metrics
-                && sample.kind == Some(EngineKind::Sglang)
-            {
-                sample.ranks.clear();
-            }
-            return from_metrics;
-        };
+        match self.engine.reported_ranks() {
+            None => from_metrics.map(|mut sample| {
+                // SGLang's metrics do not tell which of their ranks this address serves.
+                if sample.kind == Some(EngineKind::Sglang) {
+                    sample.ranks.clear();
+                }
+                sample
+            }),
+            Some(ranks) if ranks.is_empty() => from_metrics,
+            // The box keeps two samples from enlarging the task of every engine.
+            Some(ranks) => Box::pin(self.sample_of_ranks(ranks, from_metrics, began)).await,
+        }
+    }
 
+    /// Asks the engine for those of `ranks` that its metrics lack.
+    async fn sample_of_ranks(
+        &self,
+        ranks: Range<u32>,
+        from_metrics: Result<EngineLoad, ScrapeError>,
+        began: Instant,
+    ) -> Result<EngineLoad, ScrapeError> {
         let without_metrics = EngineLoad {
             sampled_at: began,
             ..EngineLoad::of(Load::default())
         };
         let sample = match &from_metrics {
-            _ if ranks.is_empty() => return from_metrics,
             Ok(sample) => sample,
             Err(ScrapeError::Status { status: 404 } | ScrapeError::Missing { .. }) => {
                 &without_metrics
