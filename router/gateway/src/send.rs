@@ -23,10 +23,10 @@ use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::{Changes, EngineRequest};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
-use request::{Changes, EngineRequest};
 use suspects::Suspects;
 use tries::{
     Destination, Failure, Next, REACHED_MAX, Refusal, Reply, Report, RequestFacts, Side, Tries,
