@@ -21,7 +21,7 @@ inside() {
 start_container() {
   local program
   podman run --detach --replace --stop-timeout 0 --name "$container" --platform "$platform" --network none \
-    --volume "$packages:/packages:ro" --workdir /tmp "$1" sleep infinity >/dev/null
+    --volume "$packages:/packages:ro" --workdir /tmp --env PIP_ROOT_USER_ACTION=ignore "$1" sleep infinity >/dev/null
 
   for program in "${@:2}"; do
     if inside sh -c "command -v $program"; then
@@ -107,7 +107,7 @@ check_archive() {
 
 check_image() {
   echo "=== The image"
-  podman load --quiet --input "$image_file"
+  load_image
   podman create --replace --name "$container" "$image" >/dev/null
   check_installed_files /usr/share/doc/kvatlas
   deploy/image/check.sh "$image"

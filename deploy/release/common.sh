@@ -45,6 +45,11 @@ unpack_program() {
   install -m 0644 "$scratch"/wheel/*.dist-info/licenses/* "$1"
 }
 
+# podman 4.3 fails on the compressed file.
+load_image() {
+  gunzip <"$image_file" | podman load --quiet
+}
+
 # Puts a Python with the build tools on the PATH.
 use_build_tools() {
   local tools="$target/release-tools"

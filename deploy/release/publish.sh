@@ -23,7 +23,7 @@ for each in x86_64 aarch64; do
   require "$archive" archive.sh
   require "$image_file" image.sh
 
-  podman load --quiet --input "$image_file"
+  load_image
   images+=("containers-storage:$image")
 done
 
