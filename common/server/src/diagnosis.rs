@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
+
+use crate::metrics::{Registry, SignedGauge};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -55,13 +55,13 @@ type ByPart = BTreeMap<u64, Vec<Diagnosis>>;
 
 static FINDINGS: Mutex<ByPart> = Mutex::new(BTreeMap::new());
 
-static COUNT: LazyLock<Gauge> = LazyLock::new(Gauge::default);
+static COUNT: LazyLock<SignedGauge> = LazyLock::new(SignedGauge::default);
 
 /// The findings that are not in [`FINDINGS`], as of the last [`count_in_all`].
 static UNREGISTERED: AtomicUsize = AtomicUsize::new(0);
 
 pub(crate) fn register(registry: &mut Registry) {
-    registry.register(
+    registry.declare_as(
         "kvatlas_process_findings",
         "Findings of kvatlas doctor: of the whole cluster if this process has a scorer, otherwise \
          of this process",

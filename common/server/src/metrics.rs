@@ -1,11 +1,20 @@
 //! The process's metrics, in the OpenMetrics text format and in the older one of Prometheus.
 //!
-//! Each crate registers its own metrics once, through [`Metrics::register`]. The process metrics
-//! (build, start time, CPU, memory, files) are always present.
+//! A metric is named once, at a [`Registry`]. Write its name in full, so that a search finds it.
+//!
+//! | the value | call |
+//! |---|---|
+//! | is counted or set as things happen | [`Registry::declare`], which returns the metric |
+//! | is kept elsewhere, and read at each scrape | [`Registry::collect`] |
+//!
+//! Roles pass the registries of their parts to [`Metrics`]. The process metrics (build, start time, CPU,
+//! memory, files) are always present.
 
-mod declare;
 pub(crate) mod plain_text;
 mod process;
+mod registry;
+mod scrape;
+mod types;
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,10 +22,13 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::info::Info;
-pub use prometheus_client::registry::Registry;
 
-pub use declare::{Counter, Declare, Family, Gauge, Histogram, seconds_histogram};
-use process::ProcessCollector;
+pub use registry::Registry;
+pub use scrape::{Scrape, ScrapedMetric, ScrapedValue};
+pub use types::{
+    Counter, Counters, Family, FloatGauge, Gauge, Histogram, Label, Labels, SignedGauge,
+    exponential_histogram, seconds_histogram,
+};
 
 /// The content type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -39,8 +51,13 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::default();
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-        registry.register("kvatlas_build", "The running build", version);
-        registry.register_collector(Box::new(ProcessCollector::new()));
+        registry.add(
+            "kvatlas_build",
+            None,
+            "The running build",
+            Arc::new(version),
+        );
+        process::register(&mut registry);
         crate::tls::register(&mut registry);
         crate::diagnosis::register(&mut registry);
         crate::telemetry::register(&mut registry);
@@ -52,7 +69,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Lets `register` add metrics. Write each name in full, so that a search finds its definition.
+    /// Lets `register` add metrics.
     pub fn register<R>(&self, register: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = Registry::default();
         let registered = register(&mut registry);
@@ -72,7 +89,7 @@ impl Metrics {
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut encoded = String::new();
         for registry in self.registries.read().iter() {
-            text::encode_registry(&mut encoded, registry)?;
+            encoded += &registry.encode()?;
         }
         text::encode_eof(&mut encoded)?;
         Ok(encoded)
@@ -87,7 +104,6 @@ impl fmt::Debug for Metrics {
 
 #[cfg(test)]
 mod tests {
-    use prometheus_client::metrics::counter::Counter;
 
     use super::*;
 
@@ -102,10 +118,8 @@ mod tests {
     fn what_one_clone_registers_another_shows() {
         let metrics = Metrics::default();
         let clone = metrics.clone();
-        let counter = Counter::<u64>::default();
-        clone.register(|registry| {
-            registry.register("demo_things", "Things seen", counter.clone());
-        });
+        let counter: Counter =
+            clone.register(|registry| registry.declare("demo_things", "Things seen"));
         counter.inc_by(3);
         let text = metrics.encode().unwrap();
         assert!(text.contains("# HELP demo_things Things seen.\n"), "{text}");
@@ -116,7 +130,7 @@ mod tests {
     fn an_attached_registry_is_shown_before_the_end() {
         let metrics = Metrics::default();
         let mut registry = Registry::default();
-        registry.register("demo_more", "More things", Counter::<u64>::default());
+        registry.declare::<Counter>("demo_more", "More things");
         metrics.attach(registry);
         let text = metrics.encode().unwrap();
         assert!(text.contains("demo_more_total 0\n"), "{text}");

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use common_server::config::Mistakes;
+use common_server::metrics::Registry;
 use futures::future::BoxFuture;
 use indexer_store::IndexWriter;
-use prometheus_client::registry::Registry;
 use proto_model::{EndpointError, IngestorId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;

@@ -1,53 +1,63 @@
 //! Metrics of a node. `docs/guides/operate/monitoring.md#metrics` has those that operators watch.
 
-use std::fmt;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use common_server::metrics::{
+    Counter, Family, Gauge, Histogram, Label, Registry, Scrape, exponential_histogram,
+};
 use indexer_store::{AppendError, Appended};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
 
 use crate::disk::DiskStats;
 use crate::status::{NodeStatus, Role};
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RpcLabel {
-    rpc: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OutcomeLabel {
-    outcome: &'static str,
-}
-
 #[derive(Debug)]
 pub(crate) struct NodeMetrics {
-    appends: Family<OutcomeLabel, Counter>,
+    appends: Family<Label, Counter>,
     append_seconds: Histogram,
     commit_seconds: Histogram,
     group_batches: Histogram,
     group_bytes: Histogram,
-    in_flight: Gauge<u64, AtomicU64>,
-    rpc_errors: Family<RpcLabel, Counter>,
+    in_flight: Gauge,
+    rpc_errors: Family<Label, Counter>,
+    registry: Registry,
 }
 
 impl Default for NodeMetrics {
     fn default() -> Self {
-        let seconds = || Histogram::new(exponential_buckets(0.000_25, 2.0, 17));
+        let mut registry = Registry::default();
+        let seconds = || exponential_histogram(0.000_25, 2.0, 17);
+
         Self {
-            appends: Family::default(),
-            append_seconds: seconds(),
-            commit_seconds: seconds(),
-            group_batches: Histogram::new(exponential_buckets(1.0, 2.0, 11)),
-            group_bytes: Histogram::new(exponential_buckets(256.0, 4.0, 10)),
-            in_flight: Gauge::default(),
-            rpc_errors: Family::default(),
+            appends: registry.declare("kvatlas_store_raft_appends", "Appends, by result"),
+            append_seconds: registry.declare_as(
+                "kvatlas_store_raft_append_seconds",
+                "Time until an append is committed and applied",
+                seconds(),
+            ),
+            commit_seconds: registry.declare_as(
+                "kvatlas_store_raft_commit_seconds",
+                "Time from proposing a log entry to applying it on this node",
+                seconds(),
+            ),
+            group_batches: registry.declare_as(
+                "kvatlas_store_raft_group_batches",
+                "Batches in one log entry",
+                exponential_histogram(1.0, 2.0, 11),
+            ),
+            group_bytes: registry.declare_as(
+                "kvatlas_store_raft_group_bytes",
+                "Bytes of batches in one log entry",
+                exponential_histogram(256.0, 4.0, 10),
+            ),
+            in_flight: registry.declare(
+                "kvatlas_store_raft_entries_in_flight",
+                "Log entries proposed and not yet applied",
+            ),
+            rpc_errors: registry.declare(
+                "kvatlas_store_raft_rpc_errors",
+                "Calls to other nodes that failed",
+            ),
+            registry,
         }
     }
 }
@@ -63,7 +73,9 @@ impl NodeMetrics {
             Err(AppendError::Closed { .. }) => "Closed",
         };
 
-        self.appends.get_or_create(&OutcomeLabel { outcome }).inc();
+        self.appends
+            .get_or_create(&Label::new("outcome", outcome))
+            .inc();
         if result.is_ok() {
             self.append_seconds.observe(took.as_secs_f64());
         }
@@ -82,7 +94,7 @@ impl NodeMetrics {
     }
 
     pub(crate) fn rpc_failed(&self, rpc: &'static str) {
-        self.rpc_errors.get_or_create(&RpcLabel { rpc }).inc();
+        self.rpc_errors.get_or_create(&Label::new("rpc", rpc)).inc();
     }
 
     /// Adds these metrics, and gauges of what `status` returns when they are read.
@@ -91,134 +103,91 @@ impl NodeMetrics {
         registry: &mut Registry,
         status: impl Fn() -> (NodeStatus, DiskStats) + Send + Sync + 'static,
     ) {
-        let registry = registry.sub_registry_with_prefix("kvatlas_store_raft");
-
-        registry.register("appends", "Appends, by result", self.appends.clone());
-        registry.register(
-            "append_seconds",
-            "Time until an append is committed and applied",
-            self.append_seconds.clone(),
-        );
-        registry.register(
-            "commit_seconds",
-            "Time from proposing a log entry to applying it on this node",
-            self.commit_seconds.clone(),
-        );
-        registry.register(
-            "group_batches",
-            "Batches in one log entry",
-            self.group_batches.clone(),
-        );
-        registry.register(
-            "group_bytes",
-            "Bytes of batches in one log entry",
-            self.group_bytes.clone(),
-        );
-        registry.register(
-            "entries_in_flight",
-            "Log entries proposed and not yet applied",
-            self.in_flight.clone(),
-        );
-        registry.register(
-            "rpc_errors",
-            "Calls to other nodes that failed",
-            self.rpc_errors.clone(),
-        );
-
-        registry.register_collector(Box::new(StatusGauges(status)));
+        registry.include(&self.registry);
+        registry.collect(move |scrape| {
+            let (status, disk) = status();
+            read_status(scrape, &status, &disk);
+        });
     }
 }
 
-struct StatusGauges<F>(F);
+fn read_status(scrape: &mut Scrape, status: &NodeStatus, disk: &DiskStats) {
+    scrape.gauge(
+        "kvatlas_store_raft_leader",
+        "1 while this node leads",
+        status.role == Role::Leader,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_removed",
+        "1 after this node has been removed from the store",
+        status.role == Role::Removed,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_ready",
+        "1 while readers are served",
+        status.ready,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_quorum",
+        "1 while a majority of the nodes follows a leader",
+        status.leader_id.is_some(),
+    );
+    scrape.gauge("kvatlas_store_raft_term", "Raft's term", status.term);
+    scrape.gauge(
+        "kvatlas_store_raft_leader_id",
+        "Node ID of the leader",
+        status.leader_id,
+    );
 
-impl<F> fmt::Debug for StatusGauges<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StatusGauges")
-    }
-}
+    scrape.gauge(
+        "kvatlas_store_raft_last_log_index",
+        "The last entry in the log",
+        status.last_log,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_commit_index",
+        "The last entry known to be committed",
+        status.committed,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_applied_index",
+        "Index of the last applied log entry",
+        status.applied,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_snapshot_index",
+        "The last entry in the snapshot",
+        status.snapshot,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_revision",
+        "Store revision on this node",
+        status.revision,
+    );
 
-impl<F> Collector for StatusGauges<F>
-where
-    F: Fn() -> (NodeStatus, DiskStats) + Send + Sync + 'static,
-{
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let (status, disk) = (self.0)();
-        let leads = u64::from(status.role == Role::Leader);
-        let removed = u64::from(status.role == Role::Removed);
-        let values = [
-            ("leader", "1 while this node leads", Some(leads)),
-            (
-                "removed",
-                "1 after this node has been removed from the store",
-                Some(removed),
-            ),
-            (
-                "ready",
-                "1 while readers are served",
-                Some(u64::from(status.ready)),
-            ),
-            (
-                "quorum",
-                "1 while a majority of the nodes follows a leader",
-                Some(u64::from(status.leader_id.is_some())),
-            ),
-            ("term", "Raft's term", Some(status.term)),
-            ("leader_id", "Node ID of the leader", status.leader_id),
-            (
-                "last_log_index",
-                "The last entry in the log",
-                status.last_log,
-            ),
-            (
-                "commit_index",
-                "The last entry known to be committed",
-                status.committed,
-            ),
-            (
-                "applied_index",
-                "Index of the last applied log entry",
-                status.applied,
-            ),
-            (
-                "snapshot_index",
-                "The last entry in the snapshot",
-                status.snapshot,
-            ),
-            ("revision", "Store revision on this node", status.revision),
-            (
-                "head_age_ms",
-                "Time since this node was last known to be up to date",
-                status.age_ms,
-            ),
-            ("log_bytes", "Size of the Raft log", Some(disk.log_bytes)),
-            ("log_entries", "Entries in the log", Some(disk.log_entries)),
-            (
-                "snapshot_bytes",
-                "Size of the snapshot",
-                Some(disk.snapshot_bytes),
-            ),
-            (
-                "disk_bytes",
-                "Size of the data directory",
-                Some(status.disk_bytes),
-            ),
-        ];
+    let help = "Time since this node was last known to be up to date";
+    let age_seconds = status.age_ms.map(|age_ms| age_ms as f64 / 1e3);
+    scrape.gauge("kvatlas_store_raft_head_age_ms", help, status.age_ms);
+    scrape.gauge("kvatlas_store_raft_head_age_seconds", help, age_seconds);
 
-        for (name, help, value) in values {
-            let Some(value) = value else {
-                continue;
-            };
-            let gauge = ConstGauge::new(value);
-            let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
-            gauge.encode(metric)?;
-        }
-
-        if let Some(age_ms) = status.age_ms {
-            let age = ConstGauge::new(age_ms as f64 / 1e3);
-            let help = "Time since this node was last known to be up to date";
-            let kind = age.metric_type();
-            age.encode(encoder.encode_descriptor("head_age_seconds", help, None, kind)?)?;
-        }
-        Ok(())
-    }
+    scrape.gauge(
+        "kvatlas_store_raft_log_bytes",
+        "Size of the Raft log",
+        disk.log_bytes,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_log_entries",
+        "Entries in the log",
+        disk.log_entries,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_snapshot_bytes",
+        "Size of the snapshot",
+        disk.snapshot_bytes,
+    );
+    scrape.gauge(
+        "kvatlas_store_raft_disk_bytes",
+        "Size of the data directory",
+        status.disk_bytes,
+    );
 }

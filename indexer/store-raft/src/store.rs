@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_server::metrics::Registry;
 use futures::future::BoxFuture;
 use indexer_state::State;
 use indexer_store::{
@@ -15,7 +16,6 @@ use indexer_store::{
 };
 use openraft::{Config, Raft, Snapshot, SnapshotPolicy};
 use parking_lot::Mutex;
-use prometheus_client::registry::Registry;
 use proto_api::v1::store_admin_server::StoreAdminServer;
 use proto_model::{Batch, Cursor, Publisher, Revision};
 use tokio::sync::{Notify, Semaphore};

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_server::metrics::Registry;
 use futures::future::BoxFuture;
 use indexer_store::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream, batch_weight,
     needs_store_time, register_state_metrics, stamped,
 };
-use prometheus_client::registry::Registry;
 use proto_model::{Batch, Command, Revision, Rules};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -115,7 +115,7 @@ impl RedisStore {
 
     /// Lists the store's metrics, named `kvatlas_store_*`.
     pub fn register(&self, registry: &mut Registry) {
-        self.metrics.register(registry);
+        registry.include(&self.metrics.registry);
 
         let status = self.follower.status();
         register_state_metrics(registry, move || status.borrow().watched.clone());

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_model::{Batch, Cursor, Lease, Publisher, Revision};
 use tokio::sync::Mutex;
 

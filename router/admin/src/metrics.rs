@@ -14,11 +14,6 @@ use router_decision::{Decider, Scorers};
 use router_discovery::SourceStatus;
 use tokio::sync::watch;
 
-use self::inference_pool::InferencePoolCollector;
-use self::needs::NeedsCollector;
-use self::peers::PeerCollector;
-use self::picker::PickerCollector;
-
 /// Adds the metrics of a picker's engines, peers, scorers and source of endpoints.
 pub fn register_metrics(
     registry: &mut Registry,
@@ -26,15 +21,18 @@ pub fn register_metrics(
     scorers: Arc<Scorers>,
     source_status: watch::Receiver<Arc<SourceStatus>>,
 ) {
-    let engines = decider.engines();
-    registry.register_collector(Box::new(NeedsCollector(Arc::clone(decider))));
-    registry.register_collector(Box::new(PickerCollector {
-        engines: Arc::clone(engines),
-        scorers,
-        source_status,
-    }));
-    registry.register_collector(Box::new(InferencePoolCollector(Arc::clone(engines))));
-    registry.register_collector(Box::new(PeerCollector(Arc::clone(engines))));
+    let engines = Arc::clone(decider.engines());
+    registry.collect(move |scrape| peers::read(scrape, &engines.current()));
+
+    let decider = Arc::clone(decider);
+    registry.collect(move |scrape| {
+        let engines = decider.engines();
+        let source_status = Arc::clone(&source_status.borrow());
+
+        needs::read(scrape, &decider.needs());
+        picker::read(scrape, engines, &scorers, &source_status);
+        inference_pool::read(scrape, &engines.current());
+    });
 }
 
 /// Without a known load there is no mean, because 0 would let an autoscaler stop engines.

@@ -12,7 +12,7 @@ mod scorers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::metrics::{Counter, Declare, Gauge, Histogram, Registry, seconds_histogram};
+use common_server::metrics::{Counter, Gauge, Histogram, Registry, seconds_histogram};
 
 pub(crate) use labels::PickReason;
 pub use labels::{FallbackReason, Mode};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use common_server::metrics::{Counter, Gauge, Registry};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use router_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use tokio::time::Instant;

@@ -25,6 +25,6 @@ mod subset;
 pub use access_log::GatewayStats;
 pub use admit::api_keys::{KeyStats, Keys, KeysError};
 pub use gateway::Gateway;
-pub use key_metrics::KeyCollector;
+pub use key_metrics::register_key_metrics;
 pub use server::{PROTOCOLS, serve, serve_connections};
 pub use settings::GatewaySettings;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use common_server::metrics::{Counter, Gauge, Registry};
 use hashbrown::HashMap;
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};

@@ -12,6 +12,7 @@ mod counted;
 mod decode_engines;
 mod evicted;
 mod hits;
+mod metrics;
 mod more_cache;
 mod prompt_history;
 mod reasons;
@@ -24,11 +25,12 @@ mod without_events;
 
 pub use counted::EngineMetrics;
 pub use hits::{Basis, Hits};
+pub use metrics::register_savings;
 pub use more_cache::MoreCache;
 pub(crate) use prompt_history::PromptHistory;
 pub use reasons::causes_in_words;
 pub use stored_blocks::StoredBlocks;
-pub use tally::{SavingsCollector, Tally};
+pub use tally::Tally;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

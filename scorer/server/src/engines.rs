@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use common_engine::EngineKey;
+use common_server::metrics::Registry;
 use parking_lot::{Mutex, RwLock};
-use prometheus_client::registry::Registry;
 use proto_api::Input;
 
 use adapters::KnownAdapters;

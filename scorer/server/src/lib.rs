@@ -17,6 +17,7 @@
 //! kept for peers. The live view is in `common-live`, and pickers' decisions go to `scorer-analytics`.
 //! `linking` finds the blocks whose events the index has missed in the prompts of queries.
 
+mod collectors;
 mod compat;
 mod drains;
 mod engines;
@@ -30,6 +31,7 @@ mod missed_hits;
 mod models;
 mod panics;
 mod peer_sync;
+mod query_totals;
 mod replica;
 mod routes;
 mod runtime;
@@ -46,9 +48,10 @@ pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
-pub use metrics::{QueryTotals, Rpc, ScorerMetrics};
+pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
-pub use peer_sync::{PeerGateways, PeerSampleCollector, follow_peer};
+pub use peer_sync::{PeerGateways, follow_peer};
+pub use query_totals::QueryTotals;
 pub use replica::{
     Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
     RevisionWentBack,

@@ -1,27 +1,16 @@
 //! The scorer's metrics. Labels are bounded: no names of models, endpoints or
 //! callers.
 
-mod collectors;
-mod totals;
-
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::Registry;
 use proto_api::FailureKind;
-use scorer_analytics::{SavingsCollector, Tally};
+use scorer_analytics::Tally;
 
-use crate::replica::Replicas;
-use crate::scoring::{Outcome, Row};
-use collectors::ReplicaCollector;
-pub(crate) use collectors::{CacheCollector, LiveViewCollector, TokenCacheCollector};
-pub use totals::QueryTotals;
+use crate::query_totals::QueryTotals;
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [
@@ -66,12 +55,6 @@ impl Rpc {
     }
 }
 
-/// Label names and values.
-type Labels<const COUNT: usize> = [(&'static str, &'static str); COUNT];
-
-/// Counters by their labels.
-pub(crate) type Counters<const LABELS: usize> = Family<Labels<LABELS>, Counter>;
-
 /// Counts and times queries. Clones share the metrics.
 #[derive(Debug, Clone)]
 pub struct ScorerMetrics {
@@ -86,67 +69,48 @@ pub struct ScorerMetrics {
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
     pub(crate) causes: Arc<Tally>,
+    pub(crate) registry: Arc<Registry>,
 }
 
 impl Default for ScorerMetrics {
     fn default() -> Self {
+        let mut registry = Registry::default();
+
         Self {
-            requests: Family::default(),
-            seconds: Family::new_with_constructor(|| Histogram::new(LATENCY_SECONDS)),
-            prompt_tokens: Histogram::new(PROMPT_TOKENS),
-            matched_ratio: Histogram::new(RATIO),
-            in_flight: Gauge::default(),
-            panics: Counter::default(),
+            requests: registry.declare(
+                "kvatlas_scorer_requests",
+                "Queries answered, by API and result",
+            ),
+            seconds: registry.declare_as(
+                "kvatlas_scorer_request_seconds",
+                "Time from a query's admission to its response",
+                Family::new_with_constructor(|| Histogram::new(LATENCY_SECONDS)),
+            ),
+            prompt_tokens: registry.declare_as(
+                "kvatlas_scorer_prompt_tokens",
+                "Tokens of the prompts asked about",
+                Histogram::new(PROMPT_TOKENS),
+            ),
+            matched_ratio: registry.declare_as(
+                "kvatlas_scorer_matched_ratio",
+                "Share of each prompt that its best endpoint need not compute",
+                Histogram::new(RATIO),
+            ),
+            in_flight: registry.declare("kvatlas_scorer_in_flight", "Queries being answered"),
+            panics: registry.declare(
+                "kvatlas_scorer_panics",
+                "Queries that ended in a panic, which is a bug in KVAtlas",
+            ),
             totals: Arc::default(),
-            routes: RouteMetrics::default(),
-            links: LinkMetrics::default(),
+            routes: RouteMetrics::declare(&mut registry),
+            links: LinkMetrics::declare(&mut registry),
             causes: Arc::default(),
+            registry: Arc::new(registry),
         }
     }
 }
 
 impl ScorerMetrics {
-    /// Registers these metrics and those of the replicas, under `kvatlas_scorer_`.
-    pub fn register(&self, registry: &mut Registry, replicas: impl Into<Replicas>) {
-        registry.register(
-            "kvatlas_scorer_requests",
-            "Queries answered, by API and result",
-            self.requests.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_request_seconds",
-            "Time from a query's admission to its response",
-            self.seconds.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_prompt_tokens",
-            "Tokens of the prompts asked about",
-            self.prompt_tokens.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_matched_ratio",
-            "Share of each prompt that its best endpoint need not compute",
-            self.matched_ratio.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_in_flight",
-            "Queries being answered",
-            self.in_flight.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_panics",
-            "Queries that ended in a panic, which is a bug in KVAtlas",
-            self.panics.clone(),
-        );
-        self.routes.register(registry);
-        self.links.register(registry);
-
-        let replicas = replicas.into();
-        let savings = SavingsCollector::new(Arc::clone(&self.causes), replicas.stored_blocks());
-        registry.register_collector(Box::new(savings));
-        registry.register_collector(Box::new(ReplicaCollector(replicas)));
-    }
-
     pub(crate) fn began(&self) -> GaugeGuard {
         GaugeGuard::new(&self.in_flight)
     }
@@ -160,11 +124,8 @@ impl ScorerMetrics {
         self.totals.lock().clone()
     }
 
-    pub(crate) fn answered(&self, rpc: Rpc, outcome: &Outcome, elapsed: Duration) {
-        let tokens = outcome.answer.prompt_tokens;
-        let reusable = outcome.rows.iter().map(Row::reusable_tokens);
-        let best = reusable.max().unwrap_or(0);
-
+    /// `best` is the part of the prompt's `tokens` that the best endpoint can reuse.
+    pub(crate) fn answered(&self, rpc: Rpc, tokens: u32, best: u32, elapsed: Duration) {
         self.count(rpc, "ok", elapsed);
         self.totals.lock().count_answer(tokens, best, elapsed);
         if tokens > 0 {
@@ -190,7 +151,7 @@ impl ScorerMetrics {
 }
 
 /// Counts recorded routes and their results. Clones share the metrics.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct RouteMetrics {
     calls: Counters<2>,
     queued: Gauge,
@@ -199,27 +160,25 @@ pub(crate) struct RouteMetrics {
 }
 
 impl RouteMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "kvatlas_scorer_routes",
-            "Routes recorded and endpoints removed, by kind and by result",
-            self.calls.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_routes_queued",
-            "Routes and removals that wait to be appended, or are under way",
-            self.queued.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_route_appends",
-            "Attempts to append batches of routes, by result",
-            self.appends.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_route_expiries",
-            "Times that the store was told to drop expired routes, by result",
-            self.expiries.clone(),
-        );
+    fn declare(registry: &mut Registry) -> Self {
+        Self {
+            calls: registry.declare(
+                "kvatlas_scorer_routes",
+                "Routes recorded and endpoints removed, by kind and by result",
+            ),
+            queued: registry.declare(
+                "kvatlas_scorer_routes_queued",
+                "Routes and removals that wait to be appended, or are under way",
+            ),
+            appends: registry.declare(
+                "kvatlas_scorer_route_appends",
+                "Attempts to append batches of routes, by result",
+            ),
+            expiries: registry.declare(
+                "kvatlas_scorer_route_expiries",
+                "Times that the store was told to drop expired routes, by result",
+            ),
+        }
     }
 
     pub(crate) fn answered(&self, kind: &'static str, result: &'static str) {
@@ -242,24 +201,24 @@ impl RouteMetrics {
 }
 
 /// Counts the work on the stores' questions. Clones share the metrics.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct LinkMetrics {
     answers: Counters<2>,
     seconds: Counter<f64, AtomicU64>,
 }
 
 impl LinkMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "kvatlas_scorer_answers",
-            "Prefixes that were found in prompts and sent to the store, by kind and result",
-            self.answers.clone(),
-        );
-        registry.register(
-            "kvatlas_scorer_linking_seconds",
-            "Time spent searching prompts for blocks whose events were missed",
-            self.seconds.clone(),
-        );
+    fn declare(registry: &mut Registry) -> Self {
+        Self {
+            answers: registry.declare(
+                "kvatlas_scorer_answers",
+                "Prefixes that were found in prompts and sent to the store, by kind and result",
+            ),
+            seconds: registry.declare(
+                "kvatlas_scorer_linking_seconds",
+                "Time spent searching prompts for blocks whose events were missed",
+            ),
+        }
     }
 
     pub(crate) fn answered(&self, kind: &'static str, result: &'static str) {

@@ -3,19 +3,15 @@
 //! The samples are read through the peers' gateways, so clusters need only one address of each
 //! other.
 
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
-use std::{fmt, io};
 
 use common_engine::{CallError, EngineClient};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::MetricType;
 use proto_api::v1::KeySample;
 use tokio::time::sleep;
 
-use crate::{PeerSample, Scorer};
+use crate::PeerSample;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -137,49 +133,5 @@ impl<G: PeerGateways> Follower<G> {
                      prefixes are known only from the requests that were sent there"
                 .to_owned(),
         }
-    }
-}
-
-/// Collects the size and the age of each peer's sample.
-#[derive(Debug)]
-pub struct PeerSampleCollector(pub Arc<Scorer>);
-
-impl Collector for PeerSampleCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let peers = self.0.scoring().peers.all();
-        let mut keys = Vec::new();
-        let mut ages = Vec::new();
-        for peer in peers.iter() {
-            if let Some((size, age)) = peer.size_and_age() {
-                keys.push((peer.name.as_str(), size as f64));
-                ages.push((peer.name.as_str(), age.as_secs_f64()));
-            }
-        }
-
-        // Without a sample, not even the metrics' names are written.
-        if keys.is_empty() {
-            return Ok(());
-        }
-
-        for (name, help, values) in [
-            (
-                "kvatlas_scorer_peer_keys",
-                "Block keys in the sample of a peer cluster",
-                keys,
-            ),
-            (
-                "kvatlas_scorer_peer_age_seconds",
-                "Time since the sample of a peer cluster was last read",
-                ages,
-            ),
-        ] {
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (peer, value) in values {
-                family
-                    .encode_family(&[("peer", peer)])?
-                    .encode_gauge(&value)?;
-            }
-        }
-        Ok(())
     }
 }

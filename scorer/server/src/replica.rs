@@ -35,10 +35,10 @@ pub use replicas::{Replicas, ReplicasError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use common_server::metrics::Gauge;
 use futures::future::BoxFuture;
 use indexer_store::IndexWatch;
 use parking_lot::RwLock;
-use prometheus_client::metrics::gauge::Gauge;
 use proto_api::ReplicaState;
 use proto_model::Revision;
 use scorer_analytics::StoredBlocks;

@@ -7,29 +7,29 @@ use std::time::{Duration, Instant};
 
 use common_engine::Descriptions;
 use common_live::Hub;
+use common_server::metrics::Registry;
 use common_server::telemetry::SPANS;
 use futures::future::{BoxFuture, join_all};
-use prometheus_client::registry::Registry;
 use proto_api::v1::{Decision, KeySample};
 use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
-use scorer_analytics::{CounterGain, Decisions, Savings};
+use scorer_analytics::{CounterGain, Decisions, Savings, register_savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use crate::collectors;
 use crate::compat::ReadingRelay;
 use crate::engines::{self, EngineBudget, EngineQuery, Engines, Rendering, TokenNeed};
 use crate::key_sample::KeySampler;
-use crate::metrics::{LiveViewCollector, Rpc, ScorerMetrics};
+use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::scoring::{Outcome, Row, ScoreError, Scoring, Target, View, merge_renderings};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
-use crate::trust::TrustCollector;
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -156,13 +156,24 @@ impl Scorer {
         &self.hub
     }
 
-    /// Registers the metrics of the [`hub`](Self::hub).
-    pub fn register_live_view(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(LiveViewCollector(Arc::clone(&self.hub))));
-    }
+    /// Adds the metrics `kvatlas_scorer_*`.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.include(&self.metrics.registry);
+        self.scoring.register(registry);
 
-    pub fn register_trust(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(TrustCollector(Arc::clone(&self.scoring))));
+        let causes = Arc::clone(&self.metrics.causes);
+        register_savings(registry, causes, self.scoring.replicas().stored_blocks());
+
+        let scoring = Arc::clone(&self.scoring);
+        let hub = Arc::clone(&self.hub);
+        registry.collect(move |scrape| {
+            collectors::read_replicas(scrape, scoring.replicas());
+            collectors::read_trust(scrape, &scoring);
+            collectors::read_key_cache(scrape, &scoring.key_cache().stats());
+            collectors::read_token_cache(scrape, &scoring.library().token_cache_stats());
+            collectors::read_peers(scrape, &scoring.peers);
+            collectors::read_live_view(scrape, &hub);
+        });
     }
 
     pub(crate) fn readings(&self) -> &ReadingRelay {
@@ -263,7 +274,12 @@ impl Scorer {
             let result = result.map_err(Failure::from);
 
             match &result {
-                Ok(outcome) => self.metrics.answered(rpc, outcome, start.elapsed()),
+                Ok(outcome) => {
+                    let tokens = outcome.answer.prompt_tokens;
+                    let best = outcome.rows.iter().map(Row::reusable_tokens).max();
+                    self.metrics
+                        .answered(rpc, tokens, best.unwrap_or(0), start.elapsed());
+                }
                 Err(failure) => self.metrics.failed(rpc, failure.kind, start.elapsed()),
             }
             result

@@ -30,7 +30,7 @@ pub(crate) use view::{Directories, View, Warnings};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Holder, PromptExtras};
@@ -39,7 +39,6 @@ use scorer_prompt::{Engine, LibraryError, LibrarySettings, ModelLibrary};
 use crate::EngineSettings;
 use crate::engines::{Engines, Rendering, RenderingId};
 use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
-use crate::metrics::{CacheCollector, TokenCacheCollector};
 use crate::models::{ModelCatalog, ModelsSettings};
 use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
@@ -116,16 +115,17 @@ impl Scoring {
         &self.prompts
     }
 
-    /// Registers the metrics of the caches and of requests to engines.
-    pub fn register(&self, registry: &mut Registry) {
+    pub(crate) fn key_cache(&self) -> &KeyCache {
+        &self.key_cache
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
         self.engines.register(registry);
-        registry.register(
+        registry.declare_as(
             "kvatlas_scorer_linking_dropped_prompts",
             "Prompts that made room for newer ones while blocks were waiting to be linked",
             self.inbox.dropped_early.clone(),
         );
-        registry.register_collector(Box::new(CacheCollector(Arc::clone(&self.key_cache))));
-        registry.register_collector(Box::new(TokenCacheCollector(Arc::clone(self.library()))));
     }
 
     pub fn replicas(&self) -> &Replicas {

@@ -3,10 +3,8 @@
 //! [`TrustBasis::trust_of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
-mod collector;
 mod upper_bound;
 
-pub(crate) use collector::TrustCollector;
 pub(crate) use upper_bound::{HybridCaches, UpperBounds};
 
 use proto_api::ReplicaState;

@@ -2,80 +2,56 @@
 //!
 //! Names and units are those that all Prometheus clients use.
 
-use std::fmt;
 use std::fs::{read_dir, read_to_string};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
+use super::registry::Registry;
+use super::scrape::Scrape;
 
 /// `USER_HZ`: Linux reports CPU time in hundredths of a second on every architecture that Rust
 /// supports.
 const TICKS_PER_SEC: f64 = 100.0;
 
-#[derive(Debug)]
-pub(super) struct ProcessCollector {
-    started_unix_secs: f64,
+pub(super) fn register(registry: &mut Registry) {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    let started_unix_secs = since_epoch.map_or(0.0, |since| since.as_secs_f64());
+    registry.collect(move |scrape| read_process(scrape, started_unix_secs));
 }
 
-impl ProcessCollector {
-    pub(super) fn new() -> Self {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-        Self {
-            started_unix_secs: since_epoch.map_or(0.0, |since| since.as_secs_f64()),
-        }
-    }
-}
+fn read_process(scrape: &mut Scrape, started_unix_secs: f64) {
+    // Where there is no `/proc`, the metrics that come from it are left out.
+    let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    let status = text("status");
+    let limits = text("limits");
+    let resident = first_number(&status, "VmRSS:").map(|kib| kib * 1024.0);
+    let open = read_dir("/proc/self/fd").map(|files| files.count() as f64);
 
-impl Collector for ProcessCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        // Where there is no `/proc`, the metrics that come from it are left out.
-        let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-        let status = text("status");
-        let limits = text("limits");
-        let resident = first_number(&status, "VmRSS:").map(|kib| kib * 1024.0);
-        let open = read_dir("/proc/self/fd").map(|files| files.count() as f64);
-
-        let gauges = [
-            (
-                "process_start_time_seconds",
-                "When this process started, Unix time",
-                Some(self.started_unix_secs),
-            ),
-            (
-                "process_resident_memory_bytes",
-                "Memory held in RAM",
-                resident,
-            ),
-            (
-                "process_threads",
-                "Operating system threads",
-                first_number(&status, "Threads:"),
-            ),
-            ("process_open_fds", "Open file descriptors", open.ok()),
-            (
-                "process_max_fds",
-                "Most file descriptors allowed",
-                first_number(&limits, "Max open files"),
-            ),
-        ];
-        for (name, help, value) in gauges {
-            let Some(value) = value else { continue };
-            let gauge = ConstGauge::new(value);
-            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
-        }
-
-        if let Some(secs) = cpu_secs(&text("stat")) {
-            let counter = ConstCounter::new(secs);
-            let name = "process_cpu_seconds";
-            let help = "CPU time spent, user and system";
-            let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
-            counter.encode(descriptor)?;
-        }
-        Ok(())
-    }
+    scrape.gauge(
+        "process_start_time_seconds",
+        "When this process started, Unix time",
+        started_unix_secs,
+    );
+    scrape.gauge(
+        "process_resident_memory_bytes",
+        "Memory held in RAM",
+        resident,
+    );
+    scrape.gauge(
+        "process_threads",
+        "Operating system threads",
+        first_number(&status, "Threads:"),
+    );
+    scrape.gauge("process_open_fds", "Open file descriptors", open.ok());
+    scrape.gauge(
+        "process_max_fds",
+        "Most file descriptors allowed",
+        first_number(&limits, "Max open files"),
+    );
+    scrape.counter(
+        "process_cpu_seconds",
+        "CPU time spent, user and system",
+        cpu_secs(&text("stat")),
+    );
 }
 
 /// User plus system time from `/proc/self/stat`. The second field, a name in

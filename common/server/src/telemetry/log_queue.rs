@@ -100,12 +100,12 @@ impl LineKind {
 
 impl LogQueue {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register(
+        registry.declare_as(
             "kvatlas_log_dropped_lines",
             "Log lines that were dropped because standard error did not take them in time",
             self.0.dropped_lines.clone(),
         );
-        registry.register(
+        registry.declare_as(
             "kvatlas_log_dropped_audit_lines",
             "Lines of the audit log among the dropped log lines",
             self.0.dropped_audit_lines.clone(),

@@ -3,26 +3,24 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use rustls::pki_types::CertificateDer;
 use x509_parser::parse_x509_certificate;
 use x509_parser::time::ASN1Time;
 
 use super::{certificates, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
+use crate::metrics::{Family, Registry, SignedGauge};
 use crate::reload::CERTIFICATE_INTERVAL;
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
 
-type GaugeByFile = Family<[(&'static str, String); 1], Gauge>;
+type GaugeByFile = Family<[(&'static str, String); 1], SignedGauge>;
 
 /// The expiry of each certificate file that this process has read, in Unix time.
 static EXPIRIES: LazyLock<GaugeByFile> = LazyLock::new(GaugeByFile::default);
 
 pub(crate) fn register(registry: &mut Registry) {
-    registry.register(
+    registry.declare_as(
         "kvatlas_certificate_end_timestamp_seconds",
         "Expiry of the certificate in a file, as Unix time",
         EXPIRIES.clone(),

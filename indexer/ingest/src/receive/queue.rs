@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use prometheus_client::metrics::gauge::Gauge;
+use common_server::metrics::SignedGauge;
 use proto_model::Endpoint;
 use tokio::sync::mpsc;
 
@@ -75,8 +75,8 @@ pub(crate) struct LiveMessage {
 pub(crate) struct QueuePermit {
     _reservation: Reservation,
     size: i64,
-    messages: Gauge,
-    bytes: Gauge,
+    messages: SignedGauge,
+    bytes: SignedGauge,
 }
 
 impl Drop for QueuePermit {
@@ -197,7 +197,7 @@ impl TimeSlice {
 
 #[cfg(test)]
 mod tests {
-    use prometheus_client::registry::Registry;
+    use common_server::metrics::Registry;
 
     use super::*;
 

@@ -17,8 +17,8 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::metrics::Registry;
 use indexer_store::{StateSettings, configuring};
-use prometheus_client::registry::Registry;
 use proto_model::Rules;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -1,4 +1,4 @@
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_model::{Endpoint, ExtraKey, GroupNeeds, LocalHash, Profile, Rank, Timestamp};
 
 use super::hashed::HashedMessage;

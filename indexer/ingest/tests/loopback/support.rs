@@ -5,10 +5,10 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::metrics::Registry;
 use futures::StreamExt;
 use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
-use prometheus_client::registry::Registry;
 use proto_model::{Cursor, Delta, Endpoint, Hearing, Publisher, Rank, Timestamp, Trust};
 
 use crate::engine::Engine;
@@ -87,8 +87,7 @@ impl Rig {
 
     /// A metric by its full name and labels.
     pub(crate) fn metric(&self, name: &str) -> u64 {
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("encodes");
+        let text = self.registry.encode().expect("encodes");
         let line = text
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -14,8 +14,8 @@ mod watch;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use common_server::metrics::Registry;
 use parking_lot::Mutex;
-use prometheus_client::registry::Registry;
 use proto_model::Batch;
 
 use self::diagnosis::Warnings;
@@ -81,7 +81,7 @@ impl RemoteStore {
 
     /// Adds this client's metrics, named `kvatlas_store_client_*`.
     pub fn register(&self, registry: &mut Registry) {
-        self.shared.metrics.register(registry);
+        registry.include(&self.shared.metrics.registry);
     }
 }
 

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_api::StoreFailure;
 use proto_api::v1::store_server::StoreServer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -107,7 +107,7 @@ impl StoreService {
 
     /// Adds this service's metrics, named `kvatlas_store_server_*`.
     pub fn register(&self, registry: &mut Registry) {
-        self.metrics.register(registry);
+        registry.include(&self.metrics.registry);
     }
 
     /// Refuses new calls and ends all watches with `UNAVAILABLE`, so that clients move to another

@@ -2,15 +2,10 @@
 //! autoscalers read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::sync::Arc;
 
-use common_server::metrics::label_value;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::MetricType;
+use common_server::metrics::{Scrape, label_value};
 use router_cost::Load;
-use router_monitor::{EngineState, Engines, Roster};
+use router_monitor::{EngineState, Roster};
 
 use super::mean;
 
@@ -34,49 +29,29 @@ const POOL_GAUGES: [(&str, PoolGauge); 4] = [
     }),
 ];
 
-pub(super) struct InferencePoolCollector(pub(super) Arc<Engines>);
+pub(super) fn read(scrape: &mut Scrape, roster: &Roster) {
+    let pools = if roster.pools.is_empty() {
+        vec![PoolLoads::of(roster)]
+    } else {
+        roster
+            .pools
+            .iter()
+            .map(|pool| PoolLoads::of(pool))
+            .collect()
+    };
 
-impl fmt::Debug for InferencePoolCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InferencePoolCollector")
-            .finish_non_exhaustive()
-    }
-}
-
-impl Collector for InferencePoolCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let roster = self.0.current();
-        let pools = if roster.pools.is_empty() {
-            vec![PoolLoads::of(&roster)]
-        } else {
-            roster
-                .pools
-                .iter()
-                .map(|pool| PoolLoads::of(pool))
-                .collect()
-        };
-
-        for (name, gauge) in POOL_GAUGES {
-            let mut family = encoder.encode_descriptor(name, HELP, None, MetricType::Gauge)?;
-            for pool in &pools {
-                if let Some(value) = gauge(pool) {
-                    let labels = [("name", pool.name.as_str())];
-                    family.encode_family(&labels)?.encode_gauge(&value)?;
-                }
-            }
-        }
-
-        let name = "inference_pool_per_pod_queue_size";
-        let mut family = encoder.encode_descriptor(name, HELP, None, MetricType::Gauge)?;
+    for (name, gauge) in POOL_GAUGES {
+        let metric = scrape.gauges(name, HELP);
         for pool in &pools {
-            for (pod, queue) in &pool.queue_by_pod {
-                if let Some(queue) = queue {
-                    let labels = [("name", pool.name.as_str()), ("model_server_pod", pod)];
-                    family.encode_family(&labels)?.encode_gauge(queue)?;
-                }
-            }
+            metric.add(&[("name", &pool.name)], gauge(pool));
         }
-        Ok(())
+    }
+
+    let metric = scrape.gauges("inference_pool_per_pod_queue_size", HELP);
+    for pool in &pools {
+        for (pod, queue) in &pool.queue_by_pod {
+            metric.add(&[("name", &pool.name), ("model_server_pod", pod)], *queue);
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::metrics::{
-    Counter, Declare, Family, Histogram, Registry, label_value, seconds_histogram,
+    Counter, Family, Histogram, Registry, label_value, seconds_histogram,
 };
 use parking_lot::Mutex;
 use proto_api::v1::RequestTokens;

@@ -1,6 +1,6 @@
 //! The metrics that hold predicted cache hits against those that engines report.
 
-use common_server::metrics::{Counter, Declare, Registry};
+use common_server::metrics::{Counter, Registry};
 
 #[derive(Debug)]
 pub struct PredictionStats {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_server::metrics::{Counter, Declare, Gauge, Histogram, Registry, seconds_histogram};
+use common_server::metrics::{Counter, Gauge, Histogram, Registry, seconds_histogram};
 
 /// How a wait for saturated endpoints has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

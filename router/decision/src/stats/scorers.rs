@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use common_server::metrics::{Counter, Gauge, Registry};
 
 /// Counts of one [`Scorers`](crate::Scorers).
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use common_server::metrics::{Counter, Gauge, Registry};
 use router_openai::RefusedKind;
 
 /// Adds `more` unless the sum would exceed `limit`.

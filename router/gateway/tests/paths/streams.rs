@@ -8,7 +8,6 @@ use common_live::Hub;
 use loadtest_scripted_engine::ProcessState::{Frozen, Killed, PortClosed, Running, Terminated};
 use loadtest_scripted_engine::wire::{self, STREAM_END};
 use loadtest_scripted_engine::{Asked, TestEngine};
-use prometheus_client::encoding::text::encode;
 use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{PoolEndpoint, PoolView};
 use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys};
@@ -489,9 +488,8 @@ impl Site {
     }
 
     fn assert_counts(&self, complete: u64, failed: u64, left: u64) {
-        let mut page = String::new();
-        encode(&mut page, &self.stats.registry).unwrap();
-        encode(&mut page, &self.decider.stats().registry).unwrap();
+        let mut page = self.stats.registry.encode().unwrap();
+        page += &self.decider.stats().registry.encode().unwrap();
 
         for (series, count) in [
             (r#"epp_responses_total{status="2xx"}"#, complete + left),

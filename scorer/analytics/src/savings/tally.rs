@@ -4,16 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{array, fmt, mem};
+use std::{array, mem};
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
 
-use super::StoredBlocks;
-use super::more_cache::TIMES;
 use super::reasons::{CauseKind, Reason};
 use super::requesters::{Requesters, StoredRequester};
 use crate::counters::{CounterGain, CounterSums, Tokens};
@@ -361,75 +355,5 @@ impl PendingSums {
             tally.add(&model, now, |sums| sums.add_values(&self.sums));
             self.sums.values = [0; _];
         }
-    }
-}
-
-/// The fleet's sums since the start, as metrics.
-#[derive(Debug)]
-pub struct SavingsCollector {
-    tallies: Vec<Arc<Tally>>,
-}
-
-impl SavingsCollector {
-    /// `requests` is the tally that [`Decisions::new`](crate::Decisions::new) gets.
-    pub fn new<'a>(requests: Arc<Tally>, stores: impl Iterator<Item = &'a StoredBlocks>) -> Self {
-        let of_stores = stores.map(|store| Arc::clone(&store.tally));
-        Self {
-            tallies: of_stores.chain([requests]).collect(),
-        }
-    }
-}
-
-impl Collector for SavingsCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut sums = Sums::default();
-        for tally in &self.tallies {
-            sums.merge(&tally.total());
-        }
-
-        let mut write = |name, help, label: &str, series: &[(String, u64)]| {
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-            series.iter().try_for_each(|(value, tokens)| {
-                let labels = [(label, value.as_str())];
-                ConstCounter::new(*tokens).encode(family.encode_family(&labels)?)
-            })
-        };
-        write(
-            "kvatlas_scorer_computed_tokens",
-            "Prompt tokens of routed requests that no cache saved, by cause",
-            "cause",
-            &CauseKind::ALL.map(|kind| (kind.name().to_owned(), sums.of_cause(kind))),
-        )?;
-
-        let counted = [
-            ("prompt", sums[Sum::CounterPrompt]),
-            ("cached", sums[Sum::CounterCached]),
-        ];
-        write(
-            "kvatlas_scorer_engine_tokens",
-            "Prompt tokens, and the cached ones among them, by the engines' own counters",
-            "type",
-            &counted.map(|(name, tokens)| (name.to_owned(), tokens)),
-        )?;
-
-        let elsewhere = sums[Sum::StoredElsewhere];
-        let held = [
-            ("elsewhere", elsewhere),
-            ("nowhere", sums[Sum::Stored] - elsewhere),
-        ];
-        write(
-            "kvatlas_scorer_stored_tokens",
-            "Tokens that engines computed, by their events, and by where they were held already",
-            "held",
-            &held.map(|(name, tokens)| (name.to_owned(), tokens)),
-        )?;
-
-        write(
-            "kvatlas_scorer_avoidable_tokens",
-            "Computed tokens that a larger cache would have saved, by multiple of the current \
-             size",
-            "times",
-            &TIMES.map(|(times, sum)| (times.to_string(), sums[sum])),
-        )
     }
 }

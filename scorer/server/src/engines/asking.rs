@@ -10,8 +10,8 @@ use std::hash::RandomState;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::metrics::{Counters, Registry};
 use parking_lot::MappedRwLockWriteGuard;
-use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, LearningPhase, Lora, PromptExtras};
 use quick_cache::Weighter;
@@ -27,7 +27,6 @@ use super::render::{EngineTokens, RenderRequest};
 use super::selection::EngineSelection;
 use super::{EngineBudget, Engines, Rendering, RenderingId, TokenizeError};
 use crate::linking::{ReadPrompt, SeenPrompt};
-use crate::metrics::Counters;
 use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body, serves};
 use crate::tokenize::Prepared;
 
@@ -101,7 +100,7 @@ impl Asking {
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register(
+        registry.declare_as(
             "kvatlas_scorer_engine_prompts",
             "Prompts whose token ids a query needed from an engine, by result",
             self.results.clone(),

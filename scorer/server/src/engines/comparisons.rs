@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use common_server::metrics::{Counters, Registry};
 use parking_lot::Mutex;
-use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
 use scorer_prompt::{Engine, LoadedModel};
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 
 use super::agreement::DIFFERENCE_TTL;
 use super::{EngineQuery, Engines, Rendering, TokenNeed};
-use crate::metrics::Counters;
 use crate::scoring::{Outcome, Scoring};
 
 /// How long a comparison goes on to further engines.
@@ -196,7 +195,7 @@ impl Comparisons {
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register(
+        registry.declare_as(
             "kvatlas_scorer_engine_comparisons",
             "Requests whose token ids were compared with an engine's, by result",
             self.compared.clone(),

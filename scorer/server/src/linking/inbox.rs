@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use axum::body::Bytes;
+use common_server::metrics::Counter;
 use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Lora, MediaItem, PromptExtras};
 use tokio::sync::Notify;

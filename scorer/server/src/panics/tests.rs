@@ -7,12 +7,9 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use axum::routing::get;
 use common_server::guard::catch_panics;
-use prometheus_client::encoding::text::encode;
-use prometheus_client::registry::Registry;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::scorer_server::{Scorer, ScorerServer};
 use proto_api::v1::{ScoreRequest, ScoreResponse};
-use scorer_index::IndexLimits;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tonic::transport::server::TcpIncoming;
@@ -21,17 +18,13 @@ use tonic::{Code, Status, Streaming};
 use tower::ServiceExt;
 
 use super::*;
-use crate::{FollowSettings, Replica, ScoringRuntime};
+use crate::ScoringRuntime;
 
 const SECRET: &str = "what the user wrote";
 
 /// The value of the panic counter.
 fn panic_count(metrics: &ScorerMetrics) -> String {
-    let mut registry = Registry::default();
-    let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
-    metrics.register(&mut registry, replica);
-    let mut text = String::new();
-    encode(&mut text, &registry).unwrap();
+    let text = metrics.registry.encode().unwrap();
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix("kvatlas_scorer_panics_total "));

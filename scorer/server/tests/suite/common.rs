@@ -34,7 +34,6 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct World {
     pub(crate) store: Arc<EmbeddedStore>,
     pub(crate) scorer: Arc<Scorer>,
-    pub(crate) metrics: ScorerMetrics,
     pub(crate) stop: CancellationToken,
     sequences: Mutex<HashMap<Publisher, u64>>,
     pub(crate) clock: AtomicU64,
@@ -157,11 +156,13 @@ impl World {
         let prompts = Prompts::new(library, RequestLimits::default());
         let scoring = Scoring::new(replica, catalog, prompts, Weights::default());
         let scoring = scoring.with_shared_tiers(&limits.shared_tiers);
-        let metrics = ScorerMetrics::default();
         Self {
             store,
-            scorer: Scorer::new(scoring.with_engines(engines), limits, metrics.clone()),
-            metrics,
+            scorer: Scorer::new(
+                scoring.with_engines(engines),
+                limits,
+                ScorerMetrics::default(),
+            ),
             stop: CancellationToken::new(),
             sequences: Mutex::default(),
             clock: AtomicU64::new(1),

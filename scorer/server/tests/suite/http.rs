@@ -231,7 +231,7 @@ async fn what_only_one_endpoint_has_is_told_from_what_several_have() {
 
 #[tokio::test]
 async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
-    use prometheus_client::{encoding::text::encode, registry::Registry};
+    use common_server::metrics::Registry;
     let (world, space) = (World::new().await, space("m", None, 16));
     let on_gpu = stored(&space, &tokens(1, 48), Medium::Gpu);
     let Change::Stored { blocks, .. } = &on_gpu else {
@@ -264,25 +264,20 @@ async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
     assert!(events["remedy"].is_string(), "{savings}");
     let (status, _) = get(&routes, "/v1/savings?minutes=0").await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
-    let (mut registry, mut text) = (Registry::default(), String::new());
-    world
-        .metrics
-        .register(&mut registry, world.scorer.scoring().replicas().clone());
-    encode(&mut text, &registry).expect("encodes");
+    let mut registry = Registry::default();
+    world.scorer.register(&mut registry);
+    let text = registry.encode().expect("encodes");
     let line = "kvatlas_scorer_stored_tokens_total{held=\"elsewhere\"} 48\n";
     assert!(text.contains(line), "{text}");
 }
 
 #[tokio::test]
 async fn metrics_count_every_way_and_result() {
-    use prometheus_client::{encoding::text::encode, registry::Registry};
+    use common_server::metrics::Registry;
     let (world, routes) = two_instances().await;
     let mut registry = Registry::default();
-    world.metrics.register(
-        &mut registry,
-        Arc::clone(world.scorer.scoring().replicas().first()),
-    );
-    world.scorer.scoring().register(&mut registry);
+    world.scorer.register(&mut registry);
+
     post(
         &routes,
         "/v1/score",
@@ -301,8 +296,7 @@ async fn metrics_count_every_way_and_result() {
         json!({"model_name": "llama-3-8b", "token_ids": [1]}),
     )
     .await;
-    let mut text = String::new();
-    encode(&mut text, &registry).expect("encodes");
+    let text = registry.encode().expect("encodes");
     let revision = format!("kvatlas_scorer_revision {}", world.store.revision().0);
     for line in [
         r#"kvatlas_scorer_requests_total{rpc="http_score",result="ok"} 1"#,

@@ -8,9 +8,8 @@ use crate::common::several::Several;
 use crate::common::{publisher, tokens};
 use axum::Router;
 use axum::http::StatusCode;
+use common_server::metrics::Registry;
 use futures::StreamExt;
-use prometheus_client::encoding::text::encode;
-use prometheus_client::registry::Registry;
 use proto_api::llmd::GetPodScoresRequest;
 use proto_api::llmd::indexer_service_client::IndexerServiceClient;
 use proto_api::v1::WatchRequest;
@@ -156,11 +155,8 @@ async fn sizes_are_told_in_all_and_by_store() {
 async fn metrics_have_a_line_per_store() {
     let several = ten().await;
     let mut registry = Registry::default();
-    several
-        .metrics
-        .register(&mut registry, several.replicas.clone());
-    let mut text = String::new();
-    encode(&mut text, &registry).expect("encodes");
+    several.scorer.register(&mut registry);
+    let text = registry.encode().expect("encodes");
     let revision = several.worlds[1].store.revision().0;
     for line in [
         r#"kvatlas_scorer_memberships{cluster="east"} 5"#,

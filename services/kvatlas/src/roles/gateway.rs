@@ -15,7 +15,7 @@ use common_server::access::AllowedClients;
 use common_server::port::BoundPort;
 use common_server::tls::TlsSource;
 use router_decision::{PickerSettings, Scorers};
-use router_gateway::{Gateway, GatewaySettings, KeyCollector, Keys, PROTOCOLS};
+use router_gateway::{Gateway, GatewaySettings, Keys, PROTOCOLS, register_key_metrics};
 use router_monitor::Engines;
 use services_config::{Config, Role};
 use tokio::signal::ctrl_c;
@@ -142,8 +142,7 @@ impl GatewayRole {
         let metrics = process.metrics.clone();
         let reloads = process.reloads();
         self.picker.spawn(process, "gateway", |decider, _| {
-            let key_collector = Box::new(KeyCollector(Arc::clone(&self.keys)));
-            metrics.register(|registry| registry.register_collector(key_collector));
+            metrics.register(|registry| register_key_metrics(registry, Arc::clone(&self.keys)));
 
             let is_ready = move || readiness.report().ready;
             let gateway = Gateway::new(decider, self.engines, self.keys, is_ready, self.settings);

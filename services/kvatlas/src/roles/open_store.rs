@@ -190,8 +190,8 @@ pub(super) fn watch_members(source: &StoreSource, nodes: &Arc<StoreNodes>) -> Re
 
 /// The registry for a store's metrics, with the label `cluster` if the store has one.
 fn labelled<'a>(registry: &'a mut Registry, cluster: Option<&str>) -> &'a mut Registry {
-    match cluster.map(str::to_owned) {
-        Some(cluster) => registry.sub_registry_with_label(("cluster".into(), cluster.into())),
-        None => registry,
+    if let Some(cluster) = cluster {
+        registry.add_label("cluster", cluster);
     }
+    registry
 }

@@ -130,16 +130,10 @@ impl ScorerRole {
         }
 
         let scoring = scoring(config, &replicas)?;
-        let scorer_metrics = ScorerMetrics::default();
-        process.metrics.register(|registry| {
-            scorer_metrics.register(registry, replicas.clone());
-            scoring.register(registry);
-        });
-        let scorer = Scorer::new(scoring, config.scorer.clone(), scorer_metrics);
-        process.metrics.register(|registry| {
-            scorer.register_live_view(registry);
-            scorer.register_trust(registry);
-        });
+        let scorer = Scorer::new(scoring, config.scorer.clone(), ScorerMetrics::default());
+        process
+            .metrics
+            .register(|registry| scorer.register(registry));
 
         scorer
             .counter

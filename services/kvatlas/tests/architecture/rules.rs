@@ -278,7 +278,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &[],
         ),
         // It sees a replica only through a trait.
-        "scorer-analytics" => (&["proto-model", "proto-api"], &["scorer-index"]),
+        "scorer-analytics" => (&["proto-model", "proto-api", SERVER], &["scorer-index"]),
         "scorer-server" => (
             &[
                 "proto-model",
@@ -463,6 +463,8 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         "clap" => &["services-commands", "services-config"],
         "clap_complete" => &["services-commands"],
         "envoy-types" => &["router-ext-proc"],
+        // Metrics are declared at its `Registry`. The simulator shows those of vLLM.
+        "prometheus-client" => &["common-server", "simulator"],
         "x509-parser" => &["common-server"],
         "rcgen" => &["common-server", "router-ext-proc"],
         "openraft" | "sled" => &["indexer-store-raft"],

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use common_server::diagnosis::Diagnosis;
-use common_server::metrics::{Declare, Gauge, Metrics, Registry};
+use common_server::metrics::{Gauge, Metrics, Registry};
 use parking_lot::Mutex;
 
 use super::{Coverage, EngineKey};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_model::Publisher;
 
 use super::index::Index;

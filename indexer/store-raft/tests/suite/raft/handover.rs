@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use common_server::metrics::Registry;
 use indexer_store::{AppendError, IndexWriter};
-use prometheus_client::encoding::text::encode;
-use prometheus_client::registry::Registry;
 
 use crate::raft::batches::one;
 use crate::raft::support::{Cluster, PATIENCE};
@@ -54,9 +53,9 @@ async fn an_append_that_a_draining_node_refuses_is_counted() {
     let node = cluster.leader().await;
     node.store.drain(PATIENCE).await;
     assert!(node.store.append(&one(1, 0)).await.is_err());
-    let (mut registry, mut text) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
     node.store.register(&mut registry);
-    encode(&mut text, &registry).expect("metrics encode");
+    let text = registry.encode().expect("metrics encode");
     let refused = "kvatlas_store_raft_appends_total{outcome=\"NotLeader\"} 1";
     assert!(text.contains(refused), "{text}");
 }

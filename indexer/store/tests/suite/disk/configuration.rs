@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use common_server::metrics::Registry;
 use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
-use prometheus_client::encoding::text::encode;
-use prometheus_client::registry::Registry;
 use proto_model::{Command, HistoryId, Trust};
 
 use crate::disk::golden::golden;
@@ -124,8 +123,7 @@ async fn a_round_goes_on_after_a_restart_and_is_counted() {
 
     let mut registry = Registry::default();
     store.register(&mut registry);
-    let mut text = String::new();
-    encode(&mut text, &registry).expect("encoded");
+    let text = registry.encode().expect("encoded");
     for series in [
         "answers_total 2",
         "blocks_linked_total 3",

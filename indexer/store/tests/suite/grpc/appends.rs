@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use common_server::metrics::Registry;
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreServiceSettings};
 use indexer_store::{AppendError, IndexWriter};
-use prometheus_client::registry::Registry;
 
 use super::batch::stored;
 use super::node::{Node, dead, embedded, metric, remote};

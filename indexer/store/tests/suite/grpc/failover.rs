@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use common_server::metrics::Registry;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store::{IndexWriter, WatchError};
-use prometheus_client::registry::Registry;
 use proto_model::Revision;
 
 use super::batch::stored;

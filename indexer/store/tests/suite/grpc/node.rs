@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use common_server::metrics::Registry;
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreService, StoreServiceSettings};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, StateSettings};
-use prometheus_client::registry::Registry;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -72,8 +72,7 @@ impl Node {
 }
 
 pub(crate) fn metric(registry: &Registry, name: &str) -> f64 {
-    let mut text = String::new();
-    prometheus_client::encoding::text::encode(&mut text, registry).expect("encodes");
+    let text = registry.encode().expect("encodes");
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let value = line.unwrap_or("0").trim();
     value.parse().expect("a number after the name")

@@ -20,7 +20,6 @@ pub(crate) struct Several {
     pub(crate) worlds: [World; 2],
     pub(crate) replicas: Replicas,
     pub(crate) scorer: Arc<Scorer>,
-    pub(crate) metrics: ScorerMetrics,
     pub(crate) stop: CancellationToken,
 }
 
@@ -51,12 +50,10 @@ impl Several {
         let prompts = Prompts::new(library, RequestLimits::default());
         let catalog = Arc::new(ModelCatalog::default());
         let scoring = Scoring::new(replicas.clone(), catalog, prompts, Weights::default());
-        let metrics = ScorerMetrics::default();
         Self {
             worlds: [World::new().await, World::new().await],
-            scorer: Scorer::new(scoring, ScorerSettings::default(), metrics.clone()),
+            scorer: Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default()),
             replicas,
-            metrics,
             stop: CancellationToken::new(),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use prometheus_client::registry::Registry;
+use common_server::metrics::Registry;
 use proto_api::v1::{self, ScoreResponse};
 use proto_api::{Input, PromptCheckpoint, ScoreQuery};
 use proto_model::TokenId;
@@ -16,9 +16,8 @@ use super::http::get;
 pub(crate) fn agreed_trust(scorer: &Scorer, answer: &ScoreResponse) -> Vec<String> {
     let (listing, _) = index_listing(scorer.scoring()).expect("listed");
     let mut registry = Registry::default();
-    scorer.register_trust(&mut registry);
-    let mut metrics = String::new();
-    prometheus_client::encoding::text::encode(&mut metrics, &registry).expect("encoded");
+    scorer.register(&mut registry);
+    let metrics = registry.encode().expect("encoded");
 
     let mut agreed = Vec::new();
     for row in &answer.endpoints {

@@ -6,17 +6,12 @@ use std::sync::Arc;
 
 use common_engine::EngineClient;
 use router_discovery::{KEYS_PATH, PeerSettings};
-use scorer_server::{PeerGateways, PeerSampleCollector, Scorer, follow_peer};
+use scorer_server::{PeerGateways, Scorer, follow_peer};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::roles::{Process, Reloads};
 
 pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<PeerSettings>) {
-    let collector = Box::new(PeerSampleCollector(Arc::clone(&scorer)));
-    process
-        .metrics
-        .register(|registry| registry.register_collector(collector));
-
     let reloads = process.reloads();
     process.spawn_until_stop("samples of keys", async move {
         tokio::join!(
