@@ -10,8 +10,8 @@ use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
 use scorer_index::IndexStats;
 use scorer_prompt::TokenCacheStats;
+use scorer_replica::{Replica, Replicas};
 
-use crate::replica::{Replica, Replicas};
 use crate::scoring::{KeyCacheStats, PeerSamples, Scoring, View};
 use crate::trust::EngineTrust;
 

@@ -11,8 +11,7 @@ use futures::future::BoxFuture;
 use indexer_store::{AppendError, IndexWriter};
 use proto_api::{Failure, FailureKind, ReplicaState, v1};
 use proto_model::{Batch, Command, DrainChange};
-
-use crate::replica::{Replica, Replicas};
+use scorer_replica::{Replica, Replicas};
 
 /// The time for the append and for the replica to show it. It covers an election in the store.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

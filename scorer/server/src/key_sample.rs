@@ -20,11 +20,10 @@ use parking_lot::Mutex;
 use proto_api::v1;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, MediumSet, Source};
 use scorer_index::PrefixIndex;
+use scorer_replica::{Content, DeltaObserver, Directory, Replica, Replicas};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-
-use crate::replica::{Content, DeltaObserver, Directory, Replica, Replicas};
 
 /// One key in this many is sampled. All clusters must agree on it.
 const SAMPLED_ONE_IN: u64 = 64;

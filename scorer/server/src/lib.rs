@@ -32,7 +32,7 @@ mod models;
 mod panics;
 mod peer_sync;
 mod query_totals;
-mod replica;
+
 mod routes;
 mod runtime;
 mod scorer;
@@ -52,13 +52,13 @@ pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
 pub use peer_sync::{PeerGateways, follow_peer};
 pub use query_totals::QueryTotals;
-pub use replica::{
-    Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
-    RevisionWentBack,
-};
 pub use routes::{RouteWriting, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;
+pub use scorer_replica::{
+    Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
+    RevisionWentBack,
+};
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, ScoreError, Scoring, Weights};
 pub use scoring::{PeerSample, PeerSamples, SharedTierSettings};
 pub use settings::{EngineSettings, ScorerSettings};

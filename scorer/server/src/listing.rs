@@ -13,11 +13,11 @@ use proto_api::v1::{
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::{LearningPhase, Publisher};
 use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
+use scorer_replica::{Content, KnownPublisher};
 use serde::Deserialize;
 
 use crate::engines::Rendering;
-use crate::replica::{Content, KnownPublisher};
-use crate::scoring::{CandidateSet, Directories, Scoring, View, block_sizes, serves};
+use crate::scoring::{CandidateSet, Directories, Scoring, View, block_sizes};
 use crate::trust::EngineTrust;
 
 /// Separates the parts of a page token. No name contains it.
@@ -106,7 +106,7 @@ fn listed_after<'a>(
     let mut listed = Vec::new();
     for (store, directory) in directories.iter().enumerate() {
         for known in directory.publishers_from(after.map(|after| &after.name)) {
-            let is_wanted = (filter.model.is_empty() || serves(known, &filter.model))
+            let is_wanted = (filter.model.is_empty() || known.serves(&filter.model))
                 && (filter.cluster.is_empty() || known.name.endpoint.cluster() == filter.cluster)
                 && after.is_none_or(|after| after.is_before(store, known));
             if is_wanted {

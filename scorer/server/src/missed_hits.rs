@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::Decision;
 use proto_model::{BlockKey, Source};
+use scorer_replica::{Directory, KnownPublisher};
 
-use crate::replica::{Directory, KnownPublisher};
 use crate::scoring::{Scoring, Target, View};
 use crate::trust::UpperBounds;
 

@@ -26,12 +26,12 @@ use proto_model::{
     Ancestry, Batch, Command, EndpointError, Refusal, Revision, RouteKind, RouteRecorded, Sweep,
     Timestamp,
 };
+use scorer_replica::{Replica, Replicas};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::drains::Drains;
 use crate::metrics::RouteMetrics;
-use crate::replica::{Replica, Replicas};
 use crate::scorer::Scorer;
 use names::NamedEndpoint;
 use queue::{Queue, QueueWorker};

@@ -21,7 +21,7 @@ pub use error::ScoreError;
 pub use keys::{KeyCache, KeyCacheStats};
 pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
-pub(crate) use answer::{SharedAddresses, serves};
+pub(crate) use answer::SharedAddresses;
 pub(crate) use keys::fill_from_keys;
 pub(crate) use mixed_pool::{block_sizes, merge_renderings, model_in_body};
 pub(crate) use resolve::{CandidateSet, Target};
@@ -35,12 +35,12 @@ use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Holder, PromptExtras};
 use scorer_prompt::{Engine, LibraryError, LibrarySettings, ModelLibrary};
+use scorer_replica::{KnownPublisher, Replicas};
 
 use crate::EngineSettings;
 use crate::engines::{Engines, Rendering, RenderingId};
 use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
 use crate::models::{ModelCatalog, ModelsSettings};
-use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
 use crate::trust::TrustBasis;
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
@@ -522,7 +522,7 @@ impl Scoring {
 fn holders_of_model(known: &KnownPublisher, model: &str) -> [Option<Holder>; 2] {
     // The model of a publisher that is known only from routes is unknown. Its keys match only if the
     // model is the same.
-    if known.is_routed_only() || serves(known, model) {
+    if known.is_routed_only() || known.serves(model) {
         [known.holder, known.speculative]
     } else {
         [None, None]
@@ -595,7 +595,7 @@ impl StoreRows<'_> {
         listing.add(store.content, &directory, rows, |known| {
             let space = known.spaces.iter().find(|space| space.model == *model);
             let format = space.map(|space| (&**space).into()).or(common_format);
-            serves(known, model).then(|| Row::unmatched(known, format))
+            known.serves(model).then(|| Row::unmatched(known, format))
         });
     }
 }

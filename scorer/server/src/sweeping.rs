@@ -9,9 +9,9 @@ use common_engine::CacheSize;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Excess, LearningPhase, Medium, Sweep};
+use scorer_replica::{Content, KnownPublisher};
 use tokio::time::{Instant, sleep};
 
-use crate::replica::{Content, KnownPublisher};
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 use crate::scoring::Scoring;

@@ -10,10 +10,10 @@ pub(crate) use upper_bound::{HybridCaches, UpperBounds};
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
+use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
 use crate::engines::APIS;
-use crate::replica::{Content, Directory, KnownPublisher, LayoutGap};
 use crate::scoring::{Directories, Scoring, View};
 
 #[derive(Debug, Clone, Copy)]

@@ -27,7 +27,7 @@ use super::render::{EngineTokens, RenderRequest};
 use super::selection::EngineSelection;
 use super::{EngineBudget, Engines, Rendering, RenderingId, TokenizeError};
 use crate::linking::{ReadPrompt, SeenPrompt};
-use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body, serves};
+use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body};
 use crate::tokenize::Prepared;
 
 /// The answer cache's memory limit and its initial number of entries.
@@ -295,7 +295,7 @@ impl EngineQuery {
                 known
                     .learning
                     .is_some_and(|learning| learning.phase != LearningPhase::Done)
-                    && serves(known, &self.model)
+                    && known.serves(&self.model)
                     && content.questions().count_of(known.slot) > 0
             })
         })

@@ -15,13 +15,13 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use proto_api::{Failure, FailureKind, ScoreQuery};
+use scorer_replica::Directory;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Http;
 use super::json::{self, HttpFailure, ReceivedBody};
 use crate::metrics::Rpc;
-use crate::replica::Directory;
 use crate::scoring::{Row, SharedAddresses, View};
 use query::{DEFAULT_GROUP, Dialect, DialectJson, Selection};
 use replies::InstanceMatches;

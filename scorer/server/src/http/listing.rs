@@ -9,13 +9,13 @@ use axum::response::Response;
 use proto_api::{Failure, FailureKind, conversation_label};
 use scorer_analytics::DecisionFilter;
 use scorer_index::SharedBlocks;
+use scorer_replica::Directory;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Http;
 use super::json::{self, HttpFailure};
 use crate::listing::{self, EndpointFilter};
-use crate::replica::Directory;
 use crate::scoring::{Scoring, View};
 
 /// The most endpoints that are named for a group that shares blocks.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
+use scorer_replica::{Content, KnownPublisher, Unlinked};
 
-use crate::replica::{Content, KnownPublisher, Unlinked};
 use crate::scoring::Scoring;
 
 /// How long blocks must have been parked.

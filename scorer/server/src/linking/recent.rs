@@ -8,11 +8,11 @@ use std::time::Duration;
 use proto_model::linking::{HashScheme, PromptChain};
 use proto_model::{KeySpace, Lora};
 use scorer_prompt::LibraryError;
+use scorer_replica::QuestionsVersion;
 use tokio::time::Instant;
 
 use super::inbox::{BYTES_MAX, PROMPT_TTL, PROMPTS_MAX, prepared_bytes};
 use super::{ReadPrompt, SeenPrompt, UnreadPrompt};
-use crate::replica::QuestionsVersion;
 use crate::scoring::{ScoreError, Scoring};
 use crate::tokenize::{Prepared, PromptsError};
 

@@ -12,11 +12,11 @@ use proto_api::KeyForm;
 use proto_model::engine::EngineHasher;
 use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
+use scorer_replica::{AskedSpace, Content, QuestionsVersion};
 
 use super::budget::CpuBudget;
 use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
 use crate::models::ModelCatalog;
-use crate::replica::{AskedSpace, Content, QuestionsVersion};
 use crate::scoring::{Scoring, fill_from_keys};
 use crate::tokenize::{Prepared, TokenPrompt};
 

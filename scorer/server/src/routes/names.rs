@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 
 use proto_api::RouteEndpoint;
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
+use scorer_replica::{Directory, KnownPublisher, Replica, Replicas};
 
 use super::RouteError;
-use crate::replica::{Directory, KnownPublisher, Replica, Replicas};
 
 /// The index, among the replicas, of the store that the endpoint belongs to.
 pub(super) fn store_of(

@@ -9,16 +9,16 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
-use proto_api::{Candidate, MediumWeights, PromptExtent, ScoreQuery, limits, v1};
+use proto_api::v1::{self, EndpointScore, MediumTokens, Profile, ScoreResponse};
+use proto_api::{Candidate, MediumWeights, PromptExtent, ScoreQuery, limits};
 use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher};
+use scorer_replica::{Content, Directory, KnownPublisher};
 use serde::{Deserialize, Serialize};
 
 use super::lookup::HolderMatch;
 use super::resolve::CandidateSet;
 use super::{Scoring, View, Warnings};
 use crate::engines::Rendering;
-use crate::replica::{Content, Directory, KnownPublisher};
 use crate::trust::{EngineTrust, TrustBasis};
 use matched::{EndpointMatch, MatchedBlocks};
 
@@ -385,11 +385,6 @@ impl<'a> Listing<'a> {
             },
         }
     }
-}
-
-/// Whether the publisher's status or one of its key spaces names this base model.
-pub(crate) fn serves(known: &KnownPublisher, model: &str) -> bool {
-    known.model() == model || known.spaces.iter().any(|space| space.model == model)
 }
 
 pub(super) fn sort_and_limit(rows: &mut Vec<Row>, query: &ScoreQuery) {

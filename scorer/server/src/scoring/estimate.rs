@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use proto_api::v1::Profile;
 use proto_api::{Estimation, Input, ScoreQuery, limits};
 use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
+use scorer_replica::KnownPublisher;
 
 use super::answer::{BlockFormat, Listing};
 use super::keys::RouteKeyLists;
@@ -18,7 +19,6 @@ use super::lookup::{self, BestHolders, IndexQuery};
 use super::resolve::only;
 use super::{CandidateSet, Outcome, Row, ScoreError, Scoring, View, Warnings};
 use crate::models::ModelCatalog;
-use crate::replica::KnownPublisher;
 
 impl Scoring {
     pub(super) fn estimate(

@@ -20,10 +20,10 @@ use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, Holder, KeySpace, Medium};
 use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
 use scorer_prompt::Engine;
+use scorer_replica::{Content, KnownPublisher};
 
 use super::keys::{KeyPlan, KeySource, RouteKeyLists};
 use super::{CandidateSet, View, Warnings};
-use crate::replica::{Content, KnownPublisher};
 use layout::LayoutLookup;
 use trace::Traced;
 

@@ -7,11 +7,11 @@ use hashbrown::{HashMap, HashSet};
 use proto_api::{Candidate, host_and_port};
 use proto_model::{Extras, KeySpace, Lora, Publisher};
 use scorer_prompt::Engine;
+use scorer_replica::{Directory, KnownPublisher};
 
 use super::view::Directories;
 use super::{ScoreError, Scoring, Warnings};
 use crate::models::{ModelCatalog, ModelSettings};
-use crate::replica::{Directory, KnownPublisher};
 
 #[derive(Debug)]
 pub(crate) struct Target {

@@ -279,6 +279,16 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         // It sees a replica only through a trait.
         "scorer-analytics" => (&["proto-model", "proto-api", SERVER], &["scorer-index"]),
+        "scorer-replica" => (
+            &[
+                "proto-model",
+                "proto-api",
+                "indexer-store",
+                "scorer-analytics",
+                "scorer-index",
+            ],
+            &[],
+        ),
         "scorer-server" => (
             &[
                 "proto-model",
@@ -287,6 +297,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "scorer-analytics",
                 "scorer-index",
                 "scorer-prompt",
+                "scorer-replica",
                 LIVE,
                 SERVER,
                 ENGINE,

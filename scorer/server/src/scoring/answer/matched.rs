@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use proto_model::{KeySpace, Medium, Source};
 use scorer_index::Match;
+use scorer_replica::{Directory, KnownPublisher};
 
-use crate::replica::{Directory, KnownPublisher};
 use crate::scoring::lookup::HolderMatch;
 
 const MEDIA: usize = Medium::ALL.len();

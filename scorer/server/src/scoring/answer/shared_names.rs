@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proto_model::{Endpoint, Publisher};
+use scorer_replica::Directory;
 
 use super::Row;
-use crate::replica::Directory;
 use crate::scoring::Warnings;
 use crate::scoring::view::{Directories, NameCount};
 

@@ -5,13 +5,13 @@
 use hashbrown::HashSet;
 use proto_api::{Candidate, ScoreQuery};
 use proto_model::{BlockKey, Endpoint, Holder, Medium};
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 use scorer_index::{Match, Scratch};
+use scorer_replica::Directory;
 
 use super::{HolderMatch, IndexQuery};
 use crate::engines::Rendering;
-use crate::replica::Directory;
 use crate::scoring::{CandidateSet, View, Weights};
 
 pub(crate) struct BestHolders<'a> {

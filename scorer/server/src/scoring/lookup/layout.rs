@@ -11,10 +11,10 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, CacheLayout, GroupNeeds, Holder, LayoutGroup, Medium, Source, Trust};
 use scorer_index::{Match, Scratch};
+use scorer_replica::{Directory, KnownPublisher};
 
 use super::markers::PromptMarkers;
 use super::{HolderMatch, IndexQuery, ReuseLimits};
-use crate::replica::{Directory, KnownPublisher};
 use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 

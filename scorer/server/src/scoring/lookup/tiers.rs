@@ -8,13 +8,13 @@ use common_server::config::Mistakes;
 use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
+use scorer_replica::{Directory, KnownPublisher};
 use serde::{Deserialize, Serialize};
 
 use super::{IndexQuery, ReuseLimits};
-use crate::replica::{Directory, KnownPublisher};
 use crate::scoring::answer::{BlockFormat, ScoreBasis};
 use crate::scoring::keys::{KeyPlan, KeySource};
-use crate::scoring::{CandidateSet, Row, Warnings, serves};
+use crate::scoring::{CandidateSet, Row, Warnings};
 use crate::trust::EngineTrust;
 
 /// A folder or store that several engines write and read.
@@ -179,7 +179,7 @@ impl TierLookup<'_> {
         }
 
         // Candidates that the store does not know are taken to be in the cluster of the others.
-        let is_member = |known: &&KnownPublisher| serves(known, model) && tier.has(&known.name);
+        let is_member = |known: &&KnownPublisher| known.serves(model) && tier.has(&known.name);
         let Some(member) = self.directory.publishers().find(is_member) else {
             return;
         };
@@ -220,5 +220,5 @@ impl TierLookup<'_> {
 fn may_read(known: &KnownPublisher, model: &str, format: BlockFormat) -> bool {
     let spaces = known.spaces.iter().filter(|space| space.model == model);
     let own_format = BlockFormat::of_all(spaces.map(|space| &**space));
-    (known.is_routed_only() || serves(known, model)) && own_format.is_none_or(|own| own == format)
+    (known.is_routed_only() || known.serves(model)) && own_format.is_none_or(|own| own == format)
 }

@@ -8,9 +8,9 @@ use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{PrefixTrace, PromptExtent};
 use proto_model::{BlockKey, Source};
 use scorer_analytics::BlockHistory;
+use scorer_replica::{Content, Replicas};
 
 use super::{HolderMatch, IndexQuery, ReuseLimits, Workspace, add_matches};
-use crate::replica::{Content, Replicas};
 use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 

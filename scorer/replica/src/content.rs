@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::directory::Directory;
-use super::drains::ReplicatedDrains;
-use super::leases::DeltaTime;
-use super::questions::Questions;
+use crate::directory::Directory;
+use crate::drains::ReplicatedDrains;
+use crate::leases::DeltaTime;
+use crate::questions::Questions;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -31,16 +31,16 @@ pub struct RevisionWentBack {
 
 /// How much is known only from routing decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Routed {
+pub struct Routed {
     /// Speculative and estimated holders that have, or recently had, blocks.
-    pub(crate) holders: usize,
+    pub holders: usize,
     /// Blocks that engines have not confirmed yet.
-    pub(crate) speculative: u64,
+    pub speculative: u64,
 }
 
 /// Sees a store's deltas in their order, each after the index and the directory have it. The
 /// follower waits for the call.
-pub(crate) trait DeltaObserver: fmt::Debug + Send {
+pub trait DeltaObserver: fmt::Debug + Send {
     fn applied(&self, deltas: &[Delta]);
 }
 
@@ -58,7 +58,7 @@ pub struct Content {
     /// What an engine has evicted from each medium since the last status, with which a command's deltas end.
     evicted: Mutex<[u64; Medium::ALL.len()]>,
     /// Notified when a publisher may list more than fits.
-    pub(crate) outgrown: Notify,
+    pub outgrown: Notify,
 }
 
 impl Content {
@@ -78,32 +78,36 @@ impl Content {
     }
 
     /// Everything up to here has been applied. Read it before looking up.
+    #[inline]
     pub fn revision(&self) -> Revision {
         Revision(self.revision.load(Ordering::Acquire))
     }
 
+    #[inline]
     pub fn index(&self) -> &PrefixIndex {
         &self.index
     }
 
     /// Whether the index has refused or dropped memberships for lack of memory. Any holder may then
     /// be incomplete, so trust is at most [`proto_model::Trust::Suspect`].
+    #[inline]
     pub fn has_overflowed(&self) -> bool {
         self.index.overflowed() > 0
     }
 
     /// Hold the lock briefly: the follower waits for it.
+    #[inline]
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
     }
 
     /// Hold the lock briefly, and take no other lock meanwhile.
-    pub(crate) fn questions(&self) -> MutexGuard<'_, Questions> {
+    pub fn questions(&self) -> MutexGuard<'_, Questions> {
         self.questions.lock()
     }
 
     /// Whether any engine's events say that it holds the block.
-    pub(crate) fn has_confirmed(&self, key: BlockKey) -> bool {
+    pub fn has_confirmed(&self, key: BlockKey) -> bool {
         let holders = self.index().holders(key);
         let directory = self.directory();
         holders
@@ -113,25 +117,25 @@ impl Content {
     }
 
     /// A revision, and the store's drains at exactly that revision.
-    pub(crate) fn drains(&self) -> (Revision, Arc<[DrainRecord]>) {
+    pub fn drains(&self) -> (Revision, Arc<[DrainRecord]>) {
         self.drains.lock().read()
     }
 
     /// `None` while the store has no configuration.
-    pub(crate) fn history(&self) -> Option<HistoryId> {
+    pub fn history(&self) -> Option<HistoryId> {
         self.drains.lock().history
     }
 
-    pub(super) fn set_history(&self, fingerprint: Option<Fingerprint>) {
+    pub(crate) fn set_history(&self, fingerprint: Option<Fingerprint>) {
         self.drains.lock().history = fingerprint.map(|fingerprint| fingerprint.history);
     }
 
     /// Replaces the observer. When this returns, the earlier observer gets no further call.
-    pub(crate) fn set_observer(&self, observer: Option<Box<dyn DeltaObserver>>) {
+    pub fn set_observer(&self, observer: Option<Box<dyn DeltaObserver>>) {
         *self.observer.lock() = observer;
     }
 
-    pub(super) fn notify_observer(&self, applied: &[Delta]) {
+    pub(crate) fn notify_observer(&self, applied: &[Delta]) {
         if let Some(observer) = &*self.observer.lock() {
             observer.applied(applied);
         }
@@ -139,11 +143,11 @@ impl Content {
 
     /// A token that is cancelled when a snapshot has replaced this content, which then gets no more
     /// deltas.
-    pub(crate) fn replaced(&self) -> CancellationToken {
+    pub fn replaced(&self) -> CancellationToken {
         self.replaced.clone()
     }
 
-    pub(crate) fn routed(&self) -> Routed {
+    pub fn routed(&self) -> Routed {
         let directory = self.directory();
         let mut routed = Routed::default();
         for known in directory.publishers() {
@@ -158,7 +162,7 @@ impl Content {
 
     /// The deltas that follow are live changes, which the store has applied `delay` ago. Until the
     /// first call they are those of a snapshot.
-    pub(super) fn set_delay(&self, delay: Duration) {
+    pub(crate) fn set_delay(&self, delay: Duration) {
         let arrived = Instant::now();
         *self.delta_time.lock() = DeltaTime::Live { arrived, delay };
     }
@@ -248,7 +252,7 @@ impl Content {
         }
     }
 
-    pub(super) fn reached(&self, revision: Revision) {
+    pub(crate) fn reached(&self, revision: Revision) {
         self.drains.lock().reached(revision);
         self.revision.fetch_max(revision.0, Ordering::Release);
     }

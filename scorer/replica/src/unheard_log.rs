@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Replica;
+use crate::replica::Replica;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct UnheardLog {
+pub(crate) struct UnheardLog {
     unheard: usize,
     counted_at: Option<Instant>,
 }
 
 impl UnheardLog {
     /// Warns when more publishers are unheard than before, and says when all are heard again.
-    pub(super) fn update(&mut self, replica: &Replica, now: Instant) {
+    pub(crate) fn update(&mut self, replica: &Replica, now: Instant) {
         if self
             .counted_at
             .is_some_and(|counted_at| now < counted_at + INTERVAL)

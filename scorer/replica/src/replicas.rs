@@ -11,8 +11,9 @@ use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_analytics::{BlockHistory, StoredBlocks};
 use scorer_index::IndexLimits;
 
-use super::memory::MemoryShare;
-use super::{FollowSettings, Replica};
+use crate::memory::MemoryShare;
+use crate::replica::Replica;
+use crate::settings::FollowSettings;
 
 /// How long a new scorer waits for stores that cannot be reached.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,14 +41,14 @@ pub enum ReplicasError {
 
 /// The combined freshness of all replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StoreFreshness {
+pub struct StoreFreshness {
     /// The only store's revision. 0 with several stores, whose revisions are unrelated.
-    pub(crate) revision: Revision,
-    pub(crate) age_ms: u64,
+    pub revision: Revision,
+    pub age_ms: u64,
     /// With several stores: stale unless all are live.
-    pub(crate) state: ReplicaState,
+    pub state: ReplicaState,
     /// Empty with a single store.
-    pub(crate) stores: Vec<StoreStanding>,
+    pub stores: Vec<StoreStanding>,
 }
 
 impl From<Arc<Replica>> for Replicas {
@@ -91,20 +92,21 @@ impl Replicas {
         Ok(Self { all: all.into() })
     }
 
+    #[inline]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Replica>> {
         self.all.iter()
     }
 
-    pub(crate) fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
+    pub fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
         self.iter().map(|replica| &replica.stored_blocks)
     }
 
-    pub(crate) fn block_histories(&self) -> impl Iterator<Item = &BlockHistory> {
+    pub fn block_histories(&self) -> impl Iterator<Item = &BlockHistory> {
         self.stored_blocks().map(|blocks| &blocks.history)
     }
 
     /// Notes that an engine has got a request's blocks by KV transfer.
-    pub(crate) fn report_decode_engine(&self, address: &str) {
+    pub fn report_decode_engine(&self, address: &str) {
         for stored_blocks in self.stored_blocks() {
             stored_blocks.report_decode_engine(address);
         }
@@ -114,17 +116,19 @@ impl Replicas {
         &self.all[0]
     }
 
+    #[inline]
     pub fn are_several(&self) -> bool {
         self.all.len() > 1
     }
 
     /// Whether two publishers can be listed by the same name.
-    pub(crate) fn may_share_names(&self) -> bool {
+    #[inline]
+    pub fn may_share_names(&self) -> bool {
         self.are_several() || self.all[0].label().is_some()
     }
 
     /// Whether any store is loaded, so that queries can be answered.
-    pub(crate) fn any_complete(&self) -> bool {
+    pub fn any_complete(&self) -> bool {
         self.iter().any(|replica| replica.is_complete())
     }
 
@@ -147,10 +151,7 @@ impl Replicas {
     }
 
     /// The combined freshness, given each replica's revision. Call it before the lookup.
-    pub(crate) fn freshness(
-        &self,
-        revisions: impl IntoIterator<Item = Revision>,
-    ) -> StoreFreshness {
+    pub fn freshness(&self, revisions: impl IntoIterator<Item = Revision>) -> StoreFreshness {
         let mut revisions = revisions.into_iter();
         if !self.are_several() {
             return StoreFreshness {

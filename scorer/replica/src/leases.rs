@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// When the deltas that are being applied were current.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum DeltaTime {
+pub(crate) enum DeltaTime {
     /// The store applied them `delay` before they arrived.
     Live { arrived: Instant, delay: Duration },
     /// They are of a snapshot that began to arrive at this time, and may have any age.
@@ -21,10 +21,10 @@ pub(super) enum DeltaTime {
 
 /// The leases that name one publisher, each with its `unheard_since`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct NamingLeases(Vec<(IngestorId, Option<Timestamp>)>);
+pub(crate) struct NamingLeases(Vec<(IngestorId, Option<Timestamp>)>);
 
 #[derive(Debug, Default)]
-pub(super) struct ReplicatedLeases {
+pub(crate) struct ReplicatedLeases {
     by_ingestor: BTreeMap<IngestorId, RenewedLease>,
 }
 
@@ -38,7 +38,7 @@ struct RenewedLease {
 
 impl ReplicatedLeases {
     /// Returns the list that `publishers` replaces.
-    pub(super) fn renew(
+    pub(crate) fn renew(
         &mut self,
         term: LeaseTerm,
         publishers: Option<&Arc<[LeasedPublisher]>>,
@@ -68,12 +68,12 @@ impl ReplicatedLeases {
     }
 
     /// Returns the lease's list.
-    pub(super) fn end(&mut self, ingestor: IngestorId) -> Arc<[LeasedPublisher]> {
+    pub(crate) fn end(&mut self, ingestor: IngestorId) -> Arc<[LeasedPublisher]> {
         let ended = self.by_ingestor.remove(&ingestor);
         ended.map_or_else(Arc::default, |ended| ended.lease.publishers)
     }
 
-    pub(super) fn naming(&self, publisher: &Publisher) -> NamingLeases {
+    pub(crate) fn naming(&self, publisher: &Publisher) -> NamingLeases {
         let entries = self.by_ingestor.iter().filter_map(|(ingestor, renewed)| {
             let entry = renewed.lease.entry_of(publisher)?;
             Some((*ingestor, entry.unheard_since))
@@ -82,7 +82,8 @@ impl ReplicatedLeases {
     }
 
     /// As [`Hearing::unheard_for`].
-    pub(super) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
+    #[inline]
+    pub(crate) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
         let mut hearing = Hearing::default();
         for (ingestor, unheard_since) in &naming.0 {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {
@@ -96,7 +97,7 @@ impl ReplicatedLeases {
 }
 
 /// The publishers whose entries differ between two sorted lists. Some occur twice.
-pub(super) fn differing<'a>(
+pub(crate) fn differing<'a>(
     before: &'a [LeasedPublisher],
     after: &'a [LeasedPublisher],
 ) -> Vec<&'a Publisher> {

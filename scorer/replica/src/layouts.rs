@@ -7,13 +7,13 @@ use std::time::Duration;
 use proto_model::{CacheLayout, EngineHash, GroupNeeds, KeySpace};
 use tokio::time::Instant;
 
-use super::{Directory, KnownPublisher};
+use crate::directory::{Directory, KnownPublisher};
 
 /// A scorer that has seen the prompt answers a question well within this time.
 const PLACED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LayoutGap {
+pub enum LayoutGap {
     /// What a hit needs of one of its groups is not known, so matches may be too long.
     UnknownGroup,
     /// It has not announced a group that other publishers of the model have.
@@ -24,18 +24,19 @@ pub(crate) enum LayoutGap {
 
 /// What a publisher's current holder has announced of its KV-cache groups.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AnnouncedGroups {
+pub(crate) struct AnnouncedGroups {
     /// Its spaces of markers.
-    pub(super) spaces: Vec<KeySpace>,
+    pub(crate) spaces: Vec<KeySpace>,
     /// The model and the layout of `spaces`. Publishers with equal layouts share one.
-    pub(super) layout: Option<(String, Arc<CacheLayout>)>,
+    pub(crate) layout: Option<(String, Arc<CacheLayout>)>,
     /// Its open questions in inner spaces, oldest first.
-    pub(super) questions: VecDeque<(EngineHash, Instant)>,
+    pub(crate) questions: VecDeque<(EngineHash, Instant)>,
 }
 
 impl KnownPublisher {
     /// `None` if it has announced no group with markers.
-    pub(crate) fn layout(&self, model: &str) -> Option<&Arc<CacheLayout>> {
+    #[inline]
+    pub fn layout(&self, model: &str) -> Option<&Arc<CacheLayout>> {
         let (own_model, layout) = self.groups.layout.as_ref()?;
         (own_model == model).then_some(layout)
     }
@@ -60,11 +61,12 @@ impl Directory {
     }
 
     /// Whether a publisher of the model has only markers, so that no lookup of blocks finds it.
-    pub(crate) fn has_markers_only(&self, model: &str) -> bool {
+    pub fn has_markers_only(&self, model: &str) -> bool {
         self.layouts(model).any(|layout| layout.anchor == Some(0))
     }
 
-    pub(crate) fn layout_gap(&self, known: &KnownPublisher, model: &str) -> Option<LayoutGap> {
+    #[inline]
+    pub fn layout_gap(&self, known: &KnownPublisher, model: &str) -> Option<LayoutGap> {
         let own = known.layout(model);
         if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
             return Some(LayoutGap::UnknownGroup);

@@ -6,7 +6,8 @@ use parking_lot::RwLockReadGuard;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
 use scorer_analytics::{IndexView, ObservedIndex};
 
-use super::{Content, Directory};
+use crate::content::Content;
+use crate::directory::Directory;
 
 impl ObservedIndex for Content {
     fn view(&self) -> impl IndexView {

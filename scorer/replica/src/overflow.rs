@@ -9,7 +9,7 @@ use tokio::time::Instant;
 const QUIET: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct OverflowWatch {
+pub(crate) struct OverflowWatch {
     dropped: u64,
     dropped_at: Option<Instant>,
     /// The most memberships that were seen while the index was full.
@@ -18,7 +18,7 @@ pub(super) struct OverflowWatch {
 
 impl OverflowWatch {
     /// Takes the index's counts, and returns whether a snapshot is likely to fit.
-    pub(super) fn has_room(&mut self, dropped: u64, memberships: u64, now: Instant) -> bool {
+    pub(crate) fn has_room(&mut self, dropped: u64, memberships: u64, now: Instant) -> bool {
         if dropped != self.dropped {
             self.dropped = dropped;
             self.dropped_at = Some(now);

@@ -11,7 +11,7 @@ use scorer_index::{IndexLimits, PrefixIndex};
 /// large another one grows. Any index may borrow from the other half. A follower reads the others' usage
 /// before every change, so the limit is exceeded by at most one change per index.
 #[derive(Debug, Clone)]
-pub(super) struct MemoryShare {
+pub(crate) struct MemoryShare {
     max_bytes: usize,
     /// Bytes in use, by index.
     used: Arc<[AtomicUsize]>,
@@ -19,7 +19,7 @@ pub(super) struct MemoryShare {
 }
 
 impl MemoryShare {
-    pub(super) fn alone(limits: IndexLimits) -> Self {
+    pub(crate) fn alone(limits: IndexLimits) -> Self {
         Self {
             max_bytes: limits.max_bytes,
             used: Arc::new([AtomicUsize::new(0)]),
@@ -28,7 +28,7 @@ impl MemoryShare {
     }
 
     /// Equal shares for `count` indexes.
-    pub(super) fn of(limits: IndexLimits, count: usize) -> impl Iterator<Item = Self> {
+    pub(crate) fn of(limits: IndexLimits, count: usize) -> impl Iterator<Item = Self> {
         let used: Arc<[AtomicUsize]> = (0..count).map(|_| AtomicUsize::new(0)).collect();
         (0..count).map(move |number| Self {
             max_bytes: limits.max_bytes,
@@ -37,7 +37,7 @@ impl MemoryShare {
         })
     }
 
-    pub(super) fn limits(&self) -> IndexLimits {
+    pub(crate) fn limits(&self) -> IndexLimits {
         let reserved = self.max_bytes / (2 * self.used.len());
 
         let mut unborrowed = self.max_bytes - reserved * self.used.len();
@@ -53,7 +53,7 @@ impl MemoryShare {
     }
 
     /// Runs `change` under the index's current limit, and publishes the new usage.
-    pub(super) fn within(&self, index: &PrefixIndex, change: impl FnOnce()) {
+    pub(crate) fn within(&self, index: &PrefixIndex, change: impl FnOnce()) {
         if self.used.len() == 1 {
             return change();
         }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 /// Written by the follower and read by queries, which never wait for it.
 #[derive(Debug)]
-pub(super) struct Freshness {
+pub(crate) struct Freshness {
     start: Instant,
     /// When the replica was last up to date, in milliseconds after `start`; [`NEVER`] before the
     /// store's first message.
@@ -19,17 +19,17 @@ pub(super) struct Freshness {
     /// Why the last watch ended.
     last_error: Mutex<Option<String>>,
     connected: AtomicBool,
-    pub(super) resets: AtomicU64,
-    pub(super) reconnects: AtomicU64,
-    pub(super) refusals: AtomicU64,
-    pub(super) refusals_in_a_row: AtomicU64,
+    pub(crate) resets: AtomicU64,
+    pub(crate) reconnects: AtomicU64,
+    pub(crate) refusals: AtomicU64,
+    pub(crate) refusals_in_a_row: AtomicU64,
     reached: watch::Sender<Option<Revision>>,
 }
 
 const NEVER: i64 = i64::MIN;
 
 impl Freshness {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             start: Instant::now(),
             as_of_ms: AtomicI64::new(NEVER),
@@ -45,13 +45,13 @@ impl Freshness {
     }
 
     /// The replica was up to date `delay` ago.
-    pub(super) fn up_to_date(&self, delay: Duration) {
+    pub(crate) fn up_to_date(&self, delay: Duration) {
         self.up_to_date_at(self.now_ms(), delay);
         self.mark_connected();
     }
 
     /// A snapshot that began to arrive `since` ago was installed. The next item corrects the age.
-    pub(super) fn snapshot_received(&self, since: Duration) {
+    pub(crate) fn snapshot_received(&self, since: Duration) {
         self.up_to_date_at(self.now_ms(), since);
         self.guessed.store(true, Ordering::Relaxed);
         self.mark_connected();
@@ -63,42 +63,42 @@ impl Freshness {
     }
 
     /// Counts an older snapshot, and returns how many have come in a row.
-    pub(super) fn refused(&self) -> u64 {
+    pub(crate) fn refused(&self) -> u64 {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         self.refusals_in_a_row.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(super) fn disconnected(&self, reason: String) {
+    pub(crate) fn disconnected(&self, reason: String) {
         self.connected.store(false, Ordering::Relaxed);
         *self.last_error.lock() = Some(reason);
         self.reconnects.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn installed(&self) {
+    pub(crate) fn installed(&self) {
         self.resets.fetch_add(1, Ordering::Release);
     }
 
     /// `revision` is lower than the last one if the replica has followed its store back.
-    pub(super) fn reached(&self, revision: Revision) {
+    pub(crate) fn reached(&self, revision: Revision) {
         self.reached.send_replace(Some(revision));
     }
 
-    pub(super) async fn wait_for(&self, revision: Revision) {
+    pub(crate) async fn wait_for(&self, revision: Revision) {
         let mut reached = self.reached.subscribe();
         // `self` owns the sender, so waiting cannot fail.
         let _ = reached.wait_for(|reached| *reached >= Some(revision)).await;
     }
 
-    pub(super) fn complete(&self) -> bool {
+    pub(crate) fn complete(&self) -> bool {
         self.resets.load(Ordering::Acquire) > 0
     }
 
-    pub(super) fn connected(&self) -> bool {
+    pub(crate) fn connected(&self) -> bool {
         self.connected.load(Ordering::Relaxed)
     }
 
     /// Why the last watch ended; `None` while connected.
-    pub(super) fn last_error(&self) -> Option<String> {
+    pub(crate) fn last_error(&self) -> Option<String> {
         if self.connected() {
             return None;
         }
@@ -106,7 +106,7 @@ impl Freshness {
     }
 
     /// Milliseconds since the replica was last up to date, or else since the start.
-    pub(super) fn age_ms(&self) -> u64 {
+    pub(crate) fn age_ms(&self) -> u64 {
         self.age_at(self.now_ms())
     }
 

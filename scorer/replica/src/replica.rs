@@ -1,55 +1,23 @@
-//! This scorer's copy of the index, kept current from a store's watch.
-//!
-//! ```text
-//!  watch ──▶ follow ──apply──▶ Content { index, directory, revision } ◀── lookups
-//!               └─ snapshot ──▶ a new Content, swapped in when complete
-//! ```
-//!
-//! An answer takes one [`Content`], reads its revision, and only then looks up. The follower
-//! advances the revision only after it has applied everything up to it. So an answer may be newer
-//! than the revision that it reports, but never older.
-
-mod content;
-mod directory;
-mod drains;
-mod follow;
-mod freshness;
-mod hosts;
-mod layouts;
-mod leases;
-mod memory;
-mod observed;
-mod overflow;
-mod questions;
-mod replicas;
-mod unheard_log;
-
-pub(crate) use content::DeltaObserver;
-pub use content::{Content, RevisionWentBack};
-pub use directory::{Directory, KnownPublisher};
-pub use follow::FollowSettings;
-pub(crate) use layouts::LayoutGap;
-pub(crate) use questions::{AskedSpace, QuestionsVersion, Unlinked};
-pub use replicas::{Replicas, ReplicasError};
+//! One store's replica: its current content, and how fresh that is.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use common_server::metrics::Gauge;
-use futures::future::BoxFuture;
-use indexer_store::IndexWatch;
 use parking_lot::RwLock;
 use proto_api::ReplicaState;
 use proto_model::Revision;
 use scorer_analytics::StoredBlocks;
 use scorer_index::IndexLimits;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
-use crate::metrics::GaugeGuard;
-use freshness::Freshness;
-use memory::MemoryShare;
-pub(crate) use replicas::StoreFreshness;
+use crate::content::{Content, RevisionWentBack};
+use crate::freshness::Freshness;
+use crate::memory::MemoryShare;
+use crate::settings::FollowSettings;
+
+/// After this many consecutive watches with an older revision, the store has gone back. Fewer may
+/// come from one lagging node.
+pub(crate) const WENT_BACK_THRESHOLD: u64 = 5;
 
 /// A replica of one store's index, shared by all queries.
 #[derive(Debug)]
@@ -59,13 +27,14 @@ pub struct Replica {
     /// engines then need not know their cluster.
     label: Option<String>,
     content: RwLock<Arc<Content>>,
-    freshness: Freshness,
-    followers: Gauge,
-    settings: FollowSettings,
-    memory: MemoryShare,
-    pub(crate) stored_blocks: StoredBlocks,
+    pub(crate) freshness: Freshness,
+    /// Each running follower holds a clone.
+    pub(crate) followers: Arc<()>,
+    pub(crate) settings: FollowSettings,
+    pub(crate) memory: MemoryShare,
+    pub stored_blocks: StoredBlocks,
     /// Notified when the content may have new questions.
-    pub(crate) asked: Notify,
+    pub asked: Notify,
 }
 
 impl Replica {
@@ -77,7 +46,7 @@ impl Replica {
     }
 
     /// The replica of the `number`th store, from 1.
-    fn numbered(
+    pub(crate) fn numbered(
         number: usize,
         label: Option<String>,
         memory: MemoryShare,
@@ -89,7 +58,7 @@ impl Replica {
             content: RwLock::new(Arc::new(Content::new(memory.limits(), label.clone()))),
             label,
             freshness: Freshness::new(),
-            followers: Gauge::default(),
+            followers: Arc::default(),
             settings,
             memory,
             stored_blocks: StoredBlocks::default(),
@@ -103,34 +72,23 @@ impl Replica {
         &self.name
     }
 
-    pub(crate) fn label(&self) -> Option<&str> {
+    pub fn label(&self) -> Option<&str> {
         self.label.as_deref()
-    }
-
-    /// Follows the store until `stop`. Reconnects with backoff, and resumes at the current
-    /// revision.
-    pub fn follow(
-        self: Arc<Self>,
-        watch: Arc<dyn IndexWatch>,
-        stop: CancellationToken,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let _following = GaugeGuard::new(&self.followers);
-            follow::follow(&self, watch.as_ref(), &stop).await;
-        })
     }
 
     /// Whether [`follow`](Self::follow) is running. Without it the replica is never updated.
     pub fn is_followed(&self) -> bool {
-        self.followers.get() > 0
+        Arc::strong_count(&self.followers) > 1
     }
 
+    #[inline]
     pub fn is_complete(&self) -> bool {
         self.freshness.complete()
     }
 
     /// The current content. Keep it for one answer, not longer: a snapshot
     /// replaces it.
+    #[inline]
     pub fn content(&self) -> Arc<Content> {
         Arc::clone(&self.content.read())
     }
@@ -160,7 +118,7 @@ impl Replica {
     }
 
     /// Why the last watch ended; `None` while the replica is connected.
-    pub(crate) fn last_error(&self) -> Option<String> {
+    pub fn last_error(&self) -> Option<String> {
         self.freshness.last_error()
     }
 
@@ -181,20 +139,20 @@ impl Replica {
     /// given an older disk, and the replica takes its next snapshot at any revision.
     pub fn store_went_back(&self) -> bool {
         let refusals = &self.freshness.refusals_in_a_row;
-        refusals.load(Ordering::Relaxed) >= follow::WENT_BACK_THRESHOLD
+        refusals.load(Ordering::Relaxed) >= WENT_BACK_THRESHOLD
     }
 
     /// `None` before the first snapshot.
-    fn resume_from(&self) -> Option<Revision> {
+    pub(crate) fn resume_from(&self) -> Option<Revision> {
         self.freshness.complete().then(|| self.content().revision())
     }
 
-    fn empty_content(&self) -> Content {
+    pub(crate) fn empty_content(&self) -> Content {
         Content::new(self.memory.limits(), self.label.clone())
     }
 
     /// Swaps in a complete snapshot. Returns the old content, because dropping it is slow.
-    fn install(&self, content: Content) -> Result<Arc<Content>, RevisionWentBack> {
+    pub(crate) fn install(&self, content: Content) -> Result<Arc<Content>, RevisionWentBack> {
         let content = Arc::new(content);
         let mut current = self.content.write();
         let from = current.revision();

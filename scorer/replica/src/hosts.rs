@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 /// Slots in the directory, by a keyed hash of host and [`Port`]. A query visits dozens of publishers
 /// that are in no CPU cache, so every pointer on the way to one costs a cache miss.
 #[derive(Debug, Default)]
-pub(super) struct Hosts {
+pub(crate) struct Hosts {
     hasher: RandomState,
     slots: HashMap<u64, SmallVec<[usize; 2]>>,
 }
@@ -22,13 +22,13 @@ enum Port<'a> {
 }
 
 impl Hosts {
-    pub(super) fn add(&mut self, address: &str, slot: usize) {
+    pub(crate) fn add(&mut self, address: &str, slot: usize) {
         for hash in self.hashes(address) {
             self.slots.entry(hash).or_default().push(slot);
         }
     }
 
-    pub(super) fn remove(&mut self, address: &str, slot: usize) {
+    pub(crate) fn remove(&mut self, address: &str, slot: usize) {
         for hash in self.hashes(address) {
             let slots = self.slots.entry(hash).or_default();
             slots.retain(|other| *other != slot);
@@ -39,7 +39,8 @@ impl Hosts {
     }
 
     /// The publishers at the address. A port is compared only if both sides have one.
-    pub(super) fn at(&self, address: &str) -> impl Iterator<Item = usize> {
+    #[inline]
+    pub(crate) fn at(&self, address: &str) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(address);
         let slots = |port: Port<'_>| self.slots.get(&self.hasher.hash_one((host, port)));
         let lists = match port {

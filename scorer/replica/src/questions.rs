@@ -29,7 +29,7 @@ const MISMATCH_TTL: Duration = Duration::from_secs(600);
 type QuestionId = (usize, EngineHash);
 
 #[derive(Debug, Default)]
-pub(crate) struct Questions {
+pub struct Questions {
     /// By slot. An entry outlasts its questions, and ends with the publisher.
     publishers: HashMap<usize, AskedPublisher>,
     /// Only those with open questions.
@@ -77,20 +77,20 @@ struct SpaceQuestions {
 
 /// What was tried for one publisher in one key space, since its last answer with hashes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Attempts {
+pub struct Attempts {
     open: usize,
     /// The open questions without a key, below which blocks are parked.
     keyless: usize,
     /// Since when there are such questions.
-    pub(crate) keyless_since: Option<Instant>,
+    pub keyless_since: Option<Instant>,
     /// The prompts that were hashed in every way that may fit.
-    pub(crate) prompts_hashed: u32,
-    pub(crate) prompts_without_tokens: u32,
+    pub prompts_hashed: u32,
+    pub prompts_without_tokens: u32,
 }
 
 /// Changes whenever a prompt may answer more in a key space than before.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct QuestionsVersion {
+pub struct QuestionsVersion {
     /// Grows each time that a space gets its first question.
     series: u64,
     changes: usize,
@@ -98,37 +98,37 @@ pub(crate) struct QuestionsVersion {
 
 /// The newest questions of a key space.
 #[derive(Debug, Clone)]
-pub(crate) struct QuestionNews {
-    pub(crate) version: QuestionsVersion,
+pub struct QuestionNews {
+    pub version: QuestionsVersion,
     /// The last changes, as far back as each was one new question.
     latest: VecDeque<(EngineHash, Option<BlockKey>)>,
 }
 
 /// What a search needs to know of a key space's questions.
 #[derive(Debug)]
-pub(crate) struct AskedSpace {
-    pub(crate) space: Arc<KeySpace>,
-    pub(crate) news: QuestionNews,
+pub struct AskedSpace {
+    pub space: Arc<KeySpace>,
+    pub news: QuestionNews,
     /// The schemes of the publishers that have questions here.
-    pub(crate) proven: Vec<HashScheme>,
-    pub(crate) has_unproven: bool,
-    pub(crate) has_keys: bool,
+    pub proven: Vec<HashScheme>,
+    pub has_unproven: bool,
+    pub has_keys: bool,
 }
 
 /// A publisher with parked blocks in a key space.
 #[derive(Debug)]
-pub(crate) struct Unlinked {
-    pub(crate) slot: usize,
-    pub(crate) space: Arc<KeySpace>,
-    pub(crate) attempts: Attempts,
-    pub(crate) scheme: Option<HashScheme>,
+pub struct Unlinked {
+    pub slot: usize,
+    pub space: Arc<KeySpace>,
+    pub attempts: Attempts,
+    pub scheme: Option<HashScheme>,
     /// Whether no scheme gave the hash of a base model's block whose tokens are known.
-    pub(crate) has_mismatch: bool,
+    pub has_mismatch: bool,
 }
 
 /// Following the store.
 impl Questions {
-    pub(super) fn ask(&mut self, slot: usize, question: &Question) {
+    pub(crate) fn ask(&mut self, slot: usize, question: &Question) {
         let Question { parent, key, .. } = *question;
         self.close(slot, parent);
         self.has_news = true;
@@ -165,7 +165,7 @@ impl Questions {
         publisher.open.insert(parent, open);
     }
 
-    pub(super) fn close(&mut self, slot: usize, parent: EngineHash) {
+    pub(crate) fn close(&mut self, slot: usize, parent: EngineHash) {
         let Some(publisher) = self.publishers.get_mut(&slot) else {
             return;
         };
@@ -179,7 +179,7 @@ impl Questions {
     }
 
     /// An engine may restart with other settings.
-    pub(super) fn forget_scheme(&mut self, slot: usize) {
+    pub(crate) fn forget_scheme(&mut self, slot: usize) {
         if let Some(publisher) = self.publishers.get_mut(&slot) {
             publisher.scheme = None;
             publisher.base_mismatch_at = None;
@@ -187,7 +187,7 @@ impl Questions {
         }
     }
 
-    pub(super) fn remove_publisher(&mut self, slot: usize) {
+    pub(crate) fn remove_publisher(&mut self, slot: usize) {
         if let Some(publisher) = self.publishers.remove(&slot) {
             for (parent, question) in publisher.open {
                 self.unlist((slot, parent), &question);
@@ -205,19 +205,19 @@ impl Questions {
     }
 
     /// Whether a question was asked since the last call.
-    pub(super) fn take_news(&mut self) -> bool {
+    pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.spaces.is_empty()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.publishers.values().map(|asked| asked.open.len()).sum()
     }
 
-    pub(crate) fn count_of(&self, slot: usize) -> usize {
+    pub fn count_of(&self, slot: usize) -> usize {
         self.publishers
             .get(&slot)
             .map_or(0, |asked| asked.open.len())
@@ -227,7 +227,7 @@ impl Questions {
 /// Answering.
 impl Questions {
     /// The key spaces of a model and adapter that have open questions.
-    pub(crate) fn spaces_of(&self, model: &str, lora: Option<&str>) -> Vec<AskedSpace> {
+    pub fn spaces_of(&self, model: &str, lora: Option<&str>) -> Vec<AskedSpace> {
         let mut found = Vec::new();
         for profile in [Profile::Content, Profile::Engine] {
             let first = KeySpace {
@@ -268,7 +268,7 @@ impl Questions {
 
     /// Marks the questions along a chain as answered, and returns the blocks that each publisher needs.
     /// `scheme` is the one that gave the chain's hashes, if it has any.
-    pub(crate) fn answer(
+    pub fn answer(
         &mut self,
         asked: &AskedSpace,
         chain: &PromptChain,
@@ -313,7 +313,7 @@ impl Questions {
     }
 
     /// The depth up to which a chain of keys has questions of publishers whose scheme is worth a search.
-    pub(crate) fn unproven_depth(&self, space: &KeySpace, keys: &PromptChain) -> Option<usize> {
+    pub fn unproven_depth(&self, space: &KeySpace, keys: &PromptChain) -> Option<usize> {
         let found = self.spaces.get(space)?.along(keys).into_iter();
         found
             .filter(|(_, (slot, _))| self.publishers[slot].is_worth_a_search(space))
@@ -322,7 +322,7 @@ impl Questions {
     }
 
     /// Notes that all schemes were tried on the first `depth` blocks of a chain of keys.
-    pub(crate) fn note_mismatches(&mut self, asked: &AskedSpace, keys: &PromptChain, depth: usize) {
+    pub fn note_mismatches(&mut self, asked: &AskedSpace, keys: &PromptChain, depth: usize) {
         let Some(of_space) = self.spaces.get(&asked.space) else {
             return;
         };
@@ -341,7 +341,7 @@ impl Questions {
     }
 
     /// Counts a prompt for the publishers whose scheme is proven, or else for the others.
-    pub(crate) fn note_hashed(&mut self, space: &KeySpace, is_proven: bool) {
+    pub fn note_hashed(&mut self, space: &KeySpace, is_proven: bool) {
         let Some(of_space) = self.spaces.get_mut(space) else {
             return;
         };
@@ -352,7 +352,7 @@ impl Questions {
         }
     }
 
-    pub(crate) fn note_without_tokens(&mut self, model: &str) {
+    pub fn note_without_tokens(&mut self, model: &str) {
         let spaces = self
             .spaces
             .iter_mut()
@@ -363,7 +363,7 @@ impl Questions {
     }
 
     /// Makes the search start over in the spaces where an answer may have been lost.
-    pub(crate) fn renew_overdue(&mut self) {
+    pub fn renew_overdue(&mut self) {
         let now = Instant::now();
         for of_space in self.spaces.values_mut() {
             if of_space.retry_at.take_if(|due| *due <= now).is_some() {
@@ -373,7 +373,7 @@ impl Questions {
     }
 
     /// Whether a question is still open that this scorer has answered this many times.
-    pub(crate) fn has_answered(&self, times: u32) -> bool {
+    pub fn has_answered(&self, times: u32) -> bool {
         let mut open = self
             .publishers
             .values()
@@ -381,7 +381,7 @@ impl Questions {
         open.any(|question| question.answers >= times)
     }
 
-    pub(crate) fn unlinked(&self) -> Vec<Unlinked> {
+    pub fn unlinked(&self) -> Vec<Unlinked> {
         let mut found = Vec::new();
         for (space, of_space) in &self.spaces {
             for (slot, attempts) in &of_space.attempts {
@@ -511,7 +511,7 @@ impl SpaceQuestions {
 
 impl QuestionNews {
     /// Whether a chain that was searched at `searched` may answer a question of this version.
-    pub(crate) fn may_concern(&self, chain: &PromptChain, searched: QuestionsVersion) -> bool {
+    pub fn may_concern(&self, chain: &PromptChain, searched: QuestionsVersion) -> bool {
         let mut new = self.version.changes;
         if searched.series == self.version.series {
             new -= searched.changes;

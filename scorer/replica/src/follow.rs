@@ -1,11 +1,13 @@
 //! The follower: one watch after another, each from where the last one ended.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use indexer_store::{
-    Backoff, IndexWatch, Position, WatchError, WatchItem, WatchStream, report_divergence, steady_ms,
+    IndexWatch, Position, WatchError, WatchItem, WatchStream, report_divergence, steady_ms,
 };
 use proto_model::Revision;
 use tokio::time::error::Elapsed;
@@ -13,28 +15,10 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::overflow::OverflowWatch;
-use super::unheard_log::UnheardLog;
-use super::{Content, Replica, RevisionWentBack};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FollowSettings {
-    /// The replica reports itself as stale once its age exceeds this.
-    pub stale_after: Duration,
-    /// A watch that makes no progress for this long is replaced by a new one.
-    pub silent_after: Duration,
-    pub backoff: Backoff,
-}
-
-impl Default for FollowSettings {
-    fn default() -> Self {
-        Self {
-            stale_after: Duration::from_secs(5),
-            silent_after: Duration::from_secs(15),
-            backoff: Backoff::default(),
-        }
-    }
-}
+use crate::content::{Content, RevisionWentBack};
+use crate::overflow::OverflowWatch;
+use crate::replica::{Replica, WENT_BACK_THRESHOLD};
+use crate::unheard_log::UnheardLog;
 
 /// Steps of clearing the blocks of ended holders and of compacting the index, per watch item.
 const SWEEP_STEPS: usize = 8192;
@@ -42,10 +26,6 @@ const SWEEP_STEPS: usize = 8192;
 /// The pause after a sweep that has left no work. Compaction after every item would move blocks out of
 /// pages that the next items empty or fill anyway.
 const SWEEP_PAUSE: Duration = Duration::from_millis(900);
-
-/// After this many consecutive watches with an older revision, the store has gone back. Fewer may
-/// come from one lagging node.
-pub(super) const WENT_BACK_THRESHOLD: u64 = 5;
 
 /// The pause before a replica follows its store back. By default, a node or a Redis follower that has
 /// been out of date for this long serves no watch, so the next snapshot is not a lagging one's.
@@ -84,7 +64,22 @@ enum ItemEffect {
     Behind(Revision),
 }
 
-pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &CancellationToken) {
+impl Replica {
+    /// Follows the store until `stop`. Reconnects with backoff, and resumes at the current
+    /// revision.
+    pub fn follow(
+        self: Arc<Self>,
+        watch: Arc<dyn IndexWatch>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let _following = Arc::clone(&self.followers);
+            follow(&self, watch.as_ref(), &stop).await;
+        })
+    }
+}
+
+async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &CancellationToken) {
     let settings = replica.settings;
     let store = replica.name();
     let mut failures = 0_u32;

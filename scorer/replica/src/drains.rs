@@ -8,34 +8,34 @@ use proto_model::{DrainId, DrainRecord, HistoryId, Revision};
 /// Readers see the drains exactly as they were at one revision. Pickers compare the revisions of
 /// several scorers, so a part of a later revision must not show.
 #[derive(Debug, Default)]
-pub(super) struct ReplicatedDrains {
+pub(crate) struct ReplicatedDrains {
     applied: BTreeMap<DrainId, DrainRecord>,
     has_changed: bool,
-    pub(super) history: Option<HistoryId>,
+    pub(crate) history: Option<HistoryId>,
     revision: u64,
     at_revision: Arc<[DrainRecord]>,
 }
 
 impl ReplicatedDrains {
-    pub(super) fn begin(&mut self, record: &DrainRecord) {
+    pub(crate) fn begin(&mut self, record: &DrainRecord) {
         self.applied.insert(record.id, record.clone());
         self.has_changed = true;
     }
 
-    pub(super) fn end(&mut self, id: DrainId) {
+    pub(crate) fn end(&mut self, id: DrainId) {
         self.applied.remove(&id);
         self.has_changed = true;
     }
 
     /// Shows readers the changes that led to `revision`.
-    pub(super) fn reached(&mut self, revision: Revision) {
+    pub(crate) fn reached(&mut self, revision: Revision) {
         self.revision = revision.0;
         if std::mem::take(&mut self.has_changed) {
             self.at_revision = self.applied.values().cloned().collect();
         }
     }
 
-    pub(super) fn read(&self) -> (Revision, Arc<[DrainRecord]>) {
+    pub(crate) fn read(&self) -> (Revision, Arc<[DrainRecord]>) {
         (Revision(self.revision), Arc::clone(&self.at_revision))
     }
 }

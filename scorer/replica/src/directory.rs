@@ -12,9 +12,9 @@ use proto_model::{
 use slab::Slab;
 use tokio::time::Instant;
 
-use super::hosts::Hosts;
-use super::layouts::AnnouncedGroups;
-use super::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
+use crate::hosts::Hosts;
+use crate::layouts::AnnouncedGroups;
+use crate::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.
 #[derive(Debug, Clone)]
@@ -32,26 +32,33 @@ pub struct KnownPublisher {
     /// The holder of its estimated routes.
     pub estimated: Option<Holder>,
     pub spaces: BTreeSet<Arc<KeySpace>>,
-    pub(super) groups: AnnouncedGroups,
+    pub(crate) groups: AnnouncedGroups,
     /// `None` if the index has missed none of its events, or cannot recover from that.
     pub learning: Option<Learning>,
     /// Of `holder`.
-    pub(crate) fill: CacheFill,
+    pub fill: CacheFill,
     /// How many statuses in a row have had parked blocks.
-    pub(crate) statuses_while_parked: u32,
+    pub statuses_while_parked: u32,
     /// Its place in the directory.
-    pub(crate) slot: usize,
+    pub slot: usize,
     leases: NamingLeases,
 }
 
 impl KnownPublisher {
     /// The base model that it serves; empty until the store has reported it.
+    #[inline]
     pub fn model(&self) -> &str {
         self.status.as_ref().map_or("", |status| &status.model)
     }
 
+    /// Whether its status or one of its key spaces names this base model.
+    #[inline]
+    pub fn serves(&self, model: &str) -> bool {
+        self.model() == model || self.spaces.iter().any(|space| space.model == model)
+    }
+
     /// Without the store's label.
-    pub(crate) fn name_in_store(&self) -> Publisher {
+    pub fn name_in_store(&self) -> Publisher {
         let mut name = Publisher::clone(&self.name);
         if let Some(cluster) = &self.own_cluster
             && let Ok(endpoint) = Endpoint::new(cluster, name.endpoint.address())
@@ -61,6 +68,7 @@ impl KnownPublisher {
         name
     }
 
+    #[inline]
     pub fn is_routed_only(&self) -> bool {
         self.status.is_none() && self.holder.is_none() && self.spaces.is_empty()
     }
@@ -113,7 +121,7 @@ struct KnownModel {
 
 impl Directory {
     /// An empty directory that lists publishers under `label`, if there is one.
-    pub(super) fn new(label: Option<String>) -> Self {
+    pub(crate) fn new(label: Option<String>) -> Self {
         Self {
             label,
             ..Self::default()
@@ -121,41 +129,46 @@ impl Directory {
     }
 
     /// The holder's publisher and source; `None` once the holder has ended.
+    #[inline]
     pub fn holder(&self, holder: Holder) -> Option<(&KnownPublisher, Source)> {
         let (slot, source) = *self.holders.get(&holder)?;
         Some((self.publishers.get(slot)?, source))
     }
 
-    pub(crate) fn in_slot(&self, slot: usize) -> Option<&KnownPublisher> {
+    #[inline]
+    pub fn in_slot(&self, slot: usize) -> Option<&KnownPublisher> {
         self.publishers.get(slot)
     }
 
     /// By the publisher's name in the store.
-    pub(super) fn slot_of(&self, publisher: &Publisher) -> Option<usize> {
+    pub(crate) fn slot_of(&self, publisher: &Publisher) -> Option<usize> {
         self.slots.get(publisher).copied()
     }
 
     /// How long ago an ingestor last heard the publisher in this slot. `None` if one hears it now, if
     /// it needs no lease, or if the store has none of its events.
-    pub(crate) fn unheard_for(&self, slot: usize, now: Instant) -> Option<Duration> {
+    #[inline]
+    pub fn unheard_for(&self, slot: usize, now: Instant) -> Option<Duration> {
         let known = self.publishers.get(slot)?;
         known.status.as_ref()?;
         self.leases.unheard_for(&known.leases, now)
     }
 
     /// The number of publishers that no ingestor hears.
-    pub(crate) fn count_unheard(&self, now: Instant) -> usize {
+    pub fn count_unheard(&self, now: Instant) -> usize {
         self.publishers()
             .filter(|known| self.unheard_for(known.slot, now).is_some())
             .count()
     }
 
     /// [`Self::unheard_for`] as in answers, where 0 means that the publisher is heard.
-    pub(crate) fn unheard_ms(&self, slot: usize, now: Instant) -> u64 {
+    #[inline]
+    pub fn unheard_ms(&self, slot: usize, now: Instant) -> u64 {
         let age = self.unheard_for(slot, now);
         age.map_or(0, |age| (age.as_millis() as u64).max(1))
     }
 
+    #[inline]
     pub fn publishers(&self) -> impl Iterator<Item = &KnownPublisher> {
         self.publishers_from(None)
     }
@@ -173,6 +186,7 @@ impl Directory {
 
     /// The publishers that a candidate with this address can match. A port is compared only if both
     /// sides have one.
+    #[inline]
     pub fn at_address(&self, address: &str) -> impl Iterator<Item = &KnownPublisher> {
         let slots = self.hosts.at(address);
         slots.filter_map(|slot| self.publishers.get(slot))
@@ -195,15 +209,17 @@ impl Directory {
     }
 
     /// The different layouts of the model's publishers.
-    pub(crate) fn layouts(&self, model: &str) -> impl Iterator<Item = &Arc<CacheLayout>> {
+    pub fn layouts(&self, model: &str) -> impl Iterator<Item = &Arc<CacheLayout>> {
         let known = self.models.get(model).into_iter();
         known.flat_map(|known| known.layouts.keys())
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         self.publishers.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.publishers.is_empty()
     }
@@ -223,7 +239,7 @@ impl Directory {
     }
 
     /// The key spaces of all models, without those of KV-cache groups.
-    pub(crate) fn all_spaces(&self) -> impl Iterator<Item = &Arc<KeySpace>> {
+    pub fn all_spaces(&self) -> impl Iterator<Item = &Arc<KeySpace>> {
         self.models.values().flat_map(|known| known.spaces.keys())
     }
 
@@ -235,7 +251,7 @@ impl Directory {
         self.models().filter(has)
     }
 
-    pub(super) fn apply(&mut self, delta: &Delta) {
+    pub(crate) fn apply(&mut self, delta: &Delta) {
         match delta {
             Delta::HolderBegan {
                 holder,
@@ -278,7 +294,7 @@ impl Directory {
     }
 
     /// See [`CacheFill::note`].
-    pub(super) fn note_fill(
+    pub(crate) fn note_fill(
         &mut self,
         slot: usize,
         listed: [u64; Medium::ALL.len()],
@@ -295,7 +311,7 @@ impl Directory {
         })
     }
 
-    pub(super) fn renew_lease(
+    pub(crate) fn renew_lease(
         &mut self,
         term: LeaseTerm,
         publishers: Option<&Arc<[LeasedPublisher]>>,
@@ -307,7 +323,7 @@ impl Directory {
         }
     }
 
-    pub(super) fn end_lease(&mut self, ingestor: IngestorId) {
+    pub(crate) fn end_lease(&mut self, ingestor: IngestorId) {
         let before = self.leases.end(ingestor);
         self.update_leases_of(differing(&before, &[]));
     }
