@@ -12,8 +12,8 @@ use proto_model::{
 use slab::Slab;
 use tokio::time::Instant;
 
+use crate::groups::AnnouncedGroups;
 use crate::hosts::Hosts;
-use crate::layouts::AnnouncedGroups;
 use crate::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.

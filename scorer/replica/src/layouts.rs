@@ -1,11 +1,9 @@
 //! The cache layouts of publishers, and why one may not give exact matches.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_model::{CacheLayout, EngineHash, GroupNeeds, KeySpace};
-use tokio::time::Instant;
+use proto_model::{CacheLayout, GroupNeeds};
 
 use crate::directory::{Directory, KnownPublisher};
 
@@ -20,17 +18,6 @@ pub enum LayoutGap {
     MissingGroup,
     /// No scorer has placed some of its tails or windows, so matches may be too short.
     WholeBlocksOnly,
-}
-
-/// What a publisher's current holder has announced of its KV-cache groups.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct AnnouncedGroups {
-    /// Its spaces of markers.
-    pub(crate) spaces: Vec<KeySpace>,
-    /// The model and the layout of `spaces`. Publishers with equal layouts share one.
-    pub(crate) layout: Option<(String, Arc<CacheLayout>)>,
-    /// Its open questions in inner spaces, oldest first.
-    pub(crate) questions: VecDeque<(EngineHash, Instant)>,
 }
 
 impl KnownPublisher {

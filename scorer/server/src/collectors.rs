@@ -12,8 +12,11 @@ use scorer_index::IndexStats;
 use scorer_prompt::TokenCacheStats;
 use scorer_replica::{Replica, Replicas};
 
-use crate::scoring::{KeyCacheStats, PeerSamples, Scoring, View};
+use crate::engines::Engines;
+use crate::peer_samples::PeerSamples;
+use crate::scoring::KeyCacheStats;
 use crate::trust::EngineTrust;
+use crate::view::View;
 
 pub(crate) fn read_replicas(scrape: &mut Scrape, replicas: &Replicas) {
     let samples = ReplicaSamples(replicas.iter().map(ReplicaSample::of).collect());
@@ -308,13 +311,13 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
     }
 }
 
-pub(crate) fn read_trust(scrape: &mut Scrape, scoring: &Scoring) {
+pub(crate) fn read_trust(scrape: &mut Scrape, engines: &Engines) {
     let metric = scrape.gauges(
         "kvatlas_scorer_publishers_by_trust",
         "Publishers by their trust, and by the reason if that is partial or suspect",
     );
 
-    for ((level, reason), count) in count_publishers(scoring) {
+    for ((level, reason), count) in count_publishers(engines) {
         let reason = match reason {
             TrustReason::Unspecified => "none",
             _ => reason.as_str(),
@@ -323,14 +326,14 @@ pub(crate) fn read_trust(scrape: &mut Scrape, scoring: &Scoring) {
     }
 }
 
-fn count_publishers(scoring: &Scoring) -> BTreeMap<(Trust, TrustReason), u64> {
-    let view = View::of(scoring.replicas());
+fn count_publishers(engines: &Engines) -> BTreeMap<(Trust, TrustReason), u64> {
+    let view = View::of(&engines.replicas);
     let directories = view.directories();
 
     let mut counts = BTreeMap::from([((Trust::Exact, TrustReason::Unspecified), 0)]);
     for (store, directory) in directories.iter().enumerate() {
         for known in directory.publishers() {
-            let trust = EngineTrust::of_listed(scoring, &view, &directories, store, known);
+            let trust = EngineTrust::of_listed(engines, &view, &directories, store, known);
             *counts.entry((trust.level, trust.reason)).or_default() += 1;
         }
     }

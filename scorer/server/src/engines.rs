@@ -1,104 +1,102 @@
-//! What the scorer learns from engines.
+//! What the scorer knows of engines. `engine_watch` keeps it current.
 //!
-//! | question | modules |
+//! | subject | modules |
 //! |---|---|
-//! | which engines serve a model, and which of them render alike | `follow`, `served`, `model_engine`, `adapters`, `renderings` |
+//! | which engines serve a model, and which of them render alike | `described`, `served`, `model_engine`, `adapters`, `renderings` |
 //! | which engine a caller's name stands for | `aliases` |
-//! | how large an engine's caches are | `cache_sizes` |
-//! | which template an engine has | `probing`, `probe_round`, `probes`, `template` |
-//! | the tokens of a prompt that the scorer cannot make | `asking`, `budget`, `latency`, `selection`, `publishers`, `render`, `clients`, `call` |
-//! | whether the tokens are right | `agreement`, `answers`, `hits`, `comparisons` |
+//! | what an engine says of its caches | `cache_sizes`, `hybrid_caches` |
+//! | which template an engine has | `probes`, `probe_record`, `template` |
+//! | how an engine is asked for tokens, and how long that takes | `render`, `call`, `clients`, `latency` |
+//! | whether the tokens are right | `agreement`, `answers`, `comparisons` |
 
 mod adapters;
 mod agreement;
 mod aliases;
 mod answers;
-mod asking;
-mod budget;
 mod cache_sizes;
 mod call;
 mod clients;
 mod comparisons;
-mod follow;
-mod hits;
+mod described;
+mod hybrid_caches;
 mod latency;
 mod model_engine;
-mod probe_round;
+mod probe_record;
 mod probes;
-mod probing;
-mod publishers;
 mod render;
 mod renderings;
-mod selection;
 mod served;
 mod template;
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-
-use common_engine::EngineKey;
-use common_server::metrics::Registry;
-use parking_lot::{Mutex, RwLock};
-use proto_api::Input;
-
-use adapters::KnownAdapters;
 pub use adapters::{AdapterPaths, adapter_paths};
-pub(crate) use agreement::APIS;
-use agreement::Agreement;
 pub use agreement::OTHER_HITS;
-use asking::Asking;
-pub(crate) use asking::{EngineQuery, TokenNeed};
-pub(crate) use budget::EngineBudget;
 pub use call::TokenizeError;
-use comparisons::Comparisons;
-use follow::DescribedEngines;
-pub(crate) use follow::follow;
-pub(crate) use hits::check_hits;
 pub use probes::Probe;
-use publishers::PublisherClients;
+
+pub(crate) use agreement::{HitDifference, model_entry};
+pub(crate) use answers::{EngineAnswers, NoAnswer};
+pub(crate) use clients::{RenderRoutes, TokenClient};
+pub(crate) use comparisons::{Difference, IdentifiedEngine, template_of};
+pub(crate) use hybrid_caches::HybridCaches;
+pub(crate) use latency::PromptClass;
+pub(crate) use model_engine::ModelEngine;
+pub(crate) use probe_record::{ProbeRecord, ProbeResult};
+pub(crate) use render::{EngineTokens, RenderRequest};
 pub(crate) use renderings::{Rendering, RenderingId, Renderings};
-use served::ServedModels;
-use template::ProbedTemplate;
+pub(crate) use served::BaseModel;
+pub(crate) use template::{APIS, ProbedTemplate};
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+
+use common_engine::{EngineDescription, EngineKey};
+use parking_lot::{Mutex, RwLock};
+use proto_api::{Candidate, Input, InvalidQuery};
+use proto_model::Lora;
+use scorer_prompt::Engine;
+use scorer_replica::Replicas;
 
 use crate::compat::OlderPickers;
+use crate::models::Models;
 use crate::settings::EngineSettings;
+use crate::view::View;
+use adapters::KnownAdapters;
+use agreement::Agreement;
+use comparisons::Comparisons;
+use described::DescribedEngines;
+use model_engine::KeyPolicy;
+use served::ServedModels;
 
 #[derive(Debug)]
-pub(crate) struct Engines {
+pub struct Engines {
+    /// Descriptions are read against the configured models, and tell which tokenizers to load.
+    pub(crate) models: Arc<Models>,
+    /// They have the engines that only events name.
+    pub(crate) replicas: Replicas,
     pub(crate) settings: EngineSettings,
-    key: EngineKey,
+    pub(crate) key: EngineKey,
     described: Mutex<DescribedEngines>,
     served: RwLock<Arc<ServedModels>>,
     adapters: RwLock<KnownAdapters>,
-    publishers: PublisherClients,
     pub(crate) older_pickers: OlderPickers,
     pub(crate) agreement: Agreement,
-    asking: Asking,
-    comparisons: Comparisons,
-    /// Counts the prompts for engines, for the round-robin.
-    turn: AtomicUsize,
+    pub(crate) comparisons: Comparisons,
 }
 
 impl Engines {
-    pub(crate) fn new(settings: EngineSettings) -> Self {
+    pub(crate) fn new(settings: EngineSettings, models: Arc<Models>, replicas: Replicas) -> Self {
         Self {
             key: EngineKey::from_file("scorer.engines.key_file", settings.key_file.clone()),
             described: Mutex::default(),
             served: RwLock::default(),
             adapters: RwLock::default(),
-            publishers: PublisherClients::default(),
             older_pickers: OlderPickers::default(),
             agreement: Agreement::default(),
-            asking: Asking::new(),
             comparisons: Comparisons::new(settings.compared),
-            turn: AtomicUsize::new(0),
             settings,
+            models,
+            replicas,
         }
-    }
-
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        self.asking.register(registry);
-        self.comparisons.register(registry);
     }
 
     /// How the model's token ids here differ from those at its engines.
@@ -121,14 +119,151 @@ impl Engines {
         Arc::clone(&self.served.read())
     }
 
-    /// Whether any model has several renderings.
-    pub(crate) fn are_mixed(&self) -> bool {
-        self.served.read().is_mixed
-    }
-
     /// Whether a probe of any model differs.
     pub(crate) fn have_differences(&self) -> bool {
         self.served.read().has_differences
+    }
+
+    /// Replaces each name that the index does not have by the addresses that it stands for.
+    pub(crate) fn resolve_aliases(
+        &self,
+        candidates: &mut Vec<Candidate>,
+    ) -> Result<(), InvalidQuery> {
+        if candidates.iter().all(Candidate::has_ip_address) {
+            return Ok(());
+        }
+
+        let served = self.served();
+        let view = View::of(&self.replicas);
+        served.aliases.resolve(&view.directories(), candidates)
+    }
+
+    /// See [`KnownAdapters::with_paths`].
+    pub(crate) fn with_paths(&self, lora: &Lora) -> Vec<Lora> {
+        self.adapters.read().with_paths(lora)
+    }
+
+    /// The engines' models that have no tokenizer, and all models whose load has stalled.
+    pub(crate) fn models_without_tokenizer(&self) -> HashSet<String> {
+        // Between a model's description and the start of its load, it would seem to have none.
+        let _described = self.described.lock();
+
+        let library = self.models.library();
+        let served = self.served();
+        let listed = || served.bases().map(|(name, _)| name);
+        let catalog = self.models.catalog();
+        let configured = catalog.models().map(|model| model.name.as_str());
+
+        let absent =
+            listed().filter(|name| !library.is_loading(name) && library.loaded(name).is_none());
+        let stalled = listed()
+            .chain(configured)
+            .filter(|name| library.stall(name).is_some());
+        absent.chain(stalled).map(str::to_owned).collect()
+    }
+
+    /// Whether this prompt is sampled for a comparison with an engine's token ids.
+    pub(crate) fn samples(&self, input: &Input) -> bool {
+        input.is_body() && self.comparisons.sample()
+    }
+}
+
+/// What pools tell the scorer.
+impl Engines {
+    /// Takes the names and rules of this process's pool, and starts to load the tokenizers of new
+    /// models.
+    pub fn describe(&self, engines: &[Arc<EngineDescription>]) {
+        self.adapters.write().own = adapter_paths(engines);
+
+        let mut described = self.described.lock();
+        described.own = engines.to_vec();
+        self.take_descriptions(&described);
+    }
+
+    /// The same for the pools of all other processes. Anybody may have named the `untrusted` engines.
+    pub fn describe_remote(
+        &self,
+        trusted: Vec<Arc<EngineDescription>>,
+        untrusted: Vec<Arc<EngineDescription>>,
+    ) {
+        let mut described = self.described.lock();
+        described.trusted = trusted;
+        described.untrusted = untrusted;
+        self.take_descriptions(&described);
+    }
+
+    /// Sorts the engines into renderings again, after probes have found another template.
+    pub(crate) fn regroup(&self) {
+        self.take_descriptions(&self.described.lock());
+    }
+
+    /// Follows a change of the configured models. What engines have said about the earlier tokenizers of the
+    /// `changed` models is forgotten.
+    pub(crate) fn compare_again(&self, changed: &BTreeSet<String>) {
+        self.agreement.retain(|model, _| !changed.contains(model));
+
+        let served = self.served();
+        for (_, base) in served.bases().filter(|(name, _)| changed.contains(*name)) {
+            for engine in &base.engines {
+                engine.probes.lock().make_due();
+            }
+        }
+        self.regroup();
+    }
+
+    fn take_descriptions(&self, engines: &DescribedEngines) {
+        let key_policy = KeyPolicy {
+            key: &self.key,
+            includes_untrusted: self.settings.calls_publishers(),
+        };
+        let served = Arc::new(ServedModels::new(
+            engines,
+            &self.served(),
+            &self.models,
+            key_policy,
+        ));
+        let before = std::mem::replace(&mut *self.served.write(), Arc::clone(&served));
+
+        let pool: Vec<_> = engines
+            .all()
+            .map(|(engine, _)| (engine.location.address.to_string(), engine.only_decodes))
+            .collect();
+        for stored_blocks in self.replicas.stored_blocks() {
+            stored_blocks.describe_engines(&pool);
+        }
+
+        let library = self.models.library();
+        for (name, base) in served.bases() {
+            let rules = base.renderings.most_common().map(|id| id.rules);
+            // Events may have any of the names.
+            for name in base.names.iter().map(String::as_str).chain([name]) {
+                library.describe(name, base.root.as_deref(), rules);
+            }
+
+            let known = before.find(name);
+            if known.is_none_or(|(_, known, _)| known.root != base.root) {
+                // Starts the load. The library logs the reason of a failure.
+                let _ = library.try_get(name);
+            }
+        }
+    }
+
+    /// Replaces the adapters of the pools of all pickers in other processes.
+    pub fn describe_remote_adapters(&self, paths: AdapterPaths) {
+        self.adapters.write().remote = paths;
+    }
+
+    /// Says whether any picker's candidates may be outside a request's regions.
+    pub fn set_older_pickers(&self, exist: bool) {
+        self.older_pickers.set(exist);
+    }
+}
+
+/// Which rendering applies.
+impl Engines {
+    /// Whether any model has several renderings.
+    pub(crate) fn are_mixed(&self) -> bool {
+        self.served.read().is_mixed
     }
 
     /// Empty for a model that no engine lists.
@@ -152,8 +287,37 @@ impl Engines {
         most_common.map(|id| id.template).unwrap_or_default()
     }
 
-    /// Whether this prompt is sampled for a comparison with an engine's token ids.
-    pub(crate) fn samples(&self, input: &Input) -> bool {
-        input.is_body() && self.comparisons.sample()
+    /// How prompts of `model` are rendered for the engine at `address`.
+    pub(crate) fn rendering_at(&self, model: &str, address: &str) -> RenderingId {
+        let id = self.renderings(model).id_at(address);
+        id.unwrap_or_else(|| self.models.library().engine(model).into())
+    }
+
+    pub(crate) fn rules_at(&self, model: &str, address: &str) -> Engine {
+        self.rendering_at(model, address).rules
+    }
+
+    /// Never empty.
+    pub(crate) fn renderings_in_use(&self, model: &str) -> Vec<RenderingId> {
+        match &self.renderings(model).ids[..] {
+            [] => vec![self.models.library().engine(model).into()],
+            ids => ids.to_vec(),
+        }
+    }
+
+    /// `rendering`, or else that of most of the model's engines.
+    pub(crate) fn rendering_for(&self, model: &str, rendering: Option<&Rendering>) -> RenderingId {
+        RenderingId {
+            rules: self.rules_for(model, rendering),
+            template: self.template(model, rendering),
+        }
+    }
+
+    /// The rules of `rendering`, or else those of most of the model's engines.
+    pub(crate) fn rules_for(&self, model: &str, rendering: Option<&Rendering>) -> Engine {
+        rendering.map_or_else(
+            || self.models.library().engine(model),
+            |rendering| rendering.rules,
+        )
     }
 }

@@ -1,6 +1,7 @@
 //! The gRPC front end: all services on one listener. The services only convert messages.
 
 mod drains;
+mod failures;
 mod headers;
 mod health;
 mod index;
@@ -10,6 +11,8 @@ mod pods;
 mod port;
 mod routes;
 mod scorer;
+mod service;
+mod settings;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,22 +30,25 @@ use proto_api::v1::index_server::IndexServer;
 use proto_api::v1::live_view_server::LiveViewServer;
 use proto_api::v1::routes_server::RoutesServer;
 use proto_api::v1::scorer_server::ScorerServer;
-use proto_api::{Failure, FailureKind, ReplicaState, limits};
+use proto_api::{ReplicaState, limits};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
-use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
-use tonic::codegen::http::Response;
 use tonic::service::LayerExt;
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
-use self::health::{Condition, PortHealth};
-pub use self::more::MoreServices;
-use self::port::GrpcPort;
 use crate::panics::panicked;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
+use failures::timed_out;
+use health::{Condition, PortHealth};
+use port::GrpcPort;
+use service::GrpcService;
+
+pub use self::failures::GrpcError;
+pub(crate) use self::failures::failed;
+pub use self::more::MoreServices;
+pub use self::settings::GrpcSettings;
 
 /// The services that health and reflection know.
 const SERVICES: [&str; 5] = [
@@ -52,54 +58,6 @@ const SERVICES: [&str; 5] = [
     "indexer.v1.IndexerService",
     "kvatlas.v1.Drains",
 ];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GrpcSettings {
-    /// Concurrent streams and calls on one connection.
-    pub per_connection: u32,
-    /// Idle time after which a connection is pinged.
-    pub keepalive: Duration,
-    /// After at most this time, a client is asked to make its next calls on a new connection.
-    pub connection_age: Duration,
-    /// How long a new connection may take to send the HTTP/2 preface.
-    pub preface: Duration,
-    /// How long a message may take to get a permit and to arrive. Queries get the scorer's deadline
-    /// on top.
-    pub arrival: Duration,
-    /// Grace period at shutdown, on top of the scorer's deadline. A connection that is still open
-    /// after both is only waiting for its client, and is closed.
-    pub last_answers: Duration,
-}
-
-impl Default for GrpcSettings {
-    fn default() -> Self {
-        Self {
-            per_connection: 1024,
-            keepalive: Duration::from_secs(30),
-            connection_age: Duration::from_secs(60),
-            preface: Duration::from_secs(10),
-            arrival: Duration::from_secs(10),
-            last_answers: Duration::from_secs(2),
-        }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum GrpcError {
-    #[error("reflection descriptors cannot be read")]
-    Reflection(#[from] tonic_reflection::server::Error),
-    #[error("{stores} stores given for {replicas} replicas; give one for each, in the same order")]
-    Stores { stores: usize, replicas: usize },
-}
-
-/// Implements all services, one per file.
-struct GrpcService {
-    scorer: Arc<Scorer>,
-    routes: Arc<Routes>,
-    /// In the order of the scorer's replicas.
-    stores: Vec<Arc<dyn IndexWatch>>,
-    stop: CancellationToken,
-}
 
 /// Serves scorer, index, routes, live view, llm-d, health and reflection until `stop`, then returns once the
 /// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
@@ -214,19 +172,4 @@ fn add_services(
         .add_service(limited.named_layer(drains.accept_compressed(Gzip)))
         .add_service(limited.named_layer(pods.accept_compressed(Gzip)))
         .add_service(timeout.named_layer(live_view))
-}
-
-pub(crate) fn failed(failure: Failure) -> Response<Body> {
-    Status::from(failure).into_http()
-}
-
-/// Without this timeout, a client that sends only part of a message would hold its permit for as
-/// long as its connection lives.
-fn timed_out(limit: Duration) -> Failure {
-    let text = format!(
-        "the request was not there as a whole, and answered, within {} ms, waiting for others \
-         included; send it in one go, or ask another scorer",
-        limit.as_millis()
-    );
-    Failure::new(FailureKind::DeadlineExceeded, text)
 }

@@ -7,6 +7,7 @@ pub mod json;
 mod listing;
 mod record;
 mod score;
+mod state;
 mod token_list;
 
 pub use instances::InstanceNames;
@@ -28,12 +29,7 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 
 use crate::panics::panicked;
 use crate::scorer::Scorer;
-
-#[derive(Debug, Clone)]
-struct Http {
-    scorer: Arc<Scorer>,
-    instances: Arc<InstanceNames>,
-}
+use state::Http;
 
 /// All routes except `/metrics`, `/healthz` and `/readyz`, which the process merges in.
 pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {

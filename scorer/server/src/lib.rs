@@ -1,28 +1,50 @@
 //! The scorer as a service.
 //!
-//! The path of a query, by file:
+//! A module imports only those in earlier rows, and those before it in its own row. The architecture
+//! test checks this order, and those inside the modules' folders.
 //!
-//! | step | file |
+//! | layer | modules |
+//! |---|---|
+//! | settings and tools | `compat`, `runtime`, `settings`, `query_totals`, `metrics`, `panics` |
+//! | the models | `catalog`, `tokenize`, `models`, `error` |
+//! | the index, from `scorer-replica` | `view`, `candidates`, `drains` |
+//! | other clusters | `key_sample`, `peer_samples`, `peer_sync` |
+//! | the engines | `engines`, `engine_watch`, `upper_bound`, `trust`, `listing` |
+//! | one query | `resolve`, `inbox`, `prepare`, `scoring`, `engine_tokens` |
+//! | pickers' decisions | `reported_hits`, `missed_hits` |
+//! | all queries | `collectors`, `scorer` |
+//! | writing to the stores | `routes`, `linking`, `sweeping` |
+//! | front ends | `grpc`, `http` |
+//!
+//! The path of a query:
+//!
+//! | step | module |
 //! |---|---|
 //! | receive | `grpc`, `http` |
 //! | admit, choose a thread, keep the deadline | `scorer` |
-//! | resolve the model and the candidates | `scoring/resolve` |
-//! | read, render, tokenize | `tokenize`, with `scorer-prompt` |
+//! | run the steps below | `scoring` |
+//! | read, resolve the model, render, tokenize | `prepare`, with `resolve` and `tokenize` |
 //! | key | `scoring/keys` |
-//! | look up | `scoring/lookup`, with `scorer-index` |
+//! | look up | `scoring/lookup`, with `candidates` and `scorer-index` |
 //! | answer | `scoring/answer`, with `trust` |
 //!
-//! `replica` keeps the index current from a store. `routes` records where requests went. An answer
-//! waits for the network only if `engines` is set to ask an engine for token ids. `key_sample` is
-//! kept for peers. The live view is in `common-live`, and pickers' decisions go to `scorer-analytics`.
-//! `linking` finds the blocks whose events the index has missed in the prompts of queries.
+//! A query waits for the network only if `engine_tokens` asks an engine for token ids.
+//!
+//! A link begins where a query ends: `scoring` leaves the prompt in the `inbox`. `linking` searches it
+//! for the blocks that the replicas' questions name, and `routes` appends the answer to the store.
 
+mod candidates;
+mod catalog;
 mod collectors;
 mod compat;
 mod drains;
+mod engine_tokens;
+mod engine_watch;
 mod engines;
+mod error;
 mod grpc;
 mod http;
+mod inbox;
 mod key_sample;
 mod linking;
 mod listing;
@@ -30,9 +52,12 @@ mod metrics;
 mod missed_hits;
 mod models;
 mod panics;
+mod peer_samples;
 mod peer_sync;
+mod prepare;
 mod query_totals;
-
+mod reported_hits;
+mod resolve;
 mod routes;
 mod runtime;
 mod scorer;
@@ -41,15 +66,20 @@ mod settings;
 mod sweeping;
 mod tokenize;
 mod trust;
+mod upper_bound;
+mod view;
 
-pub use engines::{AdapterPaths, OTHER_HITS, Probe, TokenizeError, adapter_paths};
+pub use catalog::{ModelCatalog, ModelSettings, ModelsSettings};
+pub use engines::{AdapterPaths, Engines, OTHER_HITS, Probe, TokenizeError, adapter_paths};
+pub use error::ScoreError;
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use key_sample::KeySampler;
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
-pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
+pub use models::Models;
+pub use peer_samples::{PeerSample, PeerSamples};
 pub use peer_sync::{PeerGateways, follow_peer};
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriting, Routes};
@@ -59,8 +89,7 @@ pub use scorer_replica::{
     Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
     RevisionWentBack,
 };
-pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, ScoreError, Scoring, Weights};
-pub use scoring::{PeerSample, PeerSamples, SharedTierSettings};
-pub use settings::{EngineSettings, ScorerSettings};
+pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, Scoring};
+pub use settings::{EngineSettings, ScorerSettings, SharedTierSettings, Weights};
 pub use sweeping::sweep_ghosts;
 pub use tokenize::{Prompts, PromptsError};

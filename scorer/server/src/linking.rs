@@ -12,11 +12,8 @@
 
 mod budget;
 mod findings;
-mod inbox;
 mod recent;
 mod search;
-
-pub(crate) use inbox::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +25,11 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
+use crate::inbox::{Demand, Inbox};
+use crate::metrics::ScorerMetrics;
+use crate::resolve::Resolver;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
-use inbox::Demand;
 use search::{Answer, Search};
 
 /// How often old prompts are dropped, lost answers are noticed, and findings are renewed.
@@ -44,13 +43,16 @@ const IN_FLIGHT_KIB: usize = 4096;
 const ANSWER_KIB_MIN: usize = 2;
 
 /// Links blocks until the future is dropped.
-pub fn link_blocks(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
-    scorer.scoring().inbox().set_demand(Demand::Unlikely);
+pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
+    let inbox = Arc::clone(&scorer.scoring().inbox);
+    inbox.set_demand(Demand::Unlikely);
 
     let replicas = scorer.scoring().replicas().iter();
     let linker = Linker {
         outboxes: replicas.map(|_| Outbox::new()).collect(),
-        scorer,
+        resolver: Arc::clone(&scorer.scoring().resolver),
+        inbox,
+        metrics: scorer.metrics().clone(),
         routes,
         search: Arc::default(),
         asked_at: None,
@@ -60,7 +62,9 @@ pub fn link_blocks(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'stati
 }
 
 struct Linker {
-    scorer: Arc<Scorer>,
+    resolver: Arc<Resolver>,
+    inbox: Arc<Inbox>,
+    metrics: ScorerMetrics,
     routes: Arc<Routes>,
     /// In the order of the stores.
     outboxes: Vec<Outbox>,
@@ -96,7 +100,7 @@ impl Linker {
             }
 
             let demand = self.demand();
-            self.scorer.scoring().inbox().set_demand(demand);
+            self.inbox.set_demand(demand);
             if demand == Demand::Open {
                 // New prompts and questions must not wake a search that has no time left.
                 let pause = self.search.lock().pause();
@@ -113,10 +117,9 @@ impl Linker {
     }
 
     fn tick(&self) {
-        let scoring = self.scorer.scoring();
-        scoring.inbox().drop_old();
+        self.inbox.drop_old();
         self.search.lock().drop_old();
-        for replica in scoring.replicas().iter() {
+        for replica in self.resolver.replicas.iter() {
             replica.content().questions().renew_overdue();
         }
 
@@ -124,11 +127,12 @@ impl Linker {
             .outboxes
             .iter()
             .map(|outbox| outbox.failure.lock().clone());
-        self.findings.set(findings::examine(scoring, failures));
+        self.findings
+            .set(findings::examine(&self.resolver.engines, failures));
     }
 
     fn demand(&mut self) -> Demand {
-        let mut replicas = self.scorer.scoring().replicas().iter();
+        let mut replicas = self.resolver.replicas.iter();
         if replicas.any(|replica| !replica.content().questions().is_empty()) {
             self.asked_at = Some(Instant::now());
             Demand::Open
@@ -141,13 +145,14 @@ impl Linker {
 
     /// Searches for one time slice, and sends the answers. Returns whether more is to be searched.
     async fn search_once(&self) -> bool {
-        let scorer = Arc::clone(&self.scorer);
+        let resolver = Arc::clone(&self.resolver);
+        let inbox = Arc::clone(&self.inbox);
         let search = Arc::clone(&self.search);
-        let slice = match spawn_blocking(move || search.lock().run(scorer.scoring())).await {
+        let slice = match spawn_blocking(move || search.lock().run(&inbox, &resolver)).await {
             Ok(slice) => slice,
             Err(error) => {
                 if error.is_panic() {
-                    self.scorer.metrics().panicked();
+                    self.metrics.panicked();
                 }
                 // The same prompt would cause the panic again.
                 *self.search.lock() = Search::default();
@@ -155,7 +160,7 @@ impl Linker {
             }
         };
 
-        self.scorer.metrics().links.searched(slice.took);
+        self.metrics.links.searched(slice.took);
         for answer in slice.answers {
             self.send(answer).await;
         }
@@ -179,7 +184,7 @@ impl Linker {
 
         let routes = Arc::clone(&self.routes);
         let failure = Arc::clone(&outbox.failure);
-        let metrics = self.scorer.metrics().links.clone();
+        let metrics = self.metrics.links.clone();
         tokio::spawn(async move {
             let ancestry = answer.ancestry();
             let kind = if ancestry.hashes.is_empty() {
@@ -196,12 +201,11 @@ impl Linker {
     }
 
     async fn wait_for_news(&self, until: Instant) {
-        let scoring = self.scorer.scoring();
-        let replicas = scoring.replicas().iter();
+        let replicas = self.resolver.replicas.iter();
         let asked = select_all(replicas.map(|replica| Box::pin(replica.asked.notified())));
         tokio::select! {
             _ = asked => {}
-            () = scoring.inbox().filled() => {}
+            () = self.inbox.filled() => {}
             () = sleep_until(until) => {}
         }
     }

@@ -16,9 +16,10 @@ use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
 use scorer_replica::{Content, KnownPublisher};
 use serde::Deserialize;
 
-use crate::engines::Rendering;
-use crate::scoring::{CandidateSet, Directories, Scoring, View, block_sizes};
+use crate::candidates::{CandidateSet, block_sizes};
+use crate::engines::{Engines, Rendering};
 use crate::trust::EngineTrust;
+use crate::view::{Directories, View};
 
 /// Separates the parts of a page token. No name contains it.
 const SEPARATOR: char = '|';
@@ -45,7 +46,7 @@ struct ListCursor {
 }
 
 pub(crate) fn endpoints(
-    scoring: &Scoring,
+    engines: &Engines,
     filter: &EndpointFilter,
 ) -> Result<ListEndpointsResponse, Failure> {
     let after = ListCursor::of_token(&filter.page_token)?;
@@ -54,20 +55,20 @@ pub(crate) fn endpoints(
         size => size.min(limits::PAGE),
     };
 
-    let view = View::of(scoring.replicas());
+    let view = View::of(&engines.replicas);
     let directories = view.directories();
     let mut listed = listed_after(&directories, filter, after.as_ref());
     let has_more = listed.len() > size;
     listed.truncate(size);
 
     let next_page_token = match listed.last() {
-        Some((store, known)) if has_more => page_token(scoring, *store, known),
+        Some((store, known)) if has_more => page_token(engines, *store, known),
         _ => String::new(),
     };
     let endpoints = listed
         .iter()
         .map(|(store, known)| {
-            let trust = EngineTrust::of_listed(scoring, &view, &directories, *store, known);
+            let trust = EngineTrust::of_listed(engines, &view, &directories, *store, known);
             endpoint_info(&view.contents()[*store], known, trust)
         })
         .collect();
@@ -84,14 +85,14 @@ pub(crate) fn endpoints(
 }
 
 /// Every endpoint and all sizes, as `kvatlas.v1.Index` has them.
-pub fn index_listing(scoring: &Scoring) -> Result<(Vec<EndpointInfo>, StatsResponse), Failure> {
+pub fn index_listing(engines: &Engines) -> Result<(Vec<EndpointInfo>, StatsResponse), Failure> {
     let mut all = Vec::new();
     let mut filter = EndpointFilter::default();
     loop {
-        let page = endpoints(scoring, &filter)?;
+        let page = endpoints(engines, &filter)?;
         all.extend(page.endpoints);
         if page.next_page_token.is_empty() {
-            return Ok((all, stats(scoring)));
+            return Ok((all, stats(engines)));
         }
         filter.page_token = page.next_page_token;
     }
@@ -121,8 +122,8 @@ fn listed_after<'a>(
 }
 
 /// The token of the page that begins after this publisher.
-fn page_token(scoring: &Scoring, store: usize, known: &KnownPublisher) -> String {
-    if !scoring.replicas().may_share_names() {
+fn page_token(engines: &Engines, store: usize, known: &KnownPublisher) -> String {
+    if !engines.replicas.may_share_names() {
         return known.name.to_string();
     }
     let own = known.own_cluster.as_deref().unwrap_or("");
@@ -223,10 +224,10 @@ fn learning_info(content: &Content, known: &KnownPublisher) -> Option<LearningIn
     })
 }
 
-pub fn stats(scoring: &Scoring) -> StatsResponse {
-    let replicas = scoring.replicas();
+pub fn stats(engines: &Engines) -> StatsResponse {
+    let replicas = &engines.replicas;
     let view = View::of(replicas);
-    let models = models(scoring, &view.directories());
+    let models = models(engines, &view.directories());
     let resets = replicas.iter().map(|replica| replica.resets()).sum();
     let sizes: Vec<_> = view
         .contents()
@@ -269,7 +270,7 @@ pub fn stats(scoring: &Scoring) -> StatsResponse {
 }
 
 /// Every model that endpoints serve or the configuration names.
-fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
+fn models(engines: &Engines, directories: &Directories<'_>) -> Vec<ModelInfo> {
     let mut publishers: BTreeMap<&str, u64> = BTreeMap::new();
     for known in directories
         .iter()
@@ -278,42 +279,41 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
         *publishers.entry(known.model()).or_default() += 1;
     }
 
-    let served = scoring.engines().served();
-    let catalog = scoring.catalog();
+    let served = engines.served();
+    let catalog = engines.models.catalog();
     let mut names = directories.models();
     // Before a model's first event, probes can differ and its files can be unusable.
     let has_finding = |name: &&str| {
-        scoring.engines().difference(name).is_some()
-            || has_unusable_files(scoring, name)
-            || scoring.engines().agreement.failure(name).is_some()
+        engines.difference(name).is_some()
+            || has_unusable_files(engines, name)
+            || engines.agreement.failure(name).is_some()
     };
     names.extend(served.bases().map(|(name, _)| name).filter(has_finding));
     names.extend(catalog.models().map(|model| model.name.as_str()));
 
     let info = |name| {
         let publishers = publishers.get(name).copied().unwrap_or(0);
-        model_info(scoring, directories, name, publishers)
+        model_info(engines, directories, name, publishers)
     };
     names.into_iter().map(info).collect()
 }
 
 fn model_info(
-    scoring: &Scoring,
+    engines: &Engines,
     directories: &Directories<'_>,
     name: &str,
     publishers: u64,
 ) -> ModelInfo {
-    let engines = scoring.engines();
-    let loaded = scoring.library().known(name);
-    let catalog = scoring.catalog();
+    let loaded = engines.models.library().known(name);
+    let catalog = engines.models.catalog();
     let configured = catalog.find(name);
     let has_source = configured.is_some_and(|(model, _)| model.source.is_some());
 
-    let stall = scoring.library().stall(name);
+    let stall = engines.models.library().stall(name);
     let is_expected = has_source && stall.is_none();
     let mut tokenizer = loaded.as_ref().map_or(is_expected, Result::is_ok);
     let mut problem = match &loaded {
-        Some(Ok(loaded)) => chat_problem(scoring, name, &loaded.model),
+        Some(Ok(loaded)) => chat_problem(engines, name, &loaded.model),
         Some(Err(error)) => Some(with_causes(error)),
         None => stall.map(|stall| stall.to_string()),
     };
@@ -325,7 +325,7 @@ fn model_info(
     let tokens_from_engines =
         needs_engines && engine_error.is_none() && engines.agreement.has_answers(name);
 
-    let is_broken = has_unusable_files(scoring, name);
+    let is_broken = has_unusable_files(engines, name);
     if problem.is_some() && engines.settings.prompts == Some(true) {
         // The operator has left such models to the engines, so only their failure is a problem.
         tokenizer = true;
@@ -345,37 +345,40 @@ fn model_info(
         publishers,
         spaces: spaces.map(|space| (&**space).into()).collect(),
         tokenizer,
-        tokenizer_unneeded: !(tokenizer || has_source || is_broken || scoring.needs_tokenizers()),
+        tokenizer_unneeded: !(tokenizer
+            || has_source
+            || is_broken
+            || engines.models.needs_tokenizers()),
         tokenizer_error: problem.unwrap_or_default(),
         token_difference: token_difference.unwrap_or_default(),
         tokens_from_engines,
         engine_error: engine_error.unwrap_or_default(),
         commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
-        renderings: renderings(scoring, directories, name),
+        renderings: renderings(engines, directories, name),
     }
 }
 
 /// Whether the model's tokenizer fails to load or has stalled, as opposed to having none.
-fn has_unusable_files(scoring: &Scoring, name: &str) -> bool {
-    match scoring.library().known(name) {
+fn has_unusable_files(engines: &Engines, name: &str) -> bool {
+    match engines.models.library().known(name) {
         Some(Err(LibraryError::Load(error))) => !matches!(*error, LoadError::Missing { .. }),
         Some(Err(LibraryError::Hub(error))) => matches!(*error, HubError::Transfer { .. }),
         Some(_) => false,
-        None => scoring.library().stall(name).is_some(),
+        None => engines.models.library().stall(name).is_some(),
     }
 }
 
 /// Why chats have no tokens for some of the model's engines.
-fn chat_problem(scoring: &Scoring, name: &str, model: &Arc<Model>) -> Option<String> {
+fn chat_problem(engines: &Engines, name: &str, model: &Arc<Model>) -> Option<String> {
     let problem = |rules| match Arc::clone(model).rendered_by(rules) {
         Ok(rendering) => rendering.chat_error().map(|error| with_causes(&error)),
         Err(error) => Some(with_causes(&error)),
     };
-    let renderings = scoring.renderings_in_use(name).into_iter();
+    let renderings = engines.renderings_in_use(name).into_iter();
     renderings.map(|id| id.rules).find_map(problem)
 }
 
-fn renderings(scoring: &Scoring, directories: &Directories<'_>, name: &str) -> Vec<ModelRendering> {
+fn renderings(engines: &Engines, directories: &Directories<'_>, name: &str) -> Vec<ModelRendering> {
     let all = CandidateSet::new(&[]);
     let describe = |rendering: Rendering| {
         let sizes = block_sizes(directories, &all, name, |address| rendering.covers(address));
@@ -385,6 +388,6 @@ fn renderings(scoring: &Scoring, directories: &Directories<'_>, name: &str) -> V
         }
     };
 
-    let several = scoring.engines().renderings(name).several();
+    let several = engines.renderings(name).several();
     several.into_iter().map(describe).collect()
 }

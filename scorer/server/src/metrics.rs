@@ -64,6 +64,7 @@ pub struct ScorerMetrics {
     matched_ratio: Histogram,
     in_flight: Gauge,
     panics: Counter,
+    pub(crate) engine_prompts: Counters<1>,
     totals: Arc<Mutex<QueryTotals>>,
     pub(crate) routes: RouteMetrics,
     pub(crate) links: LinkMetrics,
@@ -100,6 +101,10 @@ impl Default for ScorerMetrics {
             panics: registry.declare(
                 "kvatlas_scorer_panics",
                 "Queries that ended in a panic, which is a bug in KVAtlas",
+            ),
+            engine_prompts: registry.declare(
+                "kvatlas_scorer_engine_prompts",
+                "Prompts whose token ids a query needed from an engine, by result",
             ),
             totals: Arc::default(),
             routes: RouteMetrics::declare(&mut registry),

@@ -7,13 +7,14 @@ use proto_api::v1::Decision;
 use proto_model::{BlockKey, Source};
 use scorer_replica::{Directory, KnownPublisher};
 
-use crate::scoring::{Scoring, Target, View};
-use crate::trust::UpperBounds;
+use crate::resolve::{Resolver, Target};
+use crate::upper_bound::UpperBounds;
+use crate::view::View;
 
 /// A picker reports a request's end within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) fn note_missed_hit(scoring: &Scoring, decision: &mut Decision) {
+pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
     let Some(result) = &decision.result else {
         return;
     };
@@ -29,17 +30,17 @@ pub(crate) fn note_missed_hit(scoring: &Scoring, decision: &mut Decision) {
     // An engine may evict a prefix while the request for it waits in its queue.
     let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
     let now = Instant::now();
-    let mut histories = scoring.replicas().block_histories();
+    let mut histories = resolver.replicas.block_histories();
     decision.held_prefix_removed =
         histories.any(|history| history.was_removed_within(key, period, now));
 
-    let view = View::of(scoring.replicas());
+    let view = View::of(&resolver.replicas);
     let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);
     decision.holders_ended =
         !decision.held_prefix_removed && have_holders_ended(&view, key, computing);
 
     let target = Target::of_body(
-        scoring,
+        resolver,
         &view.directories(),
         &decision.model,
         None,
@@ -48,7 +49,7 @@ pub(crate) fn note_missed_hit(scoring: &Scoring, decision: &mut Decision) {
     );
     let bounds = target
         .ok()
-        .and_then(|target| UpperBounds::of(scoring, &target.model));
+        .and_then(|target| UpperBounds::of(&resolver.engines, &target.model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
 }
 

@@ -1,142 +1,68 @@
-//! The operator's settings for models, all optional. A model's settings are found by any name that
-//! a request may use.
+//! The models as they are configured now, and their tokenizers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use proto_model::engine::EngineHasher;
-use proto_model::{Lora, Profile};
-use scorer_prompt::{LibrarySettings, ModelSource};
+use arc_swap::{ArcSwap, Guard};
+use scorer_prompt::{LibrarySettings, ModelLibrary, SourceChanges};
 
-#[derive(Debug, Clone, Default)]
-pub struct ModelsSettings {
-    pub models: Vec<ModelSettings>,
+use crate::catalog::{ModelCatalog, ModelsSettings};
+use crate::tokenize::Prompts;
+
+#[derive(Debug)]
+pub struct Models {
+    catalog: ArcSwap<ModelCatalog>,
+    prompts: Prompts,
 }
 
-#[derive(Debug, Clone, Default)]
-pub struct ModelSettings {
-    /// The name by which engines announce it (`--served-model-name`).
-    pub name: String,
-    pub aliases: Vec<String>,
-    /// Where its tokenizer and template are. Without a source, the library finds the model by name,
-    /// or requests must bring token ids or keys.
-    pub source: Option<ModelSource>,
-    pub profile: Profile,
-    /// Hashes as the engine does: needed in profile `engine`, and for salts and
-    /// items of engines that do not publish extra keys.
-    pub hasher: Option<EngineHasher>,
-    /// The engine's block size, if it is to be checked.
-    pub block_size: Option<u32>,
-    /// Whether the engines draft with EAGLE, EAGLE-3 or MTP.
-    pub eagle: bool,
-    /// LoRA adapters. Events name adapters too; these entries add ids and paths.
-    pub adapters: Vec<Lora>,
-}
-
-impl ModelSettings {
-    pub fn adapter(&self, name: &str) -> Option<&Lora> {
-        self.adapters.iter().find(|adapter| adapter.name == name)
-    }
-}
-
-impl ModelsSettings {
-    /// The library's configuration with these models' sources added.
-    pub fn with_sources(&self, mut library: LibrarySettings) -> LibrarySettings {
-        for model in &self.models {
-            if let Some(source) = &model.source {
-                library.models.insert(model.name.clone(), source.clone());
-            }
-        }
-        library
-    }
-}
-
-#[derive(Debug, Default)]
-pub struct ModelCatalog {
-    models: Vec<Arc<ModelSettings>>,
-    names: BTreeMap<String, usize>,
-    /// For each adapter name, the models that have such an adapter.
-    adapters: BTreeMap<String, Vec<usize>>,
-}
-
-impl ModelCatalog {
-    /// Names and aliases must be unique among models. Adapter names may repeat.
-    pub fn new(settings: ModelsSettings) -> Self {
-        let mut catalog = Self::default();
-        for (index, model) in settings.models.iter().enumerate() {
-            for name in std::iter::once(&model.name).chain(&model.aliases) {
-                catalog.names.insert(name.clone(), index);
-            }
-            for adapter in &model.adapters {
-                let models = catalog.adapters.entry(adapter.name.clone());
-                models.or_default().push(index);
-            }
-        }
-        catalog.models = settings.models.into_iter().map(Arc::new).collect();
-        catalog
-    }
-
-    /// Resolves a request's model name to the model, and to the adapter if the name is an
-    /// adapter's. An adapter name that several models have is ambiguous and gives `None`.
-    pub fn find(&self, name: &str) -> Option<(&Arc<ModelSettings>, Option<&Lora>)> {
-        if let Some(model) = self.names.get(name) {
-            return Some((self.models.get(*model)?, None));
-        }
-        let [model] = self.adapters.get(name)?.as_slice() else {
-            return None;
-        };
-        let model = self.models.get(*model)?;
-        Some((model, model.adapter(name)))
-    }
-
-    pub fn models(&self) -> impl Iterator<Item = &ModelSettings> {
-        self.models.iter().map(Arc::as_ref)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn model(name: &str) -> ModelSettings {
-        let adapter = Lora {
-            name: "lora".to_owned(),
-            id: None,
-            path: None,
-        };
-        ModelSettings {
-            name: name.to_owned(),
-            adapters: vec![adapter],
-            ..ModelSettings::default()
+impl Models {
+    pub(crate) fn new(catalog: Arc<ModelCatalog>, prompts: Prompts) -> Self {
+        Self {
+            catalog: ArcSwap::new(catalog),
+            prompts,
         }
     }
 
-    #[test]
-    fn models_are_found_by_every_name() {
-        let base = ModelSettings {
-            aliases: vec!["alias".to_owned()],
-            ..model("base")
-        };
-        let other = ModelSettings {
-            adapters: Vec::new(),
-            ..model("other")
-        };
-        let models = vec![other, base];
-        let catalog = ModelCatalog::new(ModelsSettings { models });
-        for (name, lora) in [("base", None), ("alias", None), ("lora", Some("lora"))] {
-            let (found, adapter) = catalog.find(name).expect(name);
-            assert_eq!(found.name, "base");
-            assert_eq!(adapter.map(|adapter| adapter.name.as_str()), lora);
-        }
-        assert!(catalog.find("none").is_none());
+    pub fn catalog(&self) -> Guard<Arc<ModelCatalog>> {
+        self.catalog.load()
     }
 
-    #[test]
-    fn an_adapter_of_two_models_is_not_guessed() {
-        let models = vec![model("a"), model("b")];
-        let catalog = ModelCatalog::new(ModelsSettings { models });
-        assert!(catalog.find("lora").is_none());
-        let (found, _) = catalog.find("b").expect("b");
-        assert!(found.adapter("lora").is_some());
+    pub(crate) fn prompts(&self) -> &Prompts {
+        &self.prompts
+    }
+
+    pub fn library(&self) -> &Arc<ModelLibrary> {
+        self.prompts.library()
+    }
+
+    /// Whether the tokenizer of this model, alias or adapter is loaded.
+    pub(crate) fn is_loaded(&self, name: &str) -> bool {
+        let catalog = self.catalog();
+        let found = catalog.find(name);
+        let model = found.map_or(name, |(model, _)| &model.name);
+        self.library().loaded(model).is_some()
+    }
+
+    /// Blocks while changed tokenizers load.
+    pub(crate) fn replace(&self, models: ModelsSettings) -> SourceChanges {
+        let sources = models.with_sources(LibrarySettings::default()).models;
+        self.catalog.store(Arc::new(ModelCatalog::new(models)));
+        self.library().set_sources(&sources)
+    }
+
+    /// A missing tokenizer is no fault until a prompt needs one.
+    pub fn expect_no_prompts(&self) {
+        self.prompts
+            .needs_tokenizers
+            .store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) fn needs_tokenizers(&self) -> bool {
+        self.prompts.needs_tokenizers.load(Ordering::Relaxed)
+    }
+
+    /// Whether a tokenizer is loading and worth waiting for. A load that has stalled is a finding.
+    pub fn is_preparing(&self) -> bool {
+        self.library().is_making_progress()
     }
 }

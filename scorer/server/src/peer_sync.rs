@@ -11,7 +11,7 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use proto_api::v1::KeySample;
 use tokio::time::sleep;
 
-use crate::PeerSample;
+use crate::peer_samples::PeerSample;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

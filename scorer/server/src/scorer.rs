@@ -21,15 +21,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::collectors;
 use crate::compat::ReadingRelay;
-use crate::engines::{self, EngineBudget, EngineQuery, Engines, Rendering, TokenNeed};
+use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, TokenNeed, compare_tokens};
+use crate::engines::{Engines, Rendering};
+use crate::error::ScoreError;
 use crate::key_sample::KeySampler;
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
-use crate::scoring::{Outcome, Row, ScoreError, Scoring, Target, View, merge_renderings};
+use crate::models::Models;
+use crate::reported_hits::check_hits;
+use crate::resolve::Target;
+use crate::scoring::{Outcome, Row, Scoring, merge_renderings, renderings_for};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
+use crate::view::View;
+use crate::{collectors, engine_watch};
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -50,6 +56,7 @@ pub struct Scorer {
     scoring: Arc<Scoring>,
     settings: ScorerSettings,
     in_flight: Semaphore,
+    engine_tokenizer: Arc<EngineTokenizer>,
     engine_budget: EngineBudget,
     tokenizing: Arc<Semaphore>,
     streams: Arc<Semaphore>,
@@ -78,11 +85,18 @@ impl Scorer {
             0 => settings.cores,
             given => given,
         };
+        let engine_tokenizer = EngineTokenizer::new(
+            Arc::clone(&scoring.resolver),
+            Arc::clone(&scoring.inbox),
+            metrics.engine_prompts.clone(),
+        );
+
         Arc::new_cyclic(|scorer: &Weak<Self>| Self {
             hub: hub_of(Weak::clone(scorer)),
             key_sampler: KeySampler::new(scoring.replicas().clone()),
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
+            engine_tokenizer: Arc::new(engine_tokenizer),
             engine_budget: EngineBudget::new(settings.in_flight),
             tokenizing: Arc::new(Semaphore::new(tokenizing)),
             streams: Arc::new(Semaphore::new(settings.streams)),
@@ -97,6 +111,14 @@ impl Scorer {
 
     pub fn scoring(&self) -> &Scoring {
         &self.scoring
+    }
+
+    pub fn models(&self) -> &Models {
+        self.scoring.models()
+    }
+
+    pub fn engines(&self) -> &Engines {
+        self.scoring.engines()
     }
 
     pub(crate) fn decisions(&self) -> &Decisions {
@@ -124,7 +146,7 @@ impl Scorer {
         let replicas = self.scoring.replicas();
         let view = View::of(replicas);
         let base_model = |name: &str| {
-            let target = Target::resolve(&self.scoring, &view.directories(), name, None);
+            let target = Target::resolve(&self.scoring.resolver, &view.directories(), name, None);
             Some(target.ok()?.model)
         };
 
@@ -159,7 +181,8 @@ impl Scorer {
     /// Adds the metrics `kvatlas_scorer_*`.
     pub fn register(&self, registry: &mut Registry) {
         registry.include(&self.metrics.registry);
-        self.scoring.register(registry);
+        self.scoring.inbox.register(registry);
+        self.engines().comparisons.register(registry);
 
         let causes = Arc::clone(&self.metrics.causes);
         register_savings(registry, causes, self.scoring.replicas().stored_blocks());
@@ -168,10 +191,10 @@ impl Scorer {
         let hub = Arc::clone(&self.hub);
         registry.collect(move |scrape| {
             collectors::read_replicas(scrape, scoring.replicas());
-            collectors::read_trust(scrape, &scoring);
+            collectors::read_trust(scrape, scoring.engines());
             collectors::read_key_cache(scrape, &scoring.key_cache().stats());
-            collectors::read_token_cache(scrape, &scoring.library().token_cache_stats());
-            collectors::read_peers(scrape, &scoring.peers);
+            collectors::read_token_cache(scrape, &scoring.models().library().token_cache_stats());
+            collectors::read_peers(scrape, scoring.peers());
             collectors::read_live_view(scrape, &hub);
         });
     }
@@ -185,7 +208,7 @@ impl Scorer {
         if let Some(counter) = self.counter.get() {
             self.decisions.count(&decisions, &**counter);
         }
-        engines::check_hits(&self.scoring, &decisions);
+        check_hits(&self.scoring.resolver, &decisions);
 
         // With disaggregated prefill, the chosen endpoint gets its blocks by a KV transfer.
         for decision in &decisions {
@@ -198,7 +221,7 @@ impl Scorer {
         }
 
         for decision in &mut decisions {
-            note_missed_hit(&self.scoring, decision);
+            note_missed_hit(&self.scoring.resolver, decision);
         }
 
         let bases = self.base_models(&decisions);
@@ -215,8 +238,14 @@ impl Scorer {
 
         let view = View::of(self.scoring.replicas());
         let with_base = |name: &String| {
-            let target =
-                Target::of_body(&self.scoring, &view.directories(), name, None, false, None);
+            let target = Target::of_body(
+                &self.scoring.resolver,
+                &view.directories(),
+                name,
+                None,
+                false,
+                None,
+            );
             Some((name.clone(), target.ok()?.model))
         };
         names.into_iter().filter_map(with_base).collect()
@@ -225,7 +254,7 @@ impl Scorer {
     /// Follows the engines of this process's pool, if it has one, and probes all described engines.
     /// Returns when that pool is dropped.
     pub fn follow_engines(&self, own_pool: Option<Descriptions>) -> BoxFuture<'_, ()> {
-        Box::pin(engines::follow(&self.scoring, own_pool))
+        Box::pin(engine_watch::follow(self.scoring.engines(), own_pool))
     }
 
     pub fn settings(&self) -> &ScorerSettings {
@@ -307,7 +336,7 @@ impl Scorer {
         };
         let _permit = self.in_flight.try_acquire().map_err(busy)?;
         let _counted = self.metrics.began();
-        self.scoring.resolve_aliases(&mut query.candidates)?;
+        self.engines().resolve_aliases(&mut query.candidates)?;
 
         let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
         if is_short(&input) {
@@ -315,12 +344,12 @@ impl Scorer {
         }
 
         let fallback = query.fallback.map(|estimation| (estimation, input.clone()));
-        let is_compared = query.estimation.is_none() && self.scoring.engines().samples(&input);
+        let is_compared = query.estimation.is_none() && self.engines().samples(&input);
         let wants_token_ids = query.include_token_ids;
         query.include_token_ids |= is_compared;
         let query = Arc::new(query);
 
-        let renderings = self.scoring.renderings_for(&query, &input);
+        let renderings = renderings_for(&self.scoring.resolver, &query, &input);
         let score = |rendering, input| {
             self.score_text(
                 &query,
@@ -378,8 +407,8 @@ impl Scorer {
     ) -> Result<Outcome, ScoreError> {
         // A text whose tokenizer is loaded and right needs no second try, and so no copy.
         if matches!(input, Input::Text(_))
-            && self.scoring.is_loaded(&query.model)
-            && !self.scoring.engines().have_differences()
+            && self.models().is_loaded(&query.model)
+            && !self.engines().have_differences()
         {
             return self.compute(query, rendering, input).await;
         }
@@ -391,20 +420,28 @@ impl Scorer {
         }
 
         if let Ok(outcome) = &mut result {
-            Engines::learn_version(&self.scoring, &outcome.answer.model);
+            self.engine_tokenizer.learn_version(&outcome.answer.model);
             if is_compared {
                 let ids = if wants_token_ids {
                     outcome.answer.token_ids.clone()
                 } else {
                     std::mem::take(&mut outcome.answer.token_ids)
                 };
-                Engines::compare(&self.scoring, query, rendering, input.clone(), outcome, ids);
+                compare_tokens(
+                    &self.engine_tokenizer,
+                    query,
+                    rendering,
+                    input.clone(),
+                    outcome,
+                    ids,
+                );
             }
         }
 
-        let need = TokenNeed::of(&self.scoring, query, rendering, input.kind(), &result);
-        let engine_query =
-            need.and_then(|need| EngineQuery::new(&self.scoring, query, rendering, &input, need));
+        let need = TokenNeed::of(self.engines(), query, rendering, input.kind(), &result);
+        let engine_query = need.and_then(|need| {
+            EngineQuery::new(&self.engine_tokenizer, query, rendering, &input, need)
+        });
         let Some(engine_query) = engine_query else {
             return result;
         };
@@ -454,7 +491,7 @@ impl Scorer {
             return false;
         };
 
-        let library = self.scoring.library();
+        let library = self.models().library();
         let was_loading = matches!(error, LibraryError::Loading) || library.is_loading(model);
         while library.is_loading(model) {
             tokio::time::sleep(LOADING_TICK).await;

@@ -8,44 +8,47 @@
 //! prompts differently, all this runs once for each rendering (`mixed_pool`).
 
 mod answer;
-mod error;
 mod estimate;
 mod keys;
 mod lookup;
 mod mixed_pool;
-mod resolve;
-mod view;
+mod peers;
+mod tiers;
 
-pub use answer::{Outcome, Row, Weights};
-pub use error::ScoreError;
+pub use answer::{Outcome, Row};
 pub use keys::{KeyCache, KeyCacheStats};
-pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
 pub(crate) use answer::SharedAddresses;
 pub(crate) use keys::fill_from_keys;
-pub(crate) use mixed_pool::{block_sizes, merge_renderings, model_in_body};
-pub(crate) use resolve::{CandidateSet, Target};
-pub(crate) use view::{Directories, View, Warnings};
+pub(crate) use mixed_pool::{merge_renderings, renderings_for};
 
 use std::sync::Arc;
 
-use arc_swap::{ArcSwap, Guard};
-use common_server::metrics::Registry;
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{Holder, PromptExtras};
-use scorer_prompt::{Engine, LibraryError, LibrarySettings, ModelLibrary};
+use proto_model::Holder;
+use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
-use crate::EngineSettings;
+use crate::candidates::CandidateSet;
+use crate::catalog::{ModelCatalog, ModelsSettings};
 use crate::engines::{Engines, Rendering, RenderingId};
-use crate::linking::{Inbox, ReadPrompt, SeenPrompt, UnreadPrompt};
-use crate::models::{ModelCatalog, ModelsSettings};
-use crate::tokenize::{Parsed, Prepared, Prompts};
+use crate::error::ScoreError;
+use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
+use crate::models::Models;
+use crate::peer_samples::PeerSamples;
+use crate::prepare::prepare;
+use crate::resolve::{Resolver, Target};
+use crate::settings::{EngineSettings, SharedTierSettings, Weights};
+use crate::tokenize::{Prepared, Prompts};
 use crate::trust::TrustBasis;
+use crate::view::{View, Warnings};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
+use estimate::Estimator;
 use keys::{KeyPlan, KeySource, RouteKeyLists};
-use lookup::{BestHolders, HolderMatch, IndexQuery, SharedTier, TierLookup, Tracer};
+use lookup::{BestHolders, HolderMatch, IndexQuery, Tracer};
+use peers::PeerLookup;
+use tiers::{SharedTier, TierLookup};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
 /// prompts differ from all others early.
@@ -56,15 +59,12 @@ const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
 pub struct Scoring {
-    replicas: Replicas,
-    catalog: ArcSwap<ModelCatalog>,
-    prompts: Prompts,
-    key_cache: Arc<KeyCache>,
+    pub(crate) resolver: Arc<Resolver>,
+    /// Gets every prompt, for linking.
+    pub(crate) inbox: Arc<Inbox>,
+    key_cache: KeyCache,
     weights: Weights,
     shared_tiers: Vec<SharedTier>,
-    engines: Engines,
-    inbox: Inbox,
-    pub peers: PeerSamples,
 }
 
 impl Scoring {
@@ -74,22 +74,21 @@ impl Scoring {
         prompts: Prompts,
         weights: Weights,
     ) -> Self {
+        let models = Arc::new(Models::new(catalog, prompts));
+        let resolver = Resolver::new(models, replicas.into(), EngineSettings::default());
+
         Self {
-            replicas: replicas.into(),
-            catalog: ArcSwap::new(catalog),
-            prompts,
-            key_cache: Arc::new(KeyCache::new(0)),
+            resolver: Arc::new(resolver),
+            inbox: Arc::default(),
+            key_cache: KeyCache::new(0),
             weights,
             shared_tiers: Vec::new(),
-            engines: Engines::new(EngineSettings::default()),
-            inbox: Inbox::default(),
-            peers: PeerSamples::default(),
         }
     }
 
     /// Caches the engine hashes of prompts in at most `bytes`; 0 disables the cache.
     pub fn with_key_cache(mut self, bytes: usize) -> Self {
-        self.key_cache = Arc::new(KeyCache::new(bytes));
+        self.key_cache = KeyCache::new(bytes);
         self
     }
 
@@ -99,73 +98,46 @@ impl Scoring {
     }
 
     pub fn with_engines(mut self, settings: EngineSettings) -> Self {
-        self.engines = Engines::new(settings);
+        let models = Arc::clone(&self.resolver.models);
+        self.resolver = Arc::new(Resolver::new(models, self.replicas().clone(), settings));
         self
     }
 
-    pub(crate) fn engines(&self) -> &Engines {
-        &self.engines
+    pub(crate) fn engines(&self) -> &Arc<Engines> {
+        &self.resolver.engines
     }
 
-    pub(crate) fn inbox(&self) -> &Inbox {
-        &self.inbox
+    pub(crate) fn models(&self) -> &Models {
+        &self.resolver.models
     }
 
-    pub(crate) fn prompts(&self) -> &Prompts {
-        &self.prompts
+    pub fn peers(&self) -> &PeerSamples {
+        &self.resolver.peers
     }
 
     pub(crate) fn key_cache(&self) -> &KeyCache {
         &self.key_cache
     }
 
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        self.engines.register(registry);
-        registry.declare_as(
-            "kvatlas_scorer_linking_dropped_prompts",
-            "Prompts that made room for newer ones while blocks were waiting to be linked",
-            self.inbox.dropped_early.clone(),
-        );
-    }
-
     pub fn replicas(&self) -> &Replicas {
-        &self.replicas
-    }
-
-    pub fn catalog(&self) -> Guard<Arc<ModelCatalog>> {
-        self.catalog.load()
+        &self.resolver.replicas
     }
 
     /// Replaces the configured models. Blocks while changed tokenizers load. Returns the models that keep
     /// their tokenizer because the new one cannot be loaded.
     pub fn set_models(&self, models: ModelsSettings) -> Vec<(String, LibraryError)> {
-        let sources = models.with_sources(LibrarySettings::default()).models;
-        self.catalog.store(Arc::new(ModelCatalog::new(models)));
-
-        let changes = self.library().set_sources(&sources);
-        self.compare_again(&changes.applied);
+        let changes = self.models().replace(models);
+        self.engines().compare_again(&changes.applied);
         changes.failed
-    }
-
-    pub fn library(&self) -> &Arc<ModelLibrary> {
-        self.prompts.library()
-    }
-
-    /// Whether the tokenizer of this model, alias or adapter is loaded.
-    pub(crate) fn is_loaded(&self, name: &str) -> bool {
-        let catalog = self.catalog();
-        let found = catalog.find(name);
-        let model = found.map_or(name, |(model, _)| &model.name);
-        self.library().loaded(model).is_some()
     }
 
     /// Whether tokens of this model would only be compared with speculative routes, because no engine
     /// of any model has sent an event.
     pub fn has_only_routes(&self, model: &str) -> bool {
-        let mut contents = self.replicas.iter().map(|replica| replica.content());
+        let mut contents = self.replicas().iter().map(|replica| replica.content());
         contents.all(|content| content.directory().models().next().is_none())
-            && self.is_loaded(model)
-            && self.peers.are_empty()
+            && self.models().is_loaded(model)
+            && self.peers().are_empty()
     }
 
     pub fn weights(&self) -> &Weights {
@@ -185,17 +157,22 @@ impl Scoring {
         rendering: Option<&Rendering>,
         input: Input,
     ) -> Result<Outcome, ScoreError> {
-        if !self.replicas.any_complete() {
+        if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
         }
         if let Some(estimation) = query.estimation {
-            return self.estimate(input, query, estimation);
+            let estimator = Estimator {
+                models: self.models(),
+                replicas: self.replicas(),
+                weights: &self.weights,
+            };
+            return estimator.estimate(input, query, estimation);
         }
 
         let api = input.kind();
         let is_rendered = input.text_bytes().is_some();
         let mut unread = None;
-        let result = self.prepare(input, query, rendering, &mut unread);
+        let result = prepare(&self.resolver, input, query, rendering, &mut unread);
         if let Some(input) = unread
             && result.as_ref().is_err_and(ScoreError::is_temporary)
         {
@@ -204,9 +181,9 @@ impl Scoring {
 
         let (target, rules, prepared) = result?;
         let is_doubted = is_rendered && {
-            let template = self.engines.template(&target.model, rendering);
+            let template = self.engines().template(&target.model, rendering);
             let id = RenderingId { rules, template };
-            self.engines
+            self.engines()
                 .agreement
                 .doubts_own_tokens(&target.model, id, api)
         };
@@ -221,11 +198,12 @@ impl Scoring {
         api: &str,
         prompt: ReadPrompt,
     ) -> Result<Outcome, ScoreError> {
-        let id = self.rendering_for(&prompt.model, rendering);
-        let is_doubted = self.engines.agreement.is_doubted(&prompt.model, id, api);
+        let id = self.engines().rendering_for(&prompt.model, rendering);
+        let is_doubted = self.engines().agreement.is_doubted(&prompt.model, id, api);
 
         let target = Target {
             configured: self
+                .models()
                 .catalog()
                 .find(&prompt.model)
                 .map(|(model, _)| Arc::clone(model)),
@@ -256,115 +234,6 @@ impl Scoring {
         Ok(outcome)
     }
 
-    pub(crate) fn read_again(&self, prompt: &UnreadPrompt) -> Result<ReadPrompt, ScoreError> {
-        let UnreadPrompt { query, rendering } = prompt;
-        let (target, _, prepared) =
-            self.prepare(query.input.clone(), query, rendering.as_ref(), &mut None)?;
-        Ok(ReadPrompt::new(target, prepared))
-    }
-
-    /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an
-    /// error, `unread` has the input if it is worth another try.
-    fn prepare(
-        &self,
-        input: Input,
-        query: &ScoreQuery,
-        rendering: Option<&Rendering>,
-        unread: &mut Option<Input>,
-    ) -> Result<(Target, Engine, Prepared), ScoreError> {
-        *unread = input.is_body().then(|| input.clone());
-        if query.fallback.is_some() && input.is_body() {
-            self.fail_early_without_tokenizer(&input, &query.model, rendering)?;
-        }
-
-        let selects_adapter = !matches!(input, Input::Responses(_));
-        let parsed = self.prompts.parse(input, &query.document)?;
-        let target = match self.resolve(query, rendering, &parsed, selects_adapter) {
-            Ok(target) => target,
-            Err(error) => {
-                *unread = unread.take().or_else(|| parsed.into_plain_input());
-                return Err(error);
-            }
-        };
-        if let Parsed::Text(text) = &parsed
-            && !self.is_loaded(&target.model)
-        {
-            *unread = Some(Input::Text(text.clone()));
-        }
-
-        let rules = match parsed {
-            // No rules apply to these, so they need not wait for the library's lock.
-            Parsed::Tokens(_) | Parsed::Keys(_) => Engine::default(),
-            _ => self.rules_for(&target.model, rendering),
-        };
-
-        let PromptExtras {
-            lora: _,
-            items,
-            salt,
-        } = &query.extras;
-        let extras = PromptExtras {
-            lora: target.lora.clone(),
-            items: items.clone(),
-            salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
-        };
-        let mut prepared = self.prompts.prepare(&target.model, rules, parsed, extras)?;
-
-        let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
-        if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {
-            prompt.tokenize(usize::MAX)?;
-        }
-        Ok((target, rules, prepared))
-    }
-
-    /// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
-    fn fail_early_without_tokenizer(
-        &self,
-        input: &Input,
-        model: &str,
-        rendering: Option<&Rendering>,
-    ) -> Result<(), ScoreError> {
-        if model.is_empty() || self.is_loaded(model) {
-            return Ok(());
-        }
-
-        let view = View::of(&self.replicas);
-        let rules = rendering.map(|rendering| rendering.rules);
-        let target = Target::of_body(self, &view.directories(), model, None, false, rules)?;
-        // A completion may bring its token ids.
-        if !matches!(input, Input::Completion(_)) {
-            let rules = self.rules_for(&target.model, rendering);
-            self.prompts.model(&target.model, rules)?;
-        }
-        Ok(())
-    }
-
-    /// The model and the adapter that the query names, or else its body.
-    pub(crate) fn resolve(
-        &self,
-        query: &ScoreQuery,
-        rendering: Option<&Rendering>,
-        parsed: &Parsed,
-        selects_adapter: bool,
-    ) -> Result<Target, ScoreError> {
-        let model = match query.model.as_str() {
-            "" => parsed.model().unwrap_or_default(),
-            model => model,
-        };
-        let lora = query.extras.lora_name();
-        let is_body = matches!(parsed, Parsed::Chat(..) | Parsed::Completion(_));
-
-        let view = View::of(&self.replicas);
-        let directories = view.directories();
-        if is_body && lora.is_none() {
-            let lora_path = parsed.lora_path();
-            let rules = rendering.map(|rendering| rendering.rules);
-            Target::of_body(self, &directories, model, lora_path, selects_adapter, rules)
-        } else {
-            Target::resolve(self, &directories, model, lora)
-        }
-    }
-
     fn look_up(
         &self,
         query: &ScoreQuery,
@@ -373,7 +242,7 @@ impl Scoring {
         prepared: &mut Prepared,
         has_other_tokens: bool,
     ) -> Result<Outcome, ScoreError> {
-        let view = View::of(&self.replicas);
+        let view = View::of(self.replicas());
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
@@ -395,17 +264,10 @@ impl Scoring {
         {
             mixed_pool::keep_own_block_sizes(&mut plans, rendering, &view, &candidates, target);
         }
-        let peer_plans = self.peers.plans(target, prepared);
+        let peers = PeerLookup::new(self.peers(), target, prepared);
         let mut tracer =
-            (query.include_trace && view.is_live()).then(|| Tracer::new(&self.replicas));
-        self.tokenize_held_prefix(
-            target,
-            &queries,
-            &plans,
-            &peer_plans,
-            tracer.as_ref(),
-            prepared,
-        )?;
+            (query.include_trace && view.is_live()).then(|| Tracer::new(self.replicas()));
+        self.tokenize_held_prefix(target, &queries, &plans, &peers, tracer.as_ref(), prepared)?;
         if rendering.is_some() {
             mixed_pool::tokenize_short_rest(prepared)?;
         }
@@ -433,7 +295,7 @@ impl Scoring {
             &mut warnings,
         );
 
-        let trust = TrustBasis::new(self, &target.model, has_other_tokens);
+        let trust = TrustBasis::new(self.engines(), &target.model, has_other_tokens);
         let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
         let rows = StoreRows {
             scoring: self,
@@ -450,9 +312,9 @@ impl Scoring {
             listing.keep_within(rendering);
         }
 
-        let mut outcome = listing.into_outcome(self, query, view);
+        let mut outcome = listing.into_outcome(self.replicas(), query, view);
         let answer = &mut outcome.answer;
-        answer.peers = self.peers.scores(&peer_plans, &source, &outcome.rows);
+        answer.peers = peers.scores(&source, &outcome.rows);
         answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         answer.route_keys = route_keys.into_lists();
         answer.trace = tracer.map(|tracer| tracer.into_trace(prepared));
@@ -465,7 +327,7 @@ impl Scoring {
             target,
             prepared,
             cache: &self.key_cache,
-            library: self.library(),
+            library: self.models().library(),
         }
     }
 
@@ -476,7 +338,7 @@ impl Scoring {
         target: &Target,
         queries: &[IndexQuery<'_>],
         plans: &[KeyPlan],
-        peer_plans: &[KeyPlan],
+        peers: &PeerLookup<'_>,
         tracer: Option<&Tracer<'_>>,
         prepared: &mut Prepared,
     ) -> Result<(), ScoreError> {
@@ -509,7 +371,7 @@ impl Scoring {
             let source = self.key_source(target, prepared);
             if !prepared.is_complete()
                 && !lookup::knows_last(queries, plans, &source, tracer)
-                && !self.peers.may_hold_more(peer_plans, &source)
+                && !peers.may_hold_more(&source)
             {
                 break;
             }
@@ -568,7 +430,7 @@ impl StoreRows<'_> {
         let shared_tiers = &self.scoring.shared_tiers;
         if self.query.include_servable || !shared_tiers.is_empty() {
             // Among several stores, a candidate that none of them knows belongs to none.
-            let named = if self.scoring.replicas.are_several() {
+            let named = if self.scoring.replicas().are_several() {
                 &[][..]
             } else {
                 &self.query.candidates

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes, human_duration};
+use common_server::config::{ByteSize, ListenAddress, Mistakes};
 use indexer_store::StoreSource;
-use proto_model::Endpoint;
+use proto_api::{Candidate, MediumWeights};
+use proto_model::{Endpoint, Medium};
 use scorer_prompt::{RenderLimits, RequestLimits};
 use serde::{Deserialize, Serialize};
-
-use crate::{InstanceNames, SharedTierSettings, Weights};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -122,15 +121,6 @@ impl ScorerSettings {
         }
     }
 
-    /// The valid entries of `instances`.
-    pub fn instance_names(&self) -> InstanceNames {
-        let ids = self
-            .instances
-            .iter()
-            .filter_map(|(endpoint, id)| Some((endpoint.parse().ok()?, id.clone())));
-        InstanceNames::new(ids.collect())
-    }
-
     pub fn validate(&self, mistakes: &mut Mistakes) {
         let weights = self.medium_weights;
         mistakes.shares(&[
@@ -238,5 +228,87 @@ impl EngineSettings {
     /// Whether the operator lets the scorer call addresses that anybody may have named.
     pub(crate) fn calls_publishers(&self) -> bool {
         self.prompts == Some(true) || self.media || self.compared > 0.0
+    }
+}
+
+/// What a token is worth on each medium, 0 to 1.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Weights {
+    /// The weight in a score of a token that is cached in GPU memory.
+    pub gpu: f64,
+    /// The weight of a token in CPU memory.
+    pub cpu: f64,
+    /// The weight of a token on a local disk.
+    pub disk: f64,
+    /// The weight of a token in remote storage.
+    pub remote: f64,
+}
+
+impl Default for Weights {
+    /// GPU 1.0 and host memory 0.8 are llm-d's defaults. Disk 0.5 and remote 0.3 are ours: loading
+    /// from there still beats recomputing, but by less.
+    fn default() -> Self {
+        Self {
+            gpu: 1.0,
+            cpu: 0.8,
+            disk: 0.5,
+            remote: 0.3,
+        }
+    }
+}
+
+impl Weights {
+    pub fn get(&self, medium: Medium) -> f64 {
+        match medium {
+            Medium::Gpu => self.gpu,
+            Medium::Cpu => self.cpu,
+            Medium::Disk => self.disk,
+            Medium::Remote => self.remote,
+        }
+    }
+
+    /// These weights, with those that a request sets replaced.
+    pub fn overridden(&self, by: &MediumWeights) -> Self {
+        let weight = |medium| by.get(medium).unwrap_or_else(|| self.get(medium));
+        Self {
+            gpu: weight(Medium::Gpu),
+            cpu: weight(Medium::Cpu),
+            disk: weight(Medium::Disk),
+            remote: weight(Medium::Remote),
+        }
+    }
+}
+
+/// A folder or store that several engines write and read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharedTierSettings {
+    /// A [cache tier that engines
+    /// share](../guides/engines/kv-offloading.md#share-a-directory-between-engines), as their KV
+    /// events name it: `cpu`, `disk` or `remote`. Required.
+    pub medium: String,
+    /// The engines that share the tier, as `[cluster/]ip[:port]`. An empty list means all engines
+    /// of a store.
+    #[serde(default)]
+    pub endpoints: Vec<String>,
+}
+
+impl SharedTierSettings {
+    pub(crate) fn validate(&self, mistakes: &mut Mistakes) {
+        let medium = self.medium.parse::<Medium>();
+        if !medium.is_ok_and(|medium| medium != Medium::Gpu) {
+            mistakes.push(
+                "medium",
+                format!("{:?}", self.medium),
+                "cpu, disk or remote",
+            );
+        }
+
+        for endpoint in &self.endpoints {
+            if let Err(error) = endpoint.parse::<Candidate>() {
+                mistakes.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
+            }
+        }
     }
 }

@@ -9,12 +9,12 @@ use common_engine::CacheSize;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Excess, LearningPhase, Medium, Sweep};
-use scorer_replica::{Content, KnownPublisher};
+use scorer_replica::{Content, KnownPublisher, Replicas};
 use tokio::time::{Instant, sleep};
 
+use crate::engines::Engines;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
-use crate::scoring::Scoring;
 
 /// How often all publishers are compared with their reported sizes.
 const TICK: Duration = Duration::from_secs(1);
@@ -27,8 +27,9 @@ const REPORTED_FOR: Duration = Duration::from_secs(3600);
 const SWEEPS_AT_ONCE_MAX: usize = 1024;
 
 /// Runs until the future is dropped.
-pub fn sweep_ghosts(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
-    let stores = scorer.scoring().replicas().iter().len();
+pub fn sweep_ghosts(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
+    let engines = Arc::clone(scorer.scoring().engines());
+    let stores = engines.replicas.iter().len();
     let mut sweeper = Sweeper {
         routes,
         failures: vec![None; stores],
@@ -39,12 +40,12 @@ pub fn sweep_ghosts(scorer: Arc<Scorer>, routes: Arc<Routes>) -> BoxFuture<'stat
         let diagnoses = Diagnoses::default();
         let mut reported = Vec::new();
         loop {
-            let found = sweeper.sweep_stores(scorer.scoring()).await;
+            let found = sweeper.sweep_stores(&engines).await;
             if found != reported {
                 diagnoses.set(found.clone());
                 reported = found;
             }
-            wait_for_growth(scorer.scoring()).await;
+            wait_for_growth(&engines.replicas).await;
         }
     })
 }
@@ -66,10 +67,10 @@ struct Overfull {
 
 impl Sweeper {
     /// Returns the findings.
-    async fn sweep_stores(&mut self, scoring: &Scoring) -> Vec<Diagnosis> {
+    async fn sweep_stores(&mut self, engines: &Engines) -> Vec<Diagnosis> {
         let mut found = Vec::new();
-        for (store, replica) in scoring.replicas().iter().enumerate() {
-            let overfull = find_overfull(scoring, &replica.content());
+        for (store, replica) in engines.replicas.iter().enumerate() {
+            let overfull = find_overfull(engines, &replica.content());
             for one in overfull.iter().filter(|one| one.excess.is_without_loss) {
                 let address = one.sweep.publisher.endpoint.address().to_owned();
                 self.without_loss
@@ -145,18 +146,18 @@ fn cannot_sweep(overfull: &Overfull, failure: &str) -> Diagnosis {
     }
 }
 
-async fn wait_for_growth(scoring: &Scoring) {
+async fn wait_for_growth(replicas: &Replicas) {
     sleep(PAUSE).await;
 
-    let contents = Vec::from_iter(scoring.replicas().iter().map(|replica| replica.content()));
+    let contents = Vec::from_iter(replicas.iter().map(|replica| replica.content()));
     let outgrown = contents
         .iter()
         .map(|content| Box::pin(content.outgrown.notified()));
     let _ = tokio::time::timeout(TICK, select_all(outgrown)).await;
 }
 
-fn find_overfull(scoring: &Scoring, content: &Content) -> Vec<Overfull> {
-    let served = scoring.engines().served();
+fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
+    let served = engines.served();
     let directory = content.directory();
 
     let mut found = Vec::new();

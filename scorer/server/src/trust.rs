@@ -3,18 +3,15 @@
 //! [`TrustBasis::trust_of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
-mod upper_bound;
-
-pub(crate) use upper_bound::{HybridCaches, UpperBounds};
-
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
 use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
-use crate::engines::APIS;
-use crate::scoring::{Directories, Scoring, View};
+use crate::engines::{APIS, Engines};
+use crate::upper_bound::UpperBounds;
+use crate::view::{Directories, View};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EngineTrust {
@@ -26,7 +23,7 @@ pub(crate) struct EngineTrust {
 
 /// The facts about a model's engines that the index does not have.
 pub(crate) struct TrustBasis<'a> {
-    scoring: &'a Scoring,
+    engines: &'a Engines,
     model: &'a str,
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
@@ -34,13 +31,13 @@ pub(crate) struct TrustBasis<'a> {
 }
 
 impl<'a> TrustBasis<'a> {
-    /// `has_other_tokens`: the engines disagree with the scorer about the prompts in question.
-    pub(crate) fn new(scoring: &'a Scoring, model: &'a str, has_other_tokens: bool) -> Self {
+    /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
+    pub(crate) fn new(engines: &'a Engines, model: &'a str, has_other_tokens: bool) -> Self {
         Self {
-            scoring,
+            engines,
             model,
             has_other_tokens,
-            upper_bounds: UpperBounds::of(scoring, model),
+            upper_bounds: UpperBounds::of(engines, model),
             now: Instant::now(),
         }
     }
@@ -103,7 +100,7 @@ impl<'a> TrustBasis<'a> {
 
     /// A scorer that is cut off from a store sees none of its leases renewed.
     fn is_stale(&self, content: &Content) -> bool {
-        self.scoring.replicas().iter().any(|replica| {
+        self.engines.replicas.iter().any(|replica| {
             replica.state() == ReplicaState::Stale && std::ptr::eq(&*replica.content(), content)
         })
     }
@@ -118,23 +115,22 @@ impl EngineTrust {
 
     /// The lowest trust that `Score` gives a publisher of the `store`, whatever the request.
     pub(crate) fn of_listed(
-        scoring: &Scoring,
+        engines: &Engines,
         view: &View,
         directories: &Directories<'_>,
         store: usize,
         known: &KnownPublisher,
     ) -> Self {
         let model = known.model();
-        let rendering = scoring.rendering_at(model, known.name.endpoint.address());
-        let agreement = &scoring.engines().agreement;
+        let rendering = engines.rendering_at(model, known.name.endpoint.address());
+        let agreement = &engines.agreement;
         let has_other_tokens = APIS
             .iter()
             .any(|api| agreement.is_doubted(model, rendering, api));
 
-        let basis = TrustBasis::new(scoring, model, has_other_tokens);
+        let basis = TrustBasis::new(engines, model, has_other_tokens);
         let mut trust = basis.trust_of(&view.contents()[store], &directories[store], known);
-        if scoring.replicas().may_share_names()
-            && directories.count_named(&known.name).by_events > 1
+        if engines.replicas.may_share_names() && directories.count_named(&known.name).by_events > 1
         {
             trust.note_shared_name();
         }

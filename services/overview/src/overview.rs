@@ -108,7 +108,7 @@ impl Overview {
         let mut found = Vec::new();
         let mut scorer_status = None;
         if let Some(scorer) = &self.parts.scorer {
-            let stats = index_stats(scorer.scoring());
+            let stats = index_stats(scorer.engines());
             found.extend(findings::examine_scorer(&stats));
 
             let has_index = matches!(stats.state(), ReplicaState::Live | ReplicaState::Stale);
@@ -214,7 +214,7 @@ impl Overview {
             .parts
             .scorer
             .as_ref()
-            .map(|scorer| index_listing(scorer.scoring()));
+            .map(|scorer| index_listing(scorer.engines()));
         let reports = processes
             .present()
             .flat_map(|process| process.status.ingest_reports());

@@ -1,7 +1,7 @@
-//! The log filters of the releases up to 4c3813dc, which may name crates whose code has moved.
+//! The log filters of the releases up to 39d9c9b8, which may name crates whose code has moved.
 
 /// A target of those releases, and the target that its log lines have.
-const MOVED_TARGETS: [(&str, &str); 8] = [
+const MOVED_TARGETS: [(&str, &str); 11] = [
     ("kvatlas", "indexer_ingest::warm_up"),
     ("kvatlas", "indexer_store::backup_http"),
     ("kvatlas", "indexer_store_raft::bootstrap"),
@@ -10,6 +10,15 @@ const MOVED_TARGETS: [(&str, &str); 8] = [
     ("services_edge", "common_server"),
     ("router_discovery", "router_monitor"),
     ("router_discovery::monitor", "router_monitor"),
+    ("scorer_server", "scorer_replica"),
+    ("scorer_server::replica", "scorer_replica"),
+    ("scorer_server::engines", "scorer_server::engine_watch"),
+];
+
+/// The same for targets whose modules have kept their names.
+const MOVED_PREFIXES: [(&str, &str); 2] = [
+    ("services_edge::", "common_server::"),
+    ("scorer_server::replica::", "scorer_replica::"),
 ];
 
 /// Adds a directive for each moved target, unless the filter names its new place itself.
@@ -24,9 +33,10 @@ pub(super) fn add_moved_targets(directives: &mut Vec<String>) {
 }
 
 fn moved(directive: &str) -> Vec<String> {
-    // The modules of `services_edge` have kept their names.
-    if let Some(module) = directive.strip_prefix("services_edge::") {
-        return vec![format!("common_server::{module}")];
+    for (old, new) in MOVED_PREFIXES {
+        if let Some(module) = directive.strip_prefix(old) {
+            return vec![format!("{new}{module}")];
+        }
     }
 
     MOVED_TARGETS
@@ -52,6 +62,11 @@ mod tests {
             ("info,router_discovery=debug", ",router_monitor=debug"),
             ("info,router_discovery::monitor=off", ",router_monitor=off"),
             ("info,router_discovery::files=debug", ""),
+            ("info,scorer_server=debug", ",scorer_replica=debug"),
+            (
+                "info,scorer_server::replica::follow=off",
+                ",scorer_replica::follow=off",
+            ),
             ("info,router_discovery=off,router_monitor=debug", ""),
         ] {
             let settings = TelemetrySettings {

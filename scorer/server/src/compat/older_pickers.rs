@@ -3,21 +3,15 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::scoring::Scoring;
-
 #[derive(Debug, Default)]
 pub(crate) struct OlderPickers(AtomicBool);
 
 impl OlderPickers {
+    pub(crate) fn set(&self, exist: bool) {
+        self.0.store(exist, Ordering::Relaxed);
+    }
+
     pub(crate) fn exist(&self) -> bool {
         self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl Scoring {
-    /// Says whether any picker's candidates may be outside a request's regions.
-    pub fn set_older_pickers(&self, exist: bool) {
-        let OlderPickers(flag) = &self.engines().older_pickers;
-        flag.store(exist, Ordering::Relaxed);
     }
 }

@@ -7,9 +7,6 @@ use std::sync::Arc;
 use common_engine::EngineDescription;
 use proto_model::Lora;
 
-use super::Engines;
-use crate::scoring::Scoring;
-
 /// The most paths that are tried for one adapter.
 const PATHS_MAX: usize = 8;
 
@@ -20,7 +17,7 @@ pub type AdapterPaths = BTreeMap<String, BTreeSet<String>>;
 pub(super) struct KnownAdapters {
     /// Of this process's pool.
     pub(super) own: AdapterPaths,
-    remote: AdapterPaths,
+    pub(super) remote: AdapterPaths,
 }
 
 /// The paths in the engines' lists of models.
@@ -39,18 +36,10 @@ pub fn adapter_paths(engines: &[Arc<EngineDescription>]) -> AdapterPaths {
     paths
 }
 
-impl Scoring {
-    /// Replaces the adapters of the pools of all pickers in other processes.
-    pub fn describe_remote_adapters(&self, paths: AdapterPaths) {
-        self.engines().adapters.write().remote = paths;
-    }
-}
-
-impl Engines {
+impl KnownAdapters {
     /// The adapter once for each of its known paths, the configured one first, or else without a path.
     pub(crate) fn with_paths(&self, lora: &Lora) -> Vec<Lora> {
-        let adapters = self.adapters.read();
-        let listed: BTreeSet<_> = [&adapters.own, &adapters.remote]
+        let listed: BTreeSet<_> = [&self.own, &self.remote]
             .into_iter()
             .filter_map(|paths| paths.get(&lora.name))
             .flatten()

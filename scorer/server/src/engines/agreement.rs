@@ -6,11 +6,9 @@ use std::time::Duration;
 use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
 use tokio::time::Instant;
 
-use super::RenderingId;
 use super::answers::EngineAnswers;
-
-/// The APIs that are checked, as inputs name them. All but the last are rendered as chats.
-pub(crate) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
+use super::renderings::RenderingId;
+use super::template::APIS;
 
 /// How many of the latest hits count, and how many of them must differ for a finding. Trust returns
 /// when none of them differs.
@@ -27,7 +25,7 @@ pub(super) const DIFFERENCE_TTL: Duration = Duration::from_secs(3600);
 const MODELS_MAX: usize = 4096;
 
 /// A model's entry in a map that events and engines can fill. In a full map it replaces another's.
-pub(super) fn entry<'a, T>(
+pub(crate) fn model_entry<'a, T>(
     models: &'a mut BTreeMap<String, T>,
     model: &str,
     new: impl FnOnce() -> T,
@@ -59,10 +57,10 @@ struct Hits {
 
 /// A request for which the engine reported other hits than its events had announced.
 #[derive(Debug)]
-pub(super) struct HitDifference {
-    pub(super) engine: String,
-    pub(super) predicted: u64,
-    pub(super) reported: u64,
+pub(crate) struct HitDifference {
+    pub(crate) engine: String,
+    pub(crate) predicted: u64,
+    pub(crate) reported: u64,
 }
 
 impl Hits {
@@ -127,9 +125,9 @@ impl Agreement {
     }
 
     /// Notes that an engine has made other tokens of a client's request than the scorer.
-    pub(super) fn note_differing_sample(&self, model: &str, id: RenderingId, api: &'static str) {
+    pub(crate) fn note_differing_sample(&self, model: &str, id: RenderingId, api: &'static str) {
         let mut models = self.0.write();
-        let rendering = entry(&mut models, model, BTreeMap::new)
+        let rendering = model_entry(&mut models, model, BTreeMap::new)
             .entry(id)
             .or_default();
         rendering.sample_differed_at.insert(api, Instant::now());
@@ -146,7 +144,7 @@ impl Agreement {
     }
 
     /// The model's renderings whose hits differ, or whose engines give no tokens.
-    pub(super) fn in_doubt(&self, model: &str) -> Vec<RenderingId> {
+    pub(crate) fn in_doubt(&self, model: &str) -> Vec<RenderingId> {
         let models = self.0.read();
         let renderings = models.get(model).into_iter().flatten();
         renderings
@@ -171,7 +169,7 @@ impl Agreement {
         renderings.find_map(|known| known.answers.failure().map(str::to_owned))
     }
 
-    pub(super) fn retain(&self, is_in_use: impl Fn(&str, RenderingId) -> bool) {
+    pub(crate) fn retain(&self, is_in_use: impl Fn(&str, RenderingId) -> bool) {
         self.0.write().retain(|model, renderings| {
             renderings.retain(|id, _| is_in_use(model, *id));
             !renderings.is_empty()
@@ -179,19 +177,19 @@ impl Agreement {
     }
 
     /// Holds the lock of all models.
-    pub(super) fn answers(
+    pub(crate) fn answers(
         &self,
         model: &str,
         id: RenderingId,
     ) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
         RwLockWriteGuard::map(self.0.write(), |models| {
-            let renderings = entry(models, model, BTreeMap::new);
+            let renderings = model_entry(models, model, BTreeMap::new);
             &mut renderings.entry(id).or_default().answers
         })
     }
 
     /// Counts a request that had a hit, or should have had one. `api` is an index of [`APIS`].
-    pub(super) fn count(
+    pub(crate) fn count(
         &self,
         model: &str,
         id: RenderingId,
@@ -199,7 +197,7 @@ impl Agreement {
         difference: Option<&HitDifference>,
     ) {
         let mut models = self.0.write();
-        let renderings = entry(&mut models, model, BTreeMap::new);
+        let renderings = model_entry(&mut models, model, BTreeMap::new);
         let hits = &mut renderings.entry(id).or_default().hits[api];
         if hits.latest.len() == WINDOW {
             hits.latest.pop_front();

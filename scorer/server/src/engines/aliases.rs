@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use common_server::config::host_port;
 use proto_api::{Candidate, InvalidQuery, limits};
 
-use super::follow::DescribedEngines;
-use crate::scoring::{Scoring, View};
+use super::described::DescribedEngines;
+use crate::view::Directories;
 
 /// The addresses of each name, and of each URL without its scheme.
 #[derive(Debug, Default)]
@@ -55,21 +55,13 @@ impl EngineAliases {
         };
         Vec::from_iter(address)
     }
-}
 
-impl Scoring {
     /// Replaces each name that the index does not have by the addresses that it stands for.
-    pub(crate) fn resolve_aliases(
+    pub(super) fn resolve(
         &self,
+        directories: &Directories<'_>,
         candidates: &mut Vec<Candidate>,
     ) -> Result<(), InvalidQuery> {
-        if candidates.iter().all(Candidate::has_ip_address) {
-            return Ok(());
-        }
-
-        let served = self.engines().served();
-        let view = View::of(self.replicas());
-        let directories = view.directories();
         let is_indexed = |candidate: &Candidate| {
             directories.iter().any(|directory| {
                 let mut at_address = directory.at_address(candidate.address());
@@ -80,7 +72,7 @@ impl Scoring {
         for candidate in std::mem::take(candidates) {
             let mut addresses = Vec::new();
             if !candidate.has_ip_address() && !is_indexed(&candidate) {
-                addresses = served.aliases.addresses(&candidate);
+                addresses = self.addresses(&candidate);
             }
 
             if addresses.is_empty() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use scorer_prompt::with_causes;
 use tokio::time::Instant;
 
-use super::TokenizeError;
+use super::call::TokenizeError;
 use super::clients::TokenClient;
 use super::latency::TokenLatency;
 
@@ -19,7 +19,7 @@ const MISSES_TTL: Duration = Duration::from_secs(60);
 
 /// Why a prompt got no tokens from an engine.
 #[derive(Debug)]
-pub(super) struct NoAnswer {
+pub(crate) struct NoAnswer {
     reason: String,
     fault: FaultOf,
     asked_at: Instant,
@@ -35,7 +35,7 @@ enum FaultOf {
 }
 
 impl NoAnswer {
-    pub(super) fn of_query(error: &TokenizeError) -> Self {
+    pub(crate) fn of_query(error: &TokenizeError) -> Self {
         Self {
             reason: with_causes(error),
             fault: FaultOf::Query,
@@ -43,7 +43,7 @@ impl NoAnswer {
         }
     }
 
-    pub(super) fn of_engine(
+    pub(crate) fn of_engine(
         client: &TokenClient,
         error: &TokenizeError,
         asked_at: Instant,
@@ -64,9 +64,9 @@ impl NoAnswer {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct EngineAnswers {
+pub(crate) struct EngineAnswers {
     pub(super) has_answered: bool,
-    pub(super) latency: TokenLatency,
+    pub(crate) latency: TokenLatency,
     /// Ends with the next answer.
     failure: Option<NoAnswer>,
     misses: u32,
@@ -88,7 +88,7 @@ impl EngineAnswers {
         (!is_over).then_some(failure.reason.as_str())
     }
 
-    pub(super) fn note(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+    pub(crate) fn note(&mut self, model: &str, answer: Result<(), NoAnswer>) {
         let Err(failure) = answer else {
             self.has_answered = true;
             self.failure = None;
@@ -112,7 +112,7 @@ impl EngineAnswers {
         }
     }
 
-    pub(super) fn log(&mut self, model: &str, failure: &NoAnswer) {
+    pub(crate) fn log(&mut self, model: &str, failure: &NoAnswer) {
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.logged_at = Some(Instant::now());
             tracing::warn!(
@@ -124,7 +124,7 @@ impl EngineAnswers {
     }
 
     /// Probes are short and go to every engine, so they do not overrule what clients' prompts have shown.
-    pub(super) fn note_probes(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+    pub(crate) fn note_probes(&mut self, model: &str, answer: Result<(), NoAnswer>) {
         if answer.is_ok() {
             self.has_answered = true;
             self.failure

@@ -82,7 +82,7 @@ impl TokenizeError {
         }
     }
 
-    pub(super) fn is_missing_route(&self) -> bool {
+    pub(crate) fn is_missing_route(&self) -> bool {
         match self {
             Self::Status(status) => [403, 404, 405].contains(&status.as_u16()),
             Self::NoEndpoint(_) | Self::TooOld(_) | Self::NoTokens(_) => true,

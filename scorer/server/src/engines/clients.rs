@@ -27,8 +27,8 @@ const REGIONS_HEADER: &str = "x-kvatlas-regions";
 const NO_REGION: &str = "no-region.invalid";
 
 #[derive(Debug)]
-pub(super) struct TokenClient {
-    pub(super) http: EngineClient,
+pub(crate) struct TokenClient {
+    pub(crate) http: EngineClient,
     version: OnceLock<Engine>,
     in_flight: AtomicUsize,
     state: Mutex<RouteState>,
@@ -42,7 +42,7 @@ struct RouteState {
 
 /// Only vLLM has render routes, since 0.30 only with `--enable-scale-out`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum RenderRoutes {
+pub(crate) enum RenderRoutes {
     #[default]
     Open,
     Missing,
@@ -52,7 +52,7 @@ pub(super) enum RenderRoutes {
 
 impl RenderRoutes {
     /// What an error at one render route says about all of them.
-    pub(super) fn after(error: &TokenizeError) -> Self {
+    pub(crate) fn after(error: &TokenizeError) -> Self {
         match error {
             TokenizeError::Unauthorized => Self::NeedKey,
             error if error.is_missing_route() => Self::Missing,
@@ -70,7 +70,7 @@ impl RenderRoutes {
 
 impl TokenClient {
     /// Without a `version`, the engine is asked for it before its first prompt.
-    pub(super) fn new(location: EngineLocation, key: EngineKey, version: Option<Engine>) -> Self {
+    pub(crate) fn new(location: EngineLocation, key: EngineKey, version: Option<Engine>) -> Self {
         Self {
             http: EngineClient::new(location, key),
             version: version.map_or_else(OnceLock::new, OnceLock::from),
@@ -79,20 +79,20 @@ impl TokenClient {
         }
     }
 
-    pub(super) fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.http.location().address
     }
 
-    pub(super) fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         let paused_until = self.state.lock().paused_until;
         paused_until.is_some_and(|until| Instant::now() < until)
     }
 
-    pub(super) fn pause(&self, error: &TokenizeError) {
+    pub(crate) fn pause(&self, error: &TokenizeError) {
         let pause = if error.is_missing_route() {
             PAUSE_WITHOUT_ROUTE
         } else {
@@ -102,7 +102,7 @@ impl TokenClient {
     }
 
     /// Takes what answered probes have shown. Fails if the engine has no route for clients' prompts.
-    pub(super) fn resume(
+    pub(crate) fn resume(
         &self,
         version: Engine,
         render: RenderRoutes,
@@ -115,7 +115,7 @@ impl TokenClient {
     }
 
     /// An engine that reports neither kind nor version is treated as the newest vLLM.
-    pub(super) async fn version(&self) -> Result<Engine, TokenizeError> {
+    pub(crate) async fn version(&self) -> Result<Engine, TokenizeError> {
         if let Some(version) = self.version.get() {
             return Ok(*version);
         }
@@ -127,7 +127,7 @@ impl TokenClient {
     }
 
     /// Must run to its end, or the request counts as in flight for ever.
-    pub(super) async fn ask(&self, request: &RenderRequest) -> Result<EngineTokens, TokenizeError> {
+    pub(crate) async fn ask(&self, request: &RenderRequest) -> Result<EngineTokens, TokenizeError> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         let answer = self.ask_best_route(request).await;
         self.in_flight.fetch_sub(1, Ordering::Relaxed);

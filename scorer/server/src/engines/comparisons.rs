@@ -1,104 +1,36 @@
-//! Compares a sample of the scorer's token ids with an engine's.
+//! Which requests' token ids are compared with an engine's, and the differences that were found.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use common_server::metrics::{Counters, Registry};
 use parking_lot::Mutex;
-use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
 use scorer_prompt::{Engine, LoadedModel};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use super::agreement::DIFFERENCE_TTL;
-use super::{EngineQuery, Engines, Rendering, TokenNeed};
-use crate::scoring::{Outcome, Scoring};
-
-/// How long a comparison goes on to further engines.
-const TRY_TIME: Duration = Duration::from_secs(15);
-
-impl Engines {
-    /// Compares the token ids of an answered request with an engine's, in the background.
-    pub(crate) fn compare(
-        scoring: &Arc<Scoring>,
-        query: &Arc<ScoreQuery>,
-        rendering: Option<&Rendering>,
-        input: Input,
-        outcome: &Outcome,
-        ours: Vec<TokenId>,
-    ) {
-        let model = outcome.answer.model.clone();
-        let Some(Ok(loaded)) = scoring.library().known(&model) else {
-            return;
-        };
-        let Some(engine_query) =
-            EngineQuery::new(scoring, query, rendering, &input, TokenNeed::Comparison)
-        else {
-            return scoring.engines().comparisons.count("unanswered");
-        };
-        let rendered_as = scoring.rendering_for(&model, rendering);
-        let api = input.kind();
-        let extent = outcome.answer.prompt_extent();
-        let scoring = Arc::clone(scoring);
-
-        tokio::spawn(async move {
-            let comparisons = &scoring.engines().comparisons;
-            let Some(_permit) = comparisons.try_begin() else {
-                return;
-            };
-            let Some(prompt) = engine_query.read(input).await else {
-                return;
-            };
-
-            let answer = engine_query.ask(&prompt, Instant::now() + TRY_TIME).await;
-            let Some((client, mut theirs)) = answer else {
-                return comparisons.count("unanswered");
-            };
-            let version = client.version().await.unwrap_or_default();
-            if version.has_version() && !rendered_as.rules.has_version() {
-                // The scorer is about to switch to this version's rendering rules.
-                return;
-            }
-            if extent == PromptExtent::UntilMedia {
-                // Only the engine knows the tokens from the first media item on.
-                theirs.ids.truncate(ours.len());
-            }
-
-            let identified = IdentifiedEngine::new(client.address(), version);
-            let template = template_of(&scoring, &model, &loaded);
-            match Difference::first(&ours, &theirs.ids, identified, template) {
-                None => comparisons.count("same"),
-                Some(difference) => {
-                    let agreement = &scoring.engines().agreement;
-                    agreement.note_differing_sample(&model, rendered_as, api);
-                    comparisons.record_difference(&model, difference);
-                }
-            }
-        });
-    }
-}
+use super::agreement::{DIFFERENCE_TTL, model_entry};
+use crate::models::Models;
 
 /// An engine as a finding names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct IdentifiedEngine {
+pub(crate) struct IdentifiedEngine {
     address: SocketAddr,
     version: Engine,
 }
 
 impl IdentifiedEngine {
-    pub(super) fn new(address: SocketAddr, version: Engine) -> Self {
+    pub(crate) fn new(address: SocketAddr, version: Engine) -> Self {
         Self { address, version }
     }
 }
 
 /// Where a model's template is from, for a finding.
-pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) -> String {
-    let catalog = scoring.catalog();
+pub(crate) fn template_of(models: &Models, model: &str, loaded: &LoadedModel) -> String {
+    let catalog = models.catalog();
     let configured = catalog.find(model);
     let source = configured.and_then(|(model, _)| model.source.as_ref());
     match source.and_then(|source| source.options.chat_template.as_ref()) {
@@ -110,7 +42,7 @@ pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) 
 /// The first position where a request's token ids differ from the engine's. Reveals nothing of the
 /// prompt except the two tokens at that position.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Difference {
+pub(crate) struct Difference {
     identified: IdentifiedEngine,
     template: String,
     /// The length of the common prefix.
@@ -122,7 +54,7 @@ pub(super) struct Difference {
 
 impl Difference {
     /// `None` if the ids are equal.
-    pub(super) fn first(
+    pub(crate) fn first(
         ours: &[TokenId],
         theirs: &[TokenId],
         identified: IdentifiedEngine,
@@ -184,7 +116,7 @@ pub(super) struct Comparisons {
 }
 
 impl Comparisons {
-    pub(super) fn new(share: f64) -> Self {
+    pub(crate) fn new(share: f64) -> Self {
         Self {
             share,
             requests: AtomicU64::new(0),
@@ -194,7 +126,7 @@ impl Comparisons {
         }
     }
 
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         registry.declare_as(
             "kvatlas_scorer_engine_comparisons",
             "Requests whose token ids were compared with an engine's, by result",
@@ -214,11 +146,11 @@ impl Comparisons {
     }
 
     /// `None` while another comparison is under way.
-    pub(super) fn try_begin(&self) -> Option<SemaphorePermit<'_>> {
+    pub(crate) fn try_begin(&self) -> Option<SemaphorePermit<'_>> {
         self.comparing.try_acquire().ok()
     }
 
-    pub(super) fn record_difference(&self, model: &str, difference: Difference) {
+    pub(crate) fn record_difference(&self, model: &str, difference: Difference) {
         self.count("different");
 
         let mut differences = self.differences.lock();
@@ -233,19 +165,19 @@ impl Comparisons {
         }
 
         differences.remove(model);
-        super::agreement::entry(&mut differences, model, || SeenDifference {
+        model_entry(&mut differences, model, || SeenDifference {
             difference,
             seen_at: Instant::now(),
         });
     }
 
-    pub(super) fn difference(&self, model: &str) -> Option<String> {
+    pub(crate) fn difference(&self, model: &str) -> Option<String> {
         let differences = self.differences.lock();
         let seen = differences.get(model)?;
         seen.if_recent().map(Difference::to_string)
     }
 
-    pub(super) fn count(&self, result: &'static str) {
+    pub(crate) fn count(&self, result: &'static str) {
         self.compared.get_or_create(&[("result", result)]).inc();
     }
 }

@@ -16,13 +16,13 @@ const SMALL_BYTES: usize = 4096;
 
 /// Prompts that take about equally long. Their sizes differ by at most a factor of √2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PromptClass {
+pub(crate) struct PromptClass {
     size: u32,
     has_media: bool,
 }
 
 impl PromptClass {
-    pub(super) fn new(bytes: usize, has_media: bool) -> Self {
+    pub(crate) fn new(bytes: usize, has_media: bool) -> Self {
         let size = bytes.max(SMALL_BYTES).saturating_pow(2).ilog2();
         Self { size, has_media }
     }
@@ -40,7 +40,7 @@ struct ClassLatency {
 }
 
 impl TokenLatency {
-    pub(super) fn record(&mut self, class: PromptClass, took: Duration) {
+    pub(crate) fn record(&mut self, class: PromptClass, took: Duration) {
         let latest = &mut self.0.entry(class).or_default().latest;
         latest.rotate_right(1);
         latest[0] = took;
@@ -48,7 +48,7 @@ impl TokenLatency {
 
     /// Admits a prompt whose tokens may come by `deadline`, or that is due as a trial. The error is
     /// the least time that such prompts have taken lately.
-    pub(super) fn admit(&mut self, class: PromptClass, deadline: Instant) -> Result<(), Duration> {
+    pub(crate) fn admit(&mut self, class: PromptClass, deadline: Instant) -> Result<(), Duration> {
         let now = Instant::now();
         let known = self.0.entry(class).or_default();
         let fastest = known.latest.into_iter().min().unwrap_or_default();

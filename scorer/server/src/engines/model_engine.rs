@@ -10,10 +10,9 @@ use scorer_prompt::Engine;
 use tokio::time::Instant;
 
 use super::clients::TokenClient;
-use super::probing::ProbeRecord;
-use super::renderings::{RENDERINGS_MAX, rules_of};
+use super::probe_record::ProbeRecord;
+use super::renderings::{RENDERINGS_MAX, RenderingId, rules_of};
 use super::template::ProbedTemplate;
-use super::{Engines, RenderingId};
 
 /// One model at one revision and run of a vLLM or SGLang. A restart makes a new one, which is probed.
 #[derive(Debug)]
@@ -21,16 +20,23 @@ pub(crate) struct ModelEngine {
     /// As it was when this run was first seen.
     pub(crate) description: Arc<EngineDescription>,
     /// `ip:port`.
-    pub(super) address: String,
+    pub(crate) address: String,
     /// The base model, and the engine's own name for it.
-    pub(super) model: String,
-    pub(super) listed_name: String,
-    pub(super) version: Engine,
+    pub(crate) model: String,
+    pub(crate) listed_name: String,
+    pub(crate) version: Engine,
     /// Whether an operator's pool has the engine.
-    pub(super) is_trusted: bool,
-    pub(super) joined_at: Instant,
-    pub(super) client: Arc<TokenClient>,
-    pub(super) probes: Mutex<ProbeRecord>,
+    pub(crate) is_trusted: bool,
+    pub(crate) joined_at: Instant,
+    pub(crate) client: Arc<TokenClient>,
+    pub(crate) probes: Mutex<ProbeRecord>,
+}
+
+/// The engines' API key, and who is sent it.
+#[derive(Clone, Copy)]
+pub(super) struct KeyPolicy<'a> {
+    pub(crate) key: &'a EngineKey,
+    pub(super) includes_untrusted: bool,
 }
 
 impl ModelEngine {
@@ -41,7 +47,7 @@ impl ModelEngine {
         is_trusted: bool,
         model: &str,
         listed_name: &str,
-        engines: &Engines,
+        key_policy: KeyPolicy<'_>,
     ) -> Option<Arc<Self>> {
         let revision = &description.revision;
         let mut probes = ProbeRecord::default();
@@ -56,8 +62,8 @@ impl ModelEngine {
         }
 
         let version = rules_of(revision.kind, revision.version.as_deref())?;
-        let key = if is_trusted || engines.settings.calls_publishers() {
-            engines.key.clone()
+        let key = if is_trusted || key_policy.includes_untrusted {
+            key_policy.key.clone()
         } else {
             EngineKey::None
         };
@@ -76,7 +82,7 @@ impl ModelEngine {
         }))
     }
 
-    pub(super) fn template(&self) -> Option<ProbedTemplate> {
+    pub(crate) fn template(&self) -> Option<ProbedTemplate> {
         self.probes
             .lock()
             .result

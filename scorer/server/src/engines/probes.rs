@@ -113,7 +113,7 @@ impl Probe {
     }
 
     /// The probes of the APIs that only vLLM's render routes take.
-    pub(super) fn of_render_routes(model: &str) -> Vec<Self> {
+    pub(crate) fn of_render_routes(model: &str) -> Vec<Self> {
         let schema = json!({"type": "object", "properties": {"city": {"type": "string"}}});
         let question = json!({"role": "user", "content": "Is it cold?"});
 
@@ -180,7 +180,7 @@ impl Probe {
     }
 
     /// The same from the API's render route.
-    pub(super) async fn render(
+    pub(crate) async fn render(
         &self,
         engine: &EngineClient,
     ) -> Result<Vec<TokenId>, TokenizeError> {
@@ -188,7 +188,7 @@ impl Probe {
         Ok(call::tokens(engine, route, self.body.clone()).await?.ids)
     }
 
-    pub(super) fn input(&self) -> Input {
+    pub(crate) fn input(&self) -> Input {
         let body = self.body.clone();
         match self.api {
             "chat" => Input::Chat(body),

@@ -28,9 +28,9 @@ pub(super) fn render_route(api: &str) -> &'static str {
 
 /// The client's request as it is sent to engines: the same fields, except for model name and salt.
 #[derive(Debug)]
-pub(super) struct RenderRequest {
+pub(crate) struct RenderRequest {
     /// The path of vLLM's render endpoint for this kind of request.
-    pub(super) render: &'static str,
+    pub(crate) render: &'static str,
     body: Bytes,
     /// The request as a chat or a completion, the only forms that `/tokenize` accepts. Other
     /// interfaces are converted as in vLLM.
@@ -38,9 +38,9 @@ pub(super) struct RenderRequest {
     limits: RequestLimits,
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
-    pub(super) has_media: bool,
+    pub(crate) has_media: bool,
     /// Whether the engine computes the whole prompt, whatever its cache holds.
-    pub(super) bypasses_cache: bool,
+    pub(crate) bypasses_cache: bool,
     /// Whether `/tokenize` ignores a field that the prompt depends on.
     needs_render: bool,
     /// Whether `/tokenize` ignores such a field up to vLLM 0.34.
@@ -52,7 +52,7 @@ pub(super) struct RenderRequest {
 impl RenderRequest {
     /// `None` for inputs that engines are not asked about. `parsed` is the parsed `input`. `model`
     /// is the engines' name for the model, and is sent only where the API requires one.
-    pub(super) fn of(
+    pub(crate) fn of(
         prompts: &Prompts,
         rules: Engine,
         input: Input,
@@ -121,7 +121,7 @@ impl RenderRequest {
 
     /// Rules out `/tokenize` where its ids may differ from the request's real ones. In a comparison
     /// such an answer would cause a false finding.
-    pub(super) fn require_exact(&mut self) {
+    pub(crate) fn require_exact(&mut self) {
         self.needs_render |= self.is_approximate;
     }
 
@@ -199,7 +199,7 @@ impl RenderRequest {
 
     /// The cache key, which covers the request and its `scope`. Its 128 bits come from secret seeds, so
     /// clients cannot construct a collision.
-    pub(super) fn hash(&self, scope: impl Hash, seeds: &[RandomState; 2]) -> u128 {
+    pub(crate) fn hash(&self, scope: impl Hash, seeds: &[RandomState; 2]) -> u128 {
         let all = (&scope, self.render, &self.body);
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
         (u128::from(one) << 64) | u128::from(other)
@@ -289,7 +289,7 @@ struct Placeholder {
 }
 
 impl EngineTokens {
-    pub(super) fn read(answer: &[u8]) -> Result<Self, serde_json::Error> {
+    pub(crate) fn read(answer: &[u8]) -> Result<Self, serde_json::Error> {
         // The route for completions answers with a list.
         let [rendered]: [Rendered; 1] = if answer.trim_ascii_start().starts_with(b"[") {
             serde_json::from_slice(answer)?
@@ -317,7 +317,7 @@ impl EngineTokens {
     }
 
     /// About the memory that the tokens take in the cache.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let items = self.items.iter().map(|item| item.identifier.len() + 64);
         (self.ids.capacity() * size_of::<u32>() + items.sum::<usize>() + 128) as u64
     }

@@ -14,7 +14,6 @@ use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
 use super::template::ProbedTemplate;
-use crate::scoring::Scoring;
 
 /// Bounds the work for one prompt. Engines of rarer versions get the most common rules of their kind.
 pub(super) const RENDERINGS_MAX: usize = 8;
@@ -30,7 +29,7 @@ pub(crate) struct RenderingId {
 #[derive(Debug, Default)]
 pub(crate) struct Renderings {
     /// Those of the most engines first. Empty if no engine is of a known kind.
-    ids: Vec<RenderingId>,
+    pub(crate) ids: Vec<RenderingId>,
     /// By `ip:port` and by `ip`, because events may have either form.
     by_address: HashMap<String, RenderingId>,
 }
@@ -39,7 +38,7 @@ pub(crate) struct Renderings {
 #[derive(Debug, Clone)]
 pub(crate) struct Rendering {
     pub(crate) rules: Engine,
-    pub(super) template: ProbedTemplate,
+    pub(crate) template: ProbedTemplate,
     all: Arc<Renderings>,
 }
 
@@ -101,7 +100,7 @@ impl Renderings {
         self.id_at(address).map(|id| id.rules)
     }
 
-    pub(super) fn are_several(&self) -> bool {
+    pub(crate) fn are_several(&self) -> bool {
         self.ids.len() > 1
     }
 
@@ -138,39 +137,6 @@ impl Rendering {
         self.all
             .rules_at(address)
             .is_some_and(|rules| rules.is_same_kind(self.rules))
-    }
-}
-
-impl Scoring {
-    /// How prompts of `model` are rendered for the engine at `address`.
-    pub(crate) fn rendering_at(&self, model: &str, address: &str) -> RenderingId {
-        let id = self.engines().renderings(model).id_at(address);
-        id.unwrap_or_else(|| self.library().engine(model).into())
-    }
-
-    pub(crate) fn rules_at(&self, model: &str, address: &str) -> Engine {
-        self.rendering_at(model, address).rules
-    }
-
-    /// Never empty.
-    pub(crate) fn renderings_in_use(&self, model: &str) -> Vec<RenderingId> {
-        match &self.engines().renderings(model).ids[..] {
-            [] => vec![self.library().engine(model).into()],
-            ids => ids.to_vec(),
-        }
-    }
-
-    /// `rendering`, or else that of most of the model's engines.
-    pub(crate) fn rendering_for(&self, model: &str, rendering: Option<&Rendering>) -> RenderingId {
-        RenderingId {
-            rules: self.rules_for(model, rendering),
-            template: self.engines().template(model, rendering),
-        }
-    }
-
-    /// The rules of `rendering`, or else those of most of the model's engines.
-    pub(crate) fn rules_for(&self, model: &str, rendering: Option<&Rendering>) -> Engine {
-        rendering.map_or_else(|| self.library().engine(model), |rendering| rendering.rules)
     }
 }
 

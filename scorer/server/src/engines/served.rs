@@ -8,11 +8,11 @@ use common_engine::{EngineDescription, ModelList, ServedModel};
 
 use super::aliases::EngineAliases;
 use super::cache_sizes::ReportedSizes;
-use super::follow::DescribedEngines;
-use super::model_engine::{ModelEngine, differences_of, renderings_of};
+use super::described::DescribedEngines;
+use super::hybrid_caches::HybridCaches;
+use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
 use super::renderings::Renderings;
-use crate::scoring::Scoring;
-use crate::trust::HybridCaches;
+use crate::models::Models;
 
 #[derive(Debug, Default)]
 pub(crate) struct ServedModels {
@@ -35,7 +35,7 @@ pub(crate) struct BaseModel {
     /// Where its first engine has the weights from.
     pub(super) root: Option<String>,
     /// Sorted by address.
-    pub(super) engines: Vec<Arc<ModelEngine>>,
+    pub(crate) engines: Vec<Arc<ModelEngine>>,
     /// The probes that differ, as the texts of a finding.
     pub(super) differences: Vec<String>,
     pub(crate) renderings: Arc<Renderings>,
@@ -50,7 +50,7 @@ struct Meaning {
 
 impl BaseModel {
     /// The engines at `ip:port`, or at any port of `ip`.
-    pub(super) fn engines_at(&self, address: &str) -> &[Arc<ModelEngine>] {
+    pub(crate) fn engines_at(&self, address: &str) -> &[Arc<ModelEngine>] {
         if let Ok(ip) = address.parse::<IpAddr>() {
             return self.engines_between((ip, 0).into(), (ip, u16::MAX).into());
         }
@@ -82,8 +82,13 @@ impl BaseModel {
 }
 
 impl ServedModels {
-    /// Keeps the records of the engines that `scoring` knows already.
-    pub(super) fn new(engines: &DescribedEngines, scoring: &Scoring) -> Self {
+    /// Keeps the records of the engines that were known `before`.
+    pub(super) fn new(
+        engines: &DescribedEngines,
+        before: &Self,
+        models: &Models,
+        key_policy: KeyPolicy<'_>,
+    ) -> Self {
         let mut served = Self {
             aliases: EngineAliases::new(engines),
             cache_sizes: ReportedSizes::new(engines.trusted()),
@@ -91,11 +96,11 @@ impl ServedModels {
         };
         for (engine, is_trusted) in engines.all() {
             if let Some(list) = &engine.models {
-                served.add(engine, is_trusted, list, scoring);
+                served.add(engine, is_trusted, list, before, models, key_policy);
             }
         }
 
-        let library = scoring.library();
+        let library = models.library();
         for (name, base) in &mut served.bases {
             base.engines.sort_by_key(|engine| engine.client.address());
             base.differences = differences_of(&base.engines);
@@ -116,10 +121,11 @@ impl ServedModels {
         engine: &Arc<EngineDescription>,
         is_trusted: bool,
         list: &ModelList,
-        scoring: &Scoring,
+        before: &Self,
+        models: &Models,
+        key_policy: KeyPolicy<'_>,
     ) {
-        let catalog = scoring.catalog();
-        let before = scoring.engines().served();
+        let catalog = models.catalog();
 
         // Names with the same root are one model. A name without a root is a model of its own.
         let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
@@ -142,14 +148,8 @@ impl ServedModels {
                 .bases
                 .get(name)
                 .and_then(|known| known.engine(engine));
-            let record = ModelEngine::keep_or_new(
-                known,
-                engine,
-                is_trusted,
-                name,
-                &group[0].id,
-                scoring.engines(),
-            );
+            let record =
+                ModelEngine::keep_or_new(known, engine, is_trusted, name, &group[0].id, key_policy);
             base.engines.extend(record);
 
             for model in group {

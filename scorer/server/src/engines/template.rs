@@ -4,7 +4,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use proto_model::TokenId;
 
-use super::{APIS, Probe};
+use super::probes::Probe;
+
+/// The APIs that are checked, as inputs name them. All but the last are rendered as chats.
+pub(crate) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
 
 /// Equal for engines that answer all probes alike. The default is the scorer's own template.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,7 +20,7 @@ pub(crate) struct ProbedTemplate {
 
 impl ProbedTemplate {
     /// `ours` is `None` if the scorer cannot tokenise the probe.
-    pub(super) fn add(&mut self, probe: &Probe, ours: Option<&[TokenId]>, theirs: &[TokenId]) {
+    pub(crate) fn add(&mut self, probe: &Probe, ours: Option<&[TokenId]>, theirs: &[TokenId]) {
         if ours == Some(theirs) {
             return;
         }
@@ -30,7 +33,7 @@ impl ProbedTemplate {
         }
     }
 
-    pub(super) fn differs(self) -> bool {
+    pub(crate) fn differs(self) -> bool {
         self.differs.contains(&true)
     }
 
@@ -45,7 +48,7 @@ impl ProbedTemplate {
     }
 
     /// Whether the engine makes another chat of this API's requests than the scorer does.
-    pub(super) fn has_other_conversion(self, api: &str) -> bool {
+    pub(crate) fn has_other_conversion(self, api: &str) -> bool {
         self.probe_differs(api) && !self.probe_differs("chat")
     }
 

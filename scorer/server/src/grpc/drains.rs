@@ -5,7 +5,7 @@ use proto_api::v1::drains_server::Drains as DrainsRpc;
 use proto_api::v1::{ChangeDrainsRequest, DrainChange, DrainSet};
 use tonic::{Request, Response, Status};
 
-use super::GrpcService;
+use super::service::GrpcService;
 
 #[tonic::async_trait]
 impl DrainsRpc for GrpcService {

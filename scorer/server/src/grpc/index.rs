@@ -13,7 +13,7 @@ use proto_api::v1::{
 use proto_api::{Failure, FailureKind, StoreFailure};
 use tonic::{Request, Response, Status};
 
-use super::GrpcService;
+use super::service::GrpcService;
 use crate::listing::{self, EndpointFilter};
 
 impl GrpcService {
@@ -57,12 +57,12 @@ impl Index for GrpcService {
             page_size: request.page_size as usize,
             page_token: request.page_token,
         };
-        let page = listing::endpoints(self.scorer.scoring(), &filter)?;
+        let page = listing::endpoints(self.scorer.engines(), &filter)?;
         Ok(Response::new(page))
     }
 
     async fn stats(&self, _: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
-        Ok(Response::new(listing::stats(self.scorer.scoring())))
+        Ok(Response::new(listing::stats(self.scorer.engines())))
     }
 
     async fn sample_keys(

@@ -6,7 +6,7 @@ use proto_api::v1::ProcessMessage;
 use proto_api::v1::live_view_server::LiveView;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::GrpcService;
+use super::service::GrpcService;
 
 #[tonic::async_trait]
 impl LiveView for GrpcService {

@@ -9,9 +9,10 @@ use futures::future::BoxFuture;
 use proto_api::{Failure, FailureKind};
 use tokio_util::sync::CancellationToken;
 
+use super::failures::GrpcError;
 use super::health::{Condition, PortHealth};
 use super::port::GrpcPort;
-use super::{GrpcError, GrpcSettings};
+use super::settings::GrpcSettings;
 
 /// Each service sets its own limits on messages and time.
 #[derive(Default)]

@@ -10,9 +10,13 @@ use proto_api::{Candidate, ScoreQuery};
 use proto_model::Medium;
 use tonic::{Request, Response, Status};
 
-use super::{GrpcService, headers};
+use super::headers;
+use super::service::GrpcService;
+use crate::candidates::CandidateSet;
 use crate::metrics::Rpc;
-use crate::scoring::{CandidateSet, Outcome, Row, SharedAddresses, View, Weights};
+use crate::scoring::{Outcome, Row, SharedAddresses};
+use crate::settings::Weights;
+use crate::view::View;
 
 #[tonic::async_trait]
 impl IndexerService for GrpcService {
@@ -30,7 +34,7 @@ impl IndexerService for GrpcService {
         });
         let scoring = self.scorer.scoring();
         let query = query.and_then(|mut query| {
-            scoring.resolve_aliases(&mut query.candidates)?;
+            scoring.engines().resolve_aliases(&mut query.candidates)?;
             Ok(query)
         });
         let candidates = query

@@ -33,8 +33,10 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
 
+use super::failures::{GrpcError, failed, timed_out};
+use super::headers;
 use super::health::PortHealth;
-use super::{GrpcError, GrpcSettings, failed, headers, timed_out};
+use super::settings::GrpcSettings;
 
 /// The largest HTTP/2 frame: enough for a prompt of some ten thousand tokens. Each frame costs a
 /// poll of the connection, and most prompts need several frames of the default 16 KiB. A connection

@@ -10,7 +10,8 @@ use proto_api::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{GrpcService, headers};
+use super::headers;
+use super::service::GrpcService;
 
 #[tonic::async_trait]
 impl RoutesRpc for GrpcService {

@@ -10,7 +10,8 @@ use proto_api::{Failure, InvalidQuery, ScoreQuery};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{Instrument, Span};
 
-use super::{GrpcService, headers};
+use super::headers;
+use super::service::GrpcService;
 use crate::metrics::Rpc;
 use crate::panics::isolate_panic;
 use crate::scorer::Scorer;

@@ -19,10 +19,11 @@ use scorer_replica::Directory;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Http;
 use super::json::{self, HttpFailure, ReceivedBody};
+use super::state::Http;
 use crate::metrics::Rpc;
-use crate::scoring::{Row, SharedAddresses, View};
+use crate::scoring::{Row, SharedAddresses};
+use crate::view::View;
 use query::{DEFAULT_GROUP, Dialect, DialectJson, Selection};
 use replies::InstanceMatches;
 

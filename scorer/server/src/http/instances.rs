@@ -8,6 +8,7 @@ use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::Endpoint;
 
 use crate::scoring::SharedAddresses;
+use crate::settings::ScorerSettings;
 
 /// Instance ids of endpoints. An endpoint without an entry has its address as id, so that a router
 /// can send requests to it. If several clusters have that address, the id is `cluster/address`.
@@ -28,6 +29,15 @@ impl InstanceNames {
             ids: ids.into_iter().collect(),
             ..Self::default()
         }
+    }
+
+    /// The valid entries of `instances`.
+    pub fn configured(settings: &ScorerSettings) -> Self {
+        let ids = settings
+            .instances
+            .iter()
+            .filter_map(|(endpoint, id)| Some((endpoint.parse().ok()?, id.clone())));
+        Self::new(ids.collect())
     }
 
     /// Gives this id to all endpoints on the host of `url`. Fails if the host has a different id,

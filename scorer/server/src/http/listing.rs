@@ -9,14 +9,14 @@ use axum::response::Response;
 use proto_api::{Failure, FailureKind, conversation_label};
 use scorer_analytics::DecisionFilter;
 use scorer_index::SharedBlocks;
-use scorer_replica::Directory;
+use scorer_replica::{Directory, Replicas};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Http;
 use super::json::{self, HttpFailure};
+use super::state::Http;
 use crate::listing::{self, EndpointFilter};
-use crate::scoring::{Scoring, View};
+use crate::view::View;
 
 /// The most endpoints that are named for a group that shares blocks.
 const GROUP_NAMES_MAX: usize = 8;
@@ -30,22 +30,22 @@ pub(super) async fn endpoints(
     filter: Result<Query<EndpointFilter>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let filter = json::parameters(filter)?;
-    json::ok_response(&listing::endpoints(http.scorer.scoring(), &filter)?)
+    json::ok_response(&listing::endpoints(http.scorer.engines(), &filter)?)
 }
 
 pub(super) async fn stats(State(http): State<Http>) -> Result<Response, HttpFailure> {
-    json::ok_response(&listing::stats(http.scorer.scoring()))
+    json::ok_response(&listing::stats(http.scorer.engines()))
 }
 
 pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFailure> {
     // On a blocking thread, so that requests do not wait while a large index is counted.
-    let count = tokio::task::spawn_blocking(move || sharing_json(http.scorer.scoring()));
+    let count = tokio::task::spawn_blocking(move || sharing_json(http.scorer.scoring().replicas()));
     let failed = |_| Failure::new(FailureKind::Internal, "the count failed; the log says why");
     json::ok_response(&count.await.map_err(failed)?)
 }
 
-fn sharing_json(scoring: &Scoring) -> Value {
-    let view = View::of(scoring.replicas());
+fn sharing_json(replicas: &Replicas) -> Value {
+    let view = View::of(replicas);
     let mut endpoints = Vec::new();
     let mut groups = Vec::new();
 

@@ -10,8 +10,8 @@ use proto_api::{Failure, ScoreQuery};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::Http;
 use super::json::{self, Base64, HashNumber, HttpFailure, ReceivedBody};
+use super::state::Http;
 use crate::metrics::Rpc;
 
 pub(super) async fn score(

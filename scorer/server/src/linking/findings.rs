@@ -10,7 +10,7 @@ use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
 use scorer_replica::{Content, KnownPublisher, Unlinked};
 
-use crate::scoring::Scoring;
+use crate::engines::Engines;
 
 /// How long blocks must have been parked.
 const PARKED_MIN: Duration = Duration::from_secs(10);
@@ -38,12 +38,12 @@ enum UnlinkedCause {
 
 /// `failures` says for each store why its last answer was not appended.
 pub(super) fn examine(
-    scoring: &Scoring,
+    engines: &Engines,
     failures: impl Iterator<Item = Option<String>>,
 ) -> Vec<Diagnosis> {
     let mut found = Vec::new();
-    let mut engines: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (replica, failure) in scoring.replicas().iter().zip(failures) {
+    let mut by_cause: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for (replica, failure) in engines.replicas.iter().zip(failures) {
         let content = replica.content();
         if let Some(failure) = failure
             && content.questions().has_answered(ANSWERS_MIN)
@@ -55,7 +55,7 @@ pub(super) fn examine(
         for unlinked in all_unlinked {
             let directory = content.directory();
             if let Some(known) = directory.in_slot(unlinked.slot)
-                && let Some(cause) = cause_of(scoring, &content, known, &unlinked)
+                && let Some(cause) = cause_of(engines, &content, known, &unlinked)
             {
                 let model = unlinked
                     .space
@@ -63,17 +63,17 @@ pub(super) fn examine(
                     .as_ref()
                     .unwrap_or(&unlinked.space.model);
                 let name = format!("{} ({model})", known.name.endpoint.address());
-                engines.entry(cause).or_default().insert(name);
+                by_cause.entry(cause).or_default().insert(name);
             }
         }
     }
 
-    found.extend(engines.iter().map(|(cause, names)| cause.diagnosis(names)));
+    found.extend(by_cause.iter().map(|(cause, names)| cause.diagnosis(names)));
     found
 }
 
 fn cause_of(
-    scoring: &Scoring,
+    engines: &Engines,
     content: &Content,
     known: &KnownPublisher,
     unlinked: &Unlinked,
@@ -90,7 +90,7 @@ fn cause_of(
         if attempts.prompts_hashed < ADAPTER_TRIES_MIN {
             return None;
         }
-        if !has_path(scoring, &unlinked.space.model, adapter) {
+        if !has_path(engines, &unlinked.space.model, adapter) {
             return Some(UnlinkedCause::AdapterPath);
         }
         if unlinked.scheme == Some(HashScheme::Sglang) {
@@ -102,14 +102,14 @@ fn cause_of(
         return None;
     }
     if unlinked.has_mismatch {
-        return Some(cause_of_other_hashes(scoring, &unlinked.space));
+        return Some(cause_of_other_hashes(engines, &unlinked.space));
     }
 
     let listed = content.index().held_by(known.holder?)[Medium::Gpu as usize];
     if known.status.as_ref()?.parked <= listed {
         None
     } else if attempts.prompts_hashed >= TRIES_MIN {
-        Some(cause_of_other_hashes(scoring, &unlinked.space))
+        Some(cause_of_other_hashes(engines, &unlinked.space))
     } else if attempts.prompts_hashed == 0 && attempts.prompts_without_tokens >= TRIES_MIN {
         Some(UnlinkedCause::NoTokens)
     } else {
@@ -117,8 +117,8 @@ fn cause_of(
     }
 }
 
-fn cause_of_other_hashes(scoring: &Scoring, space: &KeySpace) -> UnlinkedCause {
-    let catalog = scoring.catalog();
+fn cause_of_other_hashes(engines: &Engines, space: &KeySpace) -> UnlinkedCause {
+    let catalog = engines.models.catalog();
     let settings = catalog.find(&space.model);
     let hasher = settings.and_then(|(model, _)| model.hasher.as_ref());
 
@@ -131,13 +131,13 @@ fn cause_of_other_hashes(scoring: &Scoring, space: &KeySpace) -> UnlinkedCause {
     }
 }
 
-fn has_path(scoring: &Scoring, model: &str, adapter: &str) -> bool {
-    let catalog = scoring.catalog();
+fn has_path(engines: &Engines, model: &str, adapter: &str) -> bool {
+    let catalog = engines.models.catalog();
     let settings = catalog.find(model);
     let configured = settings.and_then(|(model, _)| model.adapter(adapter));
     let lora = configured.cloned().unwrap_or_else(|| Lora::named(adapter));
 
-    let possible = scoring.engines().with_paths(&lora);
+    let possible = engines.with_paths(&lora);
     possible.iter().any(|lora| lora.path.is_some())
 }
 

@@ -8,12 +8,15 @@ use std::time::Duration;
 use proto_model::linking::{HashScheme, PromptChain};
 use proto_model::{KeySpace, Lora};
 use scorer_prompt::LibraryError;
-use scorer_replica::QuestionsVersion;
+use scorer_replica::{QuestionsVersion, Replicas};
 use tokio::time::Instant;
 
-use super::inbox::{BYTES_MAX, PROMPT_TTL, PROMPTS_MAX, prepared_bytes};
-use super::{ReadPrompt, SeenPrompt, UnreadPrompt};
-use crate::scoring::{ScoreError, Scoring};
+use crate::error::ScoreError;
+use crate::inbox::{
+    BYTES_MAX, Inbox, PROMPT_TTL, PROMPTS_MAX, ReadPrompt, SeenPrompt, UnreadPrompt, prepared_bytes,
+};
+use crate::prepare::read_again;
+use crate::resolve::Resolver;
 use crate::tokenize::{Prepared, PromptsError};
 
 /// Queries for unknown models may never become readable, and must not crowd the others out.
@@ -66,10 +69,10 @@ struct WaitingPrompt {
 
 impl RecentPrompts {
     /// Adds the prompts of the inbox.
-    pub(super) fn receive(&mut self, scoring: &Scoring) {
-        for (seen_at, prompt) in scoring.inbox().take() {
+    pub(super) fn receive(&mut self, inbox: &Inbox, replicas: &Replicas) {
+        for (seen_at, prompt) in inbox.take() {
             match prompt {
-                SeenPrompt::Read(prompt) => self.add(scoring, seen_at, prompt),
+                SeenPrompt::Read(prompt) => self.add(replicas, seen_at, prompt),
                 SeenPrompt::Unread(prompt) => {
                     self.unread.push_back(WaitingPrompt {
                         seen_at,
@@ -83,11 +86,12 @@ impl RecentPrompts {
         while self.unread.len() > UNREAD_MAX || self.unread_bytes() > UNREAD_BYTES_MAX {
             self.unread.pop_front();
         }
-        scoring.inbox().dropped_early.inc_by(self.keep_limits());
+        inbox.dropped_early.inc_by(self.keep_limits());
     }
 
     /// Reads the prompts whose model or tokenizer may have become known.
-    pub(super) fn read_waiting(&mut self, scoring: &Scoring) {
+    pub(super) fn read_waiting(&mut self, resolver: &Resolver) {
+        let replicas = &resolver.replicas;
         let now = Instant::now();
         for mut waiting in std::mem::take(&mut self.unread) {
             if now < waiting.read_at {
@@ -95,12 +99,12 @@ impl RecentPrompts {
                 continue;
             }
 
-            match scoring.read_again(&waiting.prompt) {
-                Ok(prompt) => self.add(scoring, waiting.seen_at, prompt),
+            match read_again(resolver, &waiting.prompt) {
+                Ok(prompt) => self.add(replicas, waiting.seen_at, prompt),
                 Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error }))
                     if !matches!(error, LibraryError::Loading) =>
                 {
-                    note_without_tokens(scoring, &model);
+                    note_without_tokens(replicas, &model);
                 }
                 Err(error) if error.is_temporary() => {
                     waiting.read_at = now + READ_AGAIN_AFTER.max(waiting.seen_at.elapsed());
@@ -111,14 +115,14 @@ impl RecentPrompts {
         }
     }
 
-    fn add(&mut self, scoring: &Scoring, seen_at: Instant, prompt: ReadPrompt) {
+    fn add(&mut self, replicas: &Replicas, seen_at: Instant, prompt: ReadPrompt) {
         let ReadPrompt {
             model,
             lora,
             prepared,
         } = prompt;
         if matches!(prepared, Prepared::Keys(_)) {
-            note_without_tokens(scoring, &model);
+            note_without_tokens(replicas, &model);
         }
 
         let prompt = RecentPrompt {
@@ -190,8 +194,8 @@ impl RecentPrompts {
     }
 }
 
-fn note_without_tokens(scoring: &Scoring, model: &str) {
-    for replica in scoring.replicas().iter() {
+fn note_without_tokens(replicas: &Replicas, model: &str) {
+    for replica in replicas.iter() {
         replica.content().questions().note_without_tokens(model);
     }
 }

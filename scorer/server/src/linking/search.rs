@@ -16,8 +16,11 @@ use scorer_replica::{AskedSpace, Content, QuestionsVersion};
 
 use super::budget::CpuBudget;
 use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
-use crate::models::ModelCatalog;
-use crate::scoring::{Scoring, fill_from_keys};
+use crate::catalog::ModelCatalog;
+use crate::engines::Engines;
+use crate::inbox::Inbox;
+use crate::resolve::Resolver;
+use crate::scoring::fill_from_keys;
 use crate::tokenize::{Prepared, TokenPrompt};
 
 /// After this long, a stage makes way for newer prompts and questions.
@@ -119,7 +122,7 @@ impl Search {
     }
 
     /// Gives each stage a time slice, and returns at the first answers. Blocks the thread.
-    pub(super) fn run(&mut self, scoring: &Scoring) -> Slice {
+    pub(super) fn run(&mut self, inbox: &Inbox, resolver: &Resolver) -> Slice {
         let mut slice = Slice::default();
         for stage in Stage::ALL {
             if !self.budgets[stage as usize].pause().is_zero() {
@@ -128,11 +131,11 @@ impl Search {
 
             let began = Instant::now();
             match stage {
-                Stage::Proven => self.recent.receive(scoring),
-                Stage::Likely => slice.is_unfinished |= self.read_waiting(scoring),
+                Stage::Proven => self.recent.receive(inbox, &resolver.replicas),
+                Stage::Likely => slice.is_unfinished |= self.read_waiting(resolver),
                 Stage::Unusual => {}
             }
-            let flow = self.run_stage(scoring, stage, &mut slice);
+            let flow = self.run_stage(&resolver.engines, stage, &mut slice);
             slice.is_unfinished |= flow.is_break();
 
             let took = began.elapsed();
@@ -149,15 +152,15 @@ impl Search {
     }
 
     /// Returns whether the first stage has new prompts to search.
-    fn read_waiting(&mut self, scoring: &Scoring) -> bool {
+    fn read_waiting(&mut self, resolver: &Resolver) -> bool {
         let before = self.recent.count();
-        self.recent.read_waiting(scoring);
+        self.recent.read_waiting(resolver);
         self.recent.count() > before
     }
 
-    fn run_stage(&mut self, scoring: &Scoring, stage: Stage, slice: &mut Slice) -> ControlFlow<()> {
+    fn run_stage(&mut self, engines: &Engines, stage: Stage, slice: &mut Slice) -> ControlFlow<()> {
         let until = Instant::now() + TIME_SLICE;
-        let catalog = scoring.catalog();
+        let catalog = engines.models.catalog();
         let groups = &mut self.recent.groups;
         let next_group = &mut self.next_groups[stage as usize];
 
@@ -165,7 +168,7 @@ impl Search {
             *next_group = (*next_group + 1) % groups.len();
             let group = &mut groups[*next_group];
             let spaces =
-                SpaceSearch::all(scoring, &catalog, group, stage, &self.found_schemes, until);
+                SpaceSearch::all(engines, &catalog, group, stage, &self.found_schemes, until);
 
             for prompt in group.prompts.iter_mut().rev() {
                 let mut has_searched = false;
@@ -207,7 +210,7 @@ struct SpaceSearch<'a> {
 impl<'a> SpaceSearch<'a> {
     /// The searches that a group's prompts may succeed in.
     fn all(
-        scoring: &Scoring,
+        engines: &Engines,
         catalog: &'a ModelCatalog,
         group: &PromptGroup,
         stage: Stage,
@@ -225,7 +228,7 @@ impl<'a> SpaceSearch<'a> {
         }
 
         let mut searches = Vec::new();
-        for (store, replica) in scoring.replicas().iter().enumerate() {
+        for (store, replica) in engines.replicas.iter().enumerate() {
             let content = replica.content();
             for name in &names {
                 let mut spaces = content.questions().spaces_of(&group.model, name.as_deref());
@@ -237,7 +240,7 @@ impl<'a> SpaceSearch<'a> {
                     store,
                     content: Arc::clone(&content),
                     asked,
-                    adapters: lora.map_or_else(Vec::new, |lora| scoring.engines().with_paths(lora)),
+                    adapters: lora.map_or_else(Vec::new, |lora| engines.with_paths(lora)),
                     configured,
                     found_schemes,
                     schemes: OnceCell::new(),

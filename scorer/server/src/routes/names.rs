@@ -12,7 +12,7 @@ use proto_api::RouteEndpoint;
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 use scorer_replica::{Directory, KnownPublisher, Replica, Replicas};
 
-use super::RouteError;
+use super::error::RouteError;
 
 /// The index, among the replicas, of the store that the endpoint belongs to.
 pub(super) fn store_of(

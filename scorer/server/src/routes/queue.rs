@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::RouteError;
+use super::error::RouteError;
 use crate::metrics::{GaugeGuard, RouteMetrics};
 
 const QUEUED_MAX: usize = 4096;

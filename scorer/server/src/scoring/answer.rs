@@ -1,25 +1,30 @@
 //! The answer: endpoints with their names and scores, best first.
 
 mod matched;
+mod row;
 mod shared_names;
 
+pub use row::Row;
+
+pub(crate) use row::BlockFormat;
 pub(crate) use shared_names::SharedAddresses;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use proto_api::v1::{self, EndpointScore, MediumTokens, Profile, ScoreResponse};
-use proto_api::{Candidate, MediumWeights, PromptExtent, ScoreQuery, limits};
-use proto_model::{Cursor, KeySpace, LearningPhase, Medium, Publisher};
-use scorer_replica::{Content, Directory, KnownPublisher};
-use serde::{Deserialize, Serialize};
+use proto_api::v1::{EndpointScore, ScoreResponse};
+use proto_api::{Candidate, PromptExtent, ScoreQuery, limits};
+use proto_model::{Medium, Publisher};
+use scorer_replica::{Content, Directory, KnownPublisher, Replicas};
+use serde::Deserialize;
 
 use super::lookup::HolderMatch;
-use super::resolve::CandidateSet;
-use super::{Scoring, View, Warnings};
+use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
-use crate::trust::{EngineTrust, TrustBasis};
+use crate::settings::Weights;
+use crate::trust::TrustBasis;
+use crate::view::{View, Warnings};
 use matched::{EndpointMatch, MatchedBlocks};
 
 #[derive(Debug)]
@@ -58,157 +63,6 @@ impl Outcome {
             }
         }
         endpoints
-    }
-}
-
-/// One endpoint and rank of an outcome.
-#[derive(Debug, Clone)]
-pub struct Row {
-    pub publisher: Arc<Publisher>,
-    pub(crate) held: MatchedBlocks,
-    /// The publisher's position in its events. `None` until the store has reported it, and in
-    /// estimates.
-    pub(crate) cursor: Option<Cursor>,
-    /// The publisher's place in its directory, if the row is about its events.
-    pub(crate) slot: Option<usize>,
-    pub(crate) learning: Option<LearningPhase>,
-    /// Set when the row is added to a [`Listing`].
-    pub(crate) trust: EngineTrust,
-    /// The endpoint's block format; that of its match, if there is one.
-    pub(crate) format: Option<BlockFormat>,
-    pub(crate) score: f64,
-}
-
-/// How prompts are cut into blocks, and what the blocks' keys are made of.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct BlockFormat {
-    pub(crate) profile: Profile,
-    /// Tokens per block, or bytes of text.
-    pub(crate) block_size: u32,
-}
-
-impl From<&KeySpace> for BlockFormat {
-    fn from(space: &KeySpace) -> Self {
-        Self {
-            profile: space.profile.into(),
-            block_size: space.block_size,
-        }
-    }
-}
-
-impl BlockFormat {
-    /// The format that all spaces share, if any.
-    pub(crate) fn of_all<'a>(spaces: impl Iterator<Item = &'a KeySpace>) -> Option<Self> {
-        let mut formats = spaces.map(Self::from);
-        let first = formats.next()?;
-        formats.all(|format| format == first).then_some(first)
-    }
-}
-
-impl Row {
-    /// Tokens per block. 0 if the endpoint has never stored a block of this model and the other
-    /// endpoints do not agree on a size.
-    pub fn block_size(&self) -> u32 {
-        self.format.map_or(0, |format| format.block_size)
-    }
-
-    /// Tokens that the engine will not compute again.
-    pub fn reusable_tokens(&self) -> u32 {
-        let whole = self.held.reusable.saturating_mul(self.block_size());
-        whole.saturating_add(self.held.tail_tokens)
-    }
-
-    /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
-    pub(crate) fn has_incomplete_events(&self) -> bool {
-        self.trust_only().has_incomplete_events()
-    }
-
-    pub(crate) fn is_routed_only(&self) -> bool {
-        self.trust_only().trust() == v1::Trust::Estimated
-    }
-
-    /// The fields that say how far the row can be believed.
-    fn trust_only(&self) -> EndpointScore {
-        let learning = self.learning.map(v1::LearningPhase::from);
-        EndpointScore {
-            trust: self.trust.level.into(),
-            trust_reason: self.trust.reason.into(),
-            unheard_ms: self.trust.unheard_ms,
-            learning: learning.unwrap_or_default().into(),
-            ..EndpointScore::default()
-        }
-    }
-
-    fn to_score(&self) -> EndpointScore {
-        let block_size = self.block_size();
-        let profile = self
-            .format
-            .map_or(Profile::Content, |format| format.profile);
-        let tokens = |blocks: u32| match profile {
-            Profile::Text => 0,
-            _ => blocks.saturating_mul(block_size),
-        };
-        let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
-
-        EndpointScore {
-            cluster: self.publisher.endpoint.cluster().to_owned(),
-            address: self.publisher.endpoint.address().to_owned(),
-            rank: self.publisher.rank.0,
-            matched_blocks: self.held.matched,
-            matched_tokens: tokens(self.held.matched).saturating_add(self.held.tail_tokens),
-            reusable_tokens: self.reusable_tokens(),
-            by_medium: Some(MediumTokens {
-                gpu: gpu.saturating_add(self.held.tail_tokens),
-                cpu,
-                disk,
-                remote,
-            }),
-            score: self.score,
-            incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
-            block_size,
-            profile: profile.into(),
-            last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
-            speculative_tokens: tokens(self.held.speculative),
-            servable_tokens: tokens(self.held.servable),
-            ..self.trust_only()
-        }
-    }
-
-    pub(crate) fn clear_match(&mut self) {
-        self.held = MatchedBlocks::default();
-        self.score = 0.0;
-    }
-
-    pub(crate) fn unmatched(known: &KnownPublisher, format: Option<BlockFormat>) -> Self {
-        Self {
-            publisher: Arc::clone(&known.name),
-            held: MatchedBlocks::default(),
-            cursor: known.status.as_ref().map(|status| status.cursor),
-            slot: Some(known.slot),
-            learning: known.learning.map(|learning| learning.phase),
-            trust: EngineTrust::NO_EVENTS,
-            format,
-            score: 0.0,
-        }
-    }
-
-    /// A row estimated from the prompt's text.
-    pub(crate) fn of_text(
-        known: &KnownPublisher,
-        format: BlockFormat,
-        blocks: u32,
-        prompt_blocks: u32,
-    ) -> Self {
-        Self {
-            publisher: Arc::clone(&known.name),
-            held: MatchedBlocks::of_text(blocks),
-            cursor: None,
-            slot: None,
-            learning: None,
-            trust: EngineTrust::NO_EVENTS,
-            format: Some(format),
-            score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
-        }
     }
 }
 
@@ -357,11 +211,11 @@ impl<'a> Listing<'a> {
     /// The outcome, without the fields about the model and the prompt.
     pub(crate) fn into_outcome(
         mut self,
-        scoring: &Scoring,
+        replicas: &Replicas,
         query: &ScoreQuery,
         view: View,
     ) -> Outcome {
-        if scoring.replicas().may_share_names() {
+        if replicas.may_share_names() {
             shared_names::deduplicate(&view.directories(), &mut self.rows, &mut self.warnings);
         }
         sort_and_limit(&mut self.rows, query);
@@ -403,53 +257,4 @@ pub(crate) fn sort(rows: &mut [Row]) {
             .then_with(|| tokens(b).cmp(&tokens(a)))
             .then_with(|| a.publisher.cmp(&b.publisher))
     });
-}
-
-/// What a token is worth on each medium, 0 to 1.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Weights {
-    /// The weight in a score of a token that is cached in GPU memory.
-    pub gpu: f64,
-    /// The weight of a token in CPU memory.
-    pub cpu: f64,
-    /// The weight of a token on a local disk.
-    pub disk: f64,
-    /// The weight of a token in remote storage.
-    pub remote: f64,
-}
-
-impl Default for Weights {
-    /// GPU 1.0 and host memory 0.8 are llm-d's defaults. Disk 0.5 and remote 0.3 are ours: loading
-    /// from there still beats recomputing, but by less.
-    fn default() -> Self {
-        Self {
-            gpu: 1.0,
-            cpu: 0.8,
-            disk: 0.5,
-            remote: 0.3,
-        }
-    }
-}
-
-impl Weights {
-    pub fn get(&self, medium: Medium) -> f64 {
-        match medium {
-            Medium::Gpu => self.gpu,
-            Medium::Cpu => self.cpu,
-            Medium::Disk => self.disk,
-            Medium::Remote => self.remote,
-        }
-    }
-
-    /// These weights, with those that a request sets replaced.
-    pub fn overridden(&self, by: &MediumWeights) -> Self {
-        let weight = |medium| by.get(medium).unwrap_or_else(|| self.get(medium));
-        Self {
-            gpu: weight(Medium::Gpu),
-            cpu: weight(Medium::Cpu),
-            disk: weight(Medium::Disk),
-            remote: weight(Medium::Remote),
-        }
-    }
 }

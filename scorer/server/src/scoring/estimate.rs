@@ -11,16 +11,26 @@ use std::borrow::Cow;
 use proto_api::v1::Profile;
 use proto_api::{Estimation, Input, ScoreQuery, limits};
 use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
-use scorer_replica::KnownPublisher;
+use scorer_replica::{KnownPublisher, Replicas};
 
-use super::answer::{BlockFormat, Listing};
+use super::answer::{BlockFormat, Listing, Outcome, Row};
 use super::keys::RouteKeyLists;
 use super::lookup::{self, BestHolders, IndexQuery};
-use super::resolve::only;
-use super::{CandidateSet, Outcome, Row, ScoreError, Scoring, View, Warnings};
-use crate::models::ModelCatalog;
+use crate::candidates::CandidateSet;
+use crate::catalog::ModelCatalog;
+use crate::error::ScoreError;
+use crate::models::Models;
+use crate::resolve::only;
+use crate::settings::Weights;
+use crate::view::{View, Warnings};
 
-impl Scoring {
+pub(super) struct Estimator<'a> {
+    pub(super) models: &'a Models,
+    pub(super) replicas: &'a Replicas,
+    pub(super) weights: &'a Weights,
+}
+
+impl Estimator<'_> {
     pub(super) fn estimate(
         &self,
         input: Input,
@@ -29,7 +39,10 @@ impl Scoring {
     ) -> Result<Outcome, ScoreError> {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let (plain, extent) = self.prompts.plain(input, &query.document, max_bytes)?;
+        let (plain, extent) = self
+            .models
+            .prompts()
+            .plain(input, &query.document, max_bytes)?;
 
         let named = match query.model.as_str() {
             "" => plain.model().unwrap_or_default(),
@@ -42,7 +55,7 @@ impl Scoring {
             salt,
         } = &query.extras;
         let lora = lora.as_ref().map(|lora| lora.name.as_str());
-        let catalog = self.catalog();
+        let catalog = self.models.catalog();
         let (model, lora) = configured_name(&catalog, named, lora)?;
 
         let space = TextSpace {
@@ -62,11 +75,11 @@ impl Scoring {
     }
 
     fn estimate_keys(&self, query: &ScoreQuery, block_bytes: u32, keys: &[BlockKey]) -> Outcome {
-        let view = View::of(&self.replicas);
+        let view = View::of(self.replicas);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
-        let best = BestHolders::new(query, None, &self.weights)
+        let best = BestHolders::new(query, None, self.weights)
             .map(|best| best.look_up_keys(&view, keys).into_candidates());
         let named = best
             .as_ref()
@@ -94,7 +107,7 @@ impl Scoring {
             });
         }
 
-        let mut outcome = listing.into_outcome(self, query, view);
+        let mut outcome = listing.into_outcome(self.replicas, query, view);
         if keys.is_empty() {
             // The prompt is shorter than a block, so nothing can match.
             outcome.rows.clear();

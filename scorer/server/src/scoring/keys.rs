@@ -16,8 +16,10 @@ use proto_model::{
 };
 use scorer_prompt::ModelLibrary;
 
-use super::{ScoreError, Target, Warnings};
+use crate::error::ScoreError;
+use crate::resolve::Target;
 use crate::tokenize::{Prepared, TokenPrompt};
+use crate::view::Warnings;
 
 /// One way to compute the prompt's keys.
 #[derive(Debug, Clone)]

@@ -20,70 +20,58 @@ use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
 use scorer_prompt::Engine;
 use serde::Deserialize;
 
-use super::answer::sort_and_limit;
+use super::answer::{Outcome, Row, sort_and_limit};
 use super::keys::KeyPlan;
 use super::lookup::tie_seed;
-use super::{CandidateSet, Directories, Outcome, Row, ScoreError, Scoring, Target, View, Warnings};
+use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::Rendering;
+use crate::error::ScoreError;
+use crate::resolve::{Resolver, Target, model_in_body};
 use crate::tokenize::Prepared;
+use crate::view::{View, Warnings};
 
 /// See [`tokenize_short_rest`].
 const SHORT_REST_TOKENS: usize = 4096;
 
-impl Scoring {
-    /// The renderings of the engines that a query is about. Empty if its model has only one, or
-    /// the input needs none.
-    pub(crate) fn renderings_for(&self, query: &ScoreQuery, input: &Input) -> Vec<Rendering> {
-        let is_rendered = query.estimation.is_none() && input.text_bytes().is_some();
-        if !is_rendered || !self.engines.are_mixed() {
-            return Vec::new();
-        }
-
-        let name = match query.model.as_str() {
-            "" => model_in_body(input).unwrap_or_default(),
-            name => name.to_owned(),
-        };
-        // SGLang takes every name that vLLM takes.
-        let rules = Some(Engine::Sglang(None));
-        let view = View::of(&self.replicas);
-        let Ok(target) = Target::of_body(self, &view.directories(), &name, None, false, rules)
-        else {
-            return Vec::new();
-        };
-
-        let mut renderings = self.engines.renderings(&target.model).several();
-        let is_about_all =
-            query.best_holders > 0 || query.include_trace || query.candidates.is_empty();
-        if !is_about_all {
-            // A candidate without a port stands for all engines of its host.
-            let directories = view.directories();
-            let candidates = CandidateSet::new(&query.candidates);
-            let known = directories
-                .iter()
-                .flat_map(|directory| candidates.known(directory));
-            let mut addresses: Vec<_> = known.map(|known| known.name.endpoint.address()).collect();
-            addresses.extend(query.candidates.iter().map(Candidate::address));
-
-            renderings
-                .retain(|rendering| addresses.iter().any(|address| rendering.covers(address)));
-        }
-        renderings
-    }
-}
-
-pub(crate) fn model_in_body(input: &Input) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Body {
-        model: String,
+/// The renderings of the engines that a query is about. Empty if its model has only one, or
+/// the input needs none.
+pub(crate) fn renderings_for(
+    resolver: &Resolver,
+    query: &ScoreQuery,
+    input: &Input,
+) -> Vec<Rendering> {
+    let is_rendered = query.estimation.is_none() && input.text_bytes().is_some();
+    if !is_rendered || !resolver.engines.are_mixed() {
+        return Vec::new();
     }
 
-    match input {
-        Input::Chat(body)
-        | Input::Completion(body)
-        | Input::Responses(body)
-        | Input::Messages(body) => Some(serde_json::from_slice::<Body>(body).ok()?.model),
-        Input::Text(_) | Input::Tokens(_) | Input::Keys(_) => None,
+    let name = match query.model.as_str() {
+        "" => model_in_body(input).unwrap_or_default(),
+        name => name.to_owned(),
+    };
+    // SGLang takes every name that vLLM takes.
+    let rules = Some(Engine::Sglang(None));
+    let view = View::of(&resolver.replicas);
+    let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules)
+    else {
+        return Vec::new();
+    };
+
+    let mut renderings = resolver.engines.renderings(&target.model).several();
+    let is_about_all = query.best_holders > 0 || query.include_trace || query.candidates.is_empty();
+    if !is_about_all {
+        // A candidate without a port stands for all engines of its host.
+        let directories = view.directories();
+        let candidates = CandidateSet::new(&query.candidates);
+        let known = directories
+            .iter()
+            .flat_map(|directory| candidates.known(directory));
+        let mut addresses: Vec<_> = known.map(|known| known.name.endpoint.address()).collect();
+        addresses.extend(query.candidates.iter().map(Candidate::address));
+
+        renderings.retain(|rendering| addresses.iter().any(|address| rendering.covers(address)));
     }
+    renderings
 }
 
 /// Counts the tokens after the held prefix, unless they are many. An estimate of the prompt's length
@@ -116,23 +104,6 @@ pub(super) fn keep_own_block_sizes(
     let configured = target.configured.as_ref();
     sizes.extend(configured.and_then(|model| model.block_size));
     plans.retain(|plan| sizes.contains(&plan.space.block_size));
-}
-
-/// The sizes in which the candidates at some addresses store the blocks of a model.
-pub(crate) fn block_sizes(
-    directories: &Directories<'_>,
-    candidates: &CandidateSet<'_>,
-    model: &str,
-    is_included: impl Fn(&str) -> bool,
-) -> BTreeSet<u32> {
-    directories
-        .iter()
-        .flat_map(|directory| candidates.known(directory))
-        .filter(|known| is_included(known.name.endpoint.address()))
-        .flat_map(|known| &known.spaces)
-        .filter(|space| space.model == model)
-        .map(|space| space.block_size)
-        .collect()
 }
 
 /// Makes one outcome of the results of all renderings.

@@ -49,7 +49,7 @@ async fn exact(world: &World) -> Vec<bool> {
     let rows = answer.endpoints.iter();
     let scored: Vec<_> = rows.map(|row| (row.trust(), row.unheard_ms > 0)).collect();
 
-    let (rows, _) = index_listing(world.scorer.scoring()).expect("listed");
+    let (rows, _) = index_listing(world.scorer.engines()).expect("listed");
     let listed = rows.iter().map(|row| (row.trust(), row.unheard_ms > 0));
     assert!(listed.eq(scored.iter().copied()));
 

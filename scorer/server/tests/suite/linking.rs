@@ -61,7 +61,7 @@ fn linking(world: World) -> World {
 }
 
 fn learning(world: &World) -> LearningInfo {
-    let (endpoints, _) = index_listing(world.scorer.scoring()).unwrap();
+    let (endpoints, _) = index_listing(world.scorer.engines()).unwrap();
     endpoints[0].learning.unwrap()
 }
 
@@ -231,7 +231,7 @@ async fn a_pickers_prompt_is_tokenized_to_its_end_and_also_estimated() {
         ..ModelSettings::default()
     }];
     let world = World::with(ModelsSettings { models }, ScorerSettings::default()).await;
-    world.scorer.scoring().library().get("m").unwrap();
+    world.scorer.models().library().get("m").unwrap();
 
     // The salt keeps these tokens out of the picker's part of the token cache.
     let mut query = ScoreQuery::new("m", Input::Text("some words ".repeat(1000)));
@@ -386,7 +386,7 @@ async fn the_key_spaces_of_unused_adapters_end() {
             .await;
     }
 
-    let (endpoints, stats) = index_listing(world.scorer.scoring()).unwrap();
+    let (endpoints, stats) = index_listing(world.scorer.engines()).unwrap();
     assert!(endpoints[0].spaces.len() < 1000);
     assert_eq!(stats.models[0].spaces, endpoints[0].spaces);
 }
@@ -446,7 +446,7 @@ async fn findings_name_the_cause() {
 
     let set_path = |path: &str| {
         let paths = AdapterPaths::from([("a".to_owned(), [path.to_owned()].into())]);
-        world.scorer.scoring().describe_remote_adapters(paths);
+        world.scorer.engines().describe_remote_adapters(paths);
     };
     set_path("/wrong");
     later().await;
@@ -468,7 +468,7 @@ async fn tokens_from_an_engine_link_blocks_even_if_they_come_too_late_for_their_
         let prompt = pool[0].tokens(input.clone()).await;
 
         let world = linking(World::new().await);
-        world.scorer.scoring().describe(&descriptions(&pool));
+        world.scorer.engines().describe(&descriptions(&pool));
         let address = pool[0].address.to_string();
         let mut engine = WarmEngine::join(&world, &address, HashScheme::VLLM_DEFAULT).await;
         engine.compute(&prompt[..28], 5).await;
@@ -485,7 +485,7 @@ async fn engines_whose_tokens_always_come_late_are_asked_while_a_question_is_ope
     let pool = start_fleet::<1>().await;
     pool[0].state().delay = Duration::from_millis(400);
     let world = linking(World::new().await);
-    world.scorer.scoring().describe(&descriptions(&pool));
+    world.scorer.engines().describe(&descriptions(&pool));
 
     let address = pool[0].address.to_string();
     let mut engine = WarmEngine::join(&world, &address, HashScheme::VLLM_DEFAULT).await;

@@ -20,14 +20,14 @@ async fn sweeping(size: CacheSize, may_write: bool) -> World {
     let world = World::new().await;
     let writers = Vec::from_iter(may_write.then(|| Arc::clone(&world.store) as _));
     let (routes, _) = Routes::new(&world.scorer, "default".to_owned(), writers);
-    let sweeper = sweep_ghosts(Arc::clone(&world.scorer), routes);
+    let sweeper = sweep_ghosts(&world.scorer, routes);
     tokio::spawn(world.stop.clone().run_until_cancelled_owned(sweeper));
 
     let models = json!([{"id": "m"}]);
     let engines = described(ENGINE.parse().unwrap(), EngineKind::Vllm, None, &models);
     world
         .scorer
-        .scoring()
+        .engines()
         .describe(&[Arc::new(EngineDescription {
             cache_size: size,
             ..EngineDescription::clone(&engines[0])
@@ -44,7 +44,7 @@ async fn store(world: &World, sequence: u64, blocks: u32) -> TrustReason {
         .await;
 
     sleep(Duration::from_secs(2)).await;
-    let (endpoints, _) = index_listing(world.scorer.scoring()).unwrap();
+    let (endpoints, _) = index_listing(world.scorer.engines()).unwrap();
     endpoints[0].trust_reason()
 }
 

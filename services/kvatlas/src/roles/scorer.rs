@@ -64,7 +64,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
     role.spawn(process, routes, MoreServices::default());
 
-    let library = Arc::clone(scorer.scoring().library());
+    let library = Arc::clone(scorer.models().library());
     let keeping = freed_memory::keep_during_conversations(library);
     process.spawn_until_stop("freed memory", keeping);
 
@@ -166,7 +166,7 @@ impl ScorerRole {
             replica_gates,
             models_gate: process.readiness.gate("models"),
             descriptions: None,
-            instances: config.scorer.instance_names(),
+            instances: InstanceNames::configured(&config.scorer),
             peers: config.peers().cloned().collect(),
             runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
@@ -188,11 +188,11 @@ impl ScorerRole {
     }
 
     pub(crate) fn library(&self) -> Arc<ModelLibrary> {
-        Arc::clone(self.scorer.scoring().library())
+        Arc::clone(self.scorer.models().library())
     }
 
     pub(crate) fn expect_no_prompts(&self) {
-        self.scorer.scoring().expect_no_prompts();
+        self.scorer.models().expect_no_prompts();
     }
 
     /// Takes names, rules and tokenizers from what a pool's engines say about themselves.
@@ -231,7 +231,7 @@ impl ScorerRole {
             &self.watches,
             self.replica_gates,
         );
-        self.scorer.scoring().library().preload();
+        self.scorer.models().library().preload();
         let loading = load_models(
             self.models_gate,
             Arc::clone(&self.scorer),
@@ -247,11 +247,9 @@ impl ScorerRole {
         if let Some(writing) = self.route_writing {
             process.roles.spawn("routes", writing.run(stop.clone()));
         }
-        let linking =
-            scorer_server::link_blocks(Arc::clone(&self.scorer), Arc::clone(&self.routes));
+        let linking = scorer_server::link_blocks(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("linking", linking);
-        let sweeping =
-            scorer_server::sweep_ghosts(Arc::clone(&self.scorer), Arc::clone(&self.routes));
+        let sweeping = scorer_server::sweep_ghosts(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("sweeping", sweeping);
 
         // Commands ask this route for the gRPC port, so that they need only the HTTP address.
@@ -358,7 +356,7 @@ async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<
 
 async fn wait_for_tokenizers(scorer: &Scorer) {
     let loaded = async {
-        while scorer.scoring().is_preparing() {
+        while scorer.models().is_preparing() {
             tokio::time::sleep(LOADING_TICK).await;
         }
     };
@@ -376,7 +374,7 @@ pub(crate) struct Tokenizers {
 impl Tokenizers {
     /// Waits until each model that is listed by now has loaded, failed or stalled.
     pub(crate) async fn load(self) {
-        self.scorer.scoring().describe(&self.descriptions.borrow());
+        self.scorer.engines().describe(&self.descriptions.borrow());
         wait_for_tokenizers(&self.scorer).await;
     }
 }

@@ -116,7 +116,7 @@ pub fn follow_remote_engines(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> BoxF
         loop {
             let processes = recent_processes(scorer.hub());
             scorer
-                .scoring()
+                .engines()
                 .set_older_pickers(processes.iter().any(is_older_picker));
 
             let (trusted, others): (Vec<_>, Vec<_>) = processes
@@ -127,14 +127,14 @@ pub fn follow_remote_engines(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> BoxF
                 let [trusted, others] = lists
                     .each_ref()
                     .map(|lists| lists.iter().flat_map(|list| decode(list)).collect());
-                scorer.scoring().describe_remote(trusted, others);
+                scorer.engines().describe_remote(trusted, others);
                 known = lists;
             }
 
             let lists = distinct_lists(&processes, adapters::SECTION);
             if lists != known_adapters {
                 scorer
-                    .scoring()
+                    .engines()
                     .describe_remote_adapters(adapters::decode(&lists));
                 known_adapters = lists;
             }

@@ -5,7 +5,7 @@ use proto_api::{Failure, FailureKind, Input, InvalidQuery, KeyForm, KeyList, Sco
 use proto_model::{CacheSalt, Lora};
 use serde::Deserialize;
 
-use crate::http::InstanceNames;
+use crate::http::instances::InstanceNames;
 use crate::http::json::{self, HashNumber};
 use crate::scoring::{Outcome, Row};
 

@@ -17,9 +17,8 @@ use std::sync::Arc;
 use proto_model::{Endpoint, Publisher};
 use scorer_replica::Directory;
 
-use super::Row;
-use crate::scoring::Warnings;
-use crate::scoring::view::{Directories, NameCount};
+use super::row::Row;
+use crate::view::{Directories, NameCount, Warnings};
 
 /// Leaves one row per name.
 pub(crate) fn deduplicate(

@@ -10,9 +10,11 @@ use rand::rngs::SmallRng;
 use scorer_index::{Match, Scratch};
 use scorer_replica::Directory;
 
-use super::{HolderMatch, IndexQuery};
+use super::index_query::{HolderMatch, IndexQuery};
+use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
-use crate::scoring::{CandidateSet, View, Weights};
+use crate::settings::Weights;
+use crate::view::View;
 
 pub(crate) struct BestHolders<'a> {
     query: &'a ScoreQuery,

@@ -13,8 +13,9 @@ use proto_model::{BlockKey, CacheLayout, GroupNeeds, Holder, LayoutGroup, Medium
 use scorer_index::{Match, Scratch};
 use scorer_replica::{Directory, KnownPublisher};
 
-use super::markers::PromptMarkers;
-use super::{HolderMatch, IndexQuery, ReuseLimits};
+use super::index_query::{HolderMatch, IndexQuery};
+use super::markers::{KeyedPrompt, PromptMarkers};
+use super::reuse::ReuseLimits;
 use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 
@@ -46,7 +47,7 @@ impl LayoutLookup<'_> {
         for ((layout, has_inner), holders) in self.by_layout(found, ends, &mut hits) {
             let anchor = layout.anchor.unwrap_or(self.plan.space.block_size);
             let mut search = HitSearch {
-                markers: PromptMarkers::new(self, anchor, has_inner, scratch),
+                markers: PromptMarkers::new(self.keyed_prompt(), anchor, has_inner, scratch),
                 groups: layout
                     .known_groups()
                     .map(|group| self.configured(*group))
@@ -225,6 +226,15 @@ impl LayoutLookup<'_> {
         let before_next_block =
             ((self.keys.len() + 1) * space.block_size as usize).saturating_sub(1);
         keyed.min(reusable as usize).min(before_next_block)
+    }
+
+    fn keyed_prompt(&self) -> KeyedPrompt<'_> {
+        KeyedPrompt {
+            query: self.query,
+            plan: self.plan,
+            source: self.source,
+            keys: self.keys,
+        }
     }
 }
 

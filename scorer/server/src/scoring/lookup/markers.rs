@@ -6,13 +6,23 @@ use hashbrown::HashMap;
 use proto_model::{BlockKey, Holder, InnerPrompt, KeySpace, LayoutGroup, Scope, inner_marker_key};
 use scorer_index::Scratch;
 
-use super::layout::LayoutLookup;
+use super::index_query::IndexQuery;
+use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 
 type ByHolder = HashMap<Holder, usize>;
 
+/// A prompt's keys under one plan, and the index in which they are looked up.
+#[derive(Clone, Copy)]
+pub(super) struct KeyedPrompt<'a> {
+    pub(super) query: &'a IndexQuery<'a>,
+    pub(super) plan: &'a KeyPlan,
+    pub(super) source: &'a KeySource<'a>,
+    pub(super) keys: &'a [BlockKey],
+}
+
 pub(super) struct PromptMarkers<'a> {
-    lookup: &'a LayoutLookup<'a>,
+    keyed: KeyedPrompt<'a>,
     scratch: &'a mut Scratch,
     scope: Scope,
     anchor: u32,
@@ -34,15 +44,15 @@ struct InnerKeys {
 
 impl<'a> PromptMarkers<'a> {
     pub(super) fn new(
-        lookup: &'a LayoutLookup<'a>,
+        keyed: KeyedPrompt<'a>,
         anchor: u32,
         has_inner: bool,
         scratch: &'a mut Scratch,
     ) -> Self {
         Self {
-            lookup,
+            keyed,
             scratch,
-            scope: lookup.plan.space.scope(),
+            scope: keyed.plan.space.scope(),
             anchor,
             has_inner,
             inner: Vec::new(),
@@ -131,7 +141,7 @@ impl<'a> PromptMarkers<'a> {
     }
 
     fn matches(&mut self, keys: &[BlockKey]) -> ByHolder {
-        let query = self.lookup.query;
+        let query = self.keyed.query;
         let matches = query
             .content
             .index()
@@ -144,7 +154,7 @@ impl<'a> PromptMarkers<'a> {
 
     /// The marker of the group's block of `size` tokens that ends at `end`.
     fn key(&mut self, group: u16, size: u32, end: usize) -> Option<BlockKey> {
-        let space = &self.lookup.plan.space;
+        let space = &self.keyed.plan.space;
         let index_of = |size: u32| {
             let blocks = end.checked_div(size as usize)?;
             blocks
@@ -153,13 +163,13 @@ impl<'a> PromptMarkers<'a> {
         };
 
         if let Some(index) = index_of(self.anchor) {
-            return Some(space.marker_key(self.scope, group, *self.lookup.keys.get(index)?));
+            return Some(space.marker_key(self.scope, group, *self.keyed.keys.get(index)?));
         }
 
         let index = index_of(size).filter(|_| self.has_inner)?;
         let key = if size == space.block_size {
             // Without an anchor, inner keys are those of whole blocks.
-            *self.lookup.keys.get(index)?
+            *self.keyed.keys.get(index)?
         } else {
             self.inner_key(size, index)?
         };
@@ -167,9 +177,9 @@ impl<'a> PromptMarkers<'a> {
     }
 
     fn inner_key(&mut self, size: u32, index: usize) -> Option<BlockKey> {
-        let LayoutLookup {
+        let KeyedPrompt {
             plan, source, keys, ..
-        } = self.lookup;
+        } = self.keyed;
         let Prepared::Tokens(prompt) = source.prepared else {
             return None;
         };

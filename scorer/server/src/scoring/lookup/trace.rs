@@ -10,7 +10,9 @@ use proto_model::{BlockKey, Source};
 use scorer_analytics::BlockHistory;
 use scorer_replica::{Content, Replicas};
 
-use super::{HolderMatch, IndexQuery, ReuseLimits, Workspace, add_matches};
+use super::index_query::{HolderMatch, IndexQuery};
+use super::matches::{Workspace, add_matches};
+use super::reuse::ReuseLimits;
 use crate::scoring::keys::{KeyPlan, KeySource};
 use crate::tokenize::Prepared;
 

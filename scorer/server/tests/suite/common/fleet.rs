@@ -48,7 +48,7 @@ pub(crate) async fn world_with_tokenizer(settings: EngineSettings) -> World {
         ..ModelSettings::default()
     };
     let world = World::with_engines(vec![model], settings).await;
-    world.scorer.scoring().library().get("m").unwrap();
+    world.scorer.models().library().get("m").unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
     world
 }

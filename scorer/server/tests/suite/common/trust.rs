@@ -14,7 +14,7 @@ use super::http::get;
 /// Each endpoint's trust and reason, such as `suspect upper_bound`. The answer, the listing and the
 /// metrics must agree on them.
 pub(crate) fn agreed_trust(scorer: &Scorer, answer: &ScoreResponse) -> Vec<String> {
-    let (listing, _) = index_listing(scorer.scoring()).expect("listed");
+    let (listing, _) = index_listing(scorer.engines()).expect("listed");
     let mut registry = Registry::default();
     scorer.register(&mut registry);
     let metrics = registry.encode().expect("encoded");

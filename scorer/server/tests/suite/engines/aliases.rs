@@ -35,7 +35,7 @@ async fn world() -> World {
         engine("no-events", "http://set.test:1", "127.0.0.5:1"),
     ];
     let untrusted = vec![engine("stranger", "http://other.test", "127.0.0.1:1")];
-    world.scorer.scoring().describe_remote(trusted, untrusted);
+    world.scorer.engines().describe_remote(trusted, untrusted);
     world
 }
 

@@ -61,11 +61,11 @@ pub(super) async fn following_with(
     let blocks = stored(&space, &tokens(1, 16), Medium::Gpu);
     let at = publisher("10.0.0.9:8000", 0);
     world.publish(&at, &space, vec![blocks]).await;
-    world.scorer.scoring().describe(&engines);
+    world.scorer.engines().describe(&engines);
     let (pool, descriptions) = watch::channel(engines);
     let scorer = Arc::clone(&world.scorer);
     tokio::spawn(async move { scorer.follow_engines(Some(descriptions)).await });
-    until(|| !world.scorer.scoring().is_preparing()).await;
+    until(|| !world.scorer.models().is_preparing()).await;
     (world, pool)
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn until(condition: impl Fn() -> bool) {
 }
 
 pub(super) fn difference(world: &World) -> String {
-    let (_, stats) = index_listing(world.scorer.scoring()).unwrap();
+    let (_, stats) = index_listing(world.scorer.engines()).unwrap();
     let models = stats.models.into_iter();
     models.map(|model| model.token_difference).collect()
 }
@@ -146,7 +146,7 @@ async fn rules_follow_the_engine_unless_they_are_configured() {
         let mut model = model();
         model.source.as_mut().unwrap().options.engine = configured.parse().unwrap();
         let (world, pool) = following(vec![model], at(EngineKind::Vllm, "0.22.0")).await;
-        let library = world.scorer.scoring().library();
+        let library = world.scorer.models().library();
         let rules = || library.engine("m").to_string();
         assert_eq!(rules(), first);
         pool.send_replace(at(EngineKind::Sglang, "1.0.1"));

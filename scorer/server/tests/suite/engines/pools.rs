@@ -60,7 +60,7 @@ async fn world(has_tokenizer: bool, settings: EngineSettings) -> World {
 
 /// Makes `engines` the pool, and gives the probes a second.
 async fn deploy(world: &World, engines: &[Arc<RenderingEngine>]) {
-    world.scorer.scoring().describe(&descriptions(engines));
+    world.scorer.engines().describe(&descriptions(engines));
     sleep(Duration::from_secs(1)).await;
 }
 
@@ -73,7 +73,7 @@ async fn publish(world: &World, name: impl ToString, tokens: &[u32]) {
 }
 
 fn model_info(world: &World) -> ModelInfo {
-    let (_, mut stats) = index_listing(world.scorer.scoring()).unwrap();
+    let (_, mut stats) = index_listing(world.scorer.engines()).unwrap();
     stats.models.remove(0)
 }
 
@@ -132,7 +132,7 @@ async fn a_prompt_goes_only_to_candidates_that_a_pool_has() {
     assert!(world.score(at(of_other_pool, chat(5))).await.is_err());
     world.score(at(own, chat(5))).await.unwrap();
 
-    world.scorer.scoring().set_older_pickers(true);
+    world.scorer.engines().set_older_pickers(true);
     let answer = world.score(of_picker(at(own, chat(6)))).await.unwrap();
     assert!(answer.no_tokens.is_some());
 
@@ -158,8 +158,10 @@ async fn an_engine_that_anybody_may_have_listed_gets_no_key_and_only_its_own_req
     let engines = start_fleet::<2>().await;
     let [trusted, untrusted] = &engines;
     untrusted.state().needs_key = true;
-    let scoring = world.scorer.scoring();
-    scoring.describe_remote(descriptions(&engines[..1]), descriptions(&engines));
+    world
+        .scorer
+        .engines()
+        .describe_remote(descriptions(&engines[..1]), descriptions(&engines));
 
     for number in 0..4 {
         world.score(chat(number)).await.unwrap();

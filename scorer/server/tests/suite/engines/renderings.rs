@@ -62,7 +62,7 @@ fn pool(engines: &[&Engine]) -> Described {
 /// A world that sends no probes. Each engine holds its own tokens in blocks of its size.
 async fn holding(engines: [&Engine; 2], block_sizes: [u32; 2]) -> World {
     let world = World::with_engines(vec![model()], Default::default()).await;
-    world.scorer.scoring().describe(&pool(&engines));
+    world.scorer.engines().describe(&pool(&engines));
 
     for (engine, block_size) in engines.into_iter().zip(block_sizes) {
         let space = space("m", None, block_size);
@@ -137,7 +137,7 @@ async fn each_engine_is_matched_by_its_own_rules_and_block_size() {
             Some(answer.endpoints[1].matched_blocks)
         );
 
-        world.scorer.scoring().describe(&pool(&[&other]));
+        world.scorer.engines().describe(&pool(&[&other]));
         let answer = world.score(query()).await.unwrap();
         assert_eq!(
             (answer.token_ids, answer.renderings),
@@ -213,7 +213,7 @@ async fn without_a_tokenizer_one_engine_of_each_rendering_is_asked() {
     let engines = [&vllm, &sglang, &too_old];
 
     let world = World::with_engines(Vec::new(), settings()).await;
-    world.scorer.scoring().describe(&pool(&engines));
+    world.scorer.engines().describe(&pool(&engines));
     for engine in engines {
         engine.holds(&world, &engine.ids).await;
     }
@@ -242,7 +242,7 @@ async fn without_a_tokenizer_one_engine_of_each_rendering_is_asked() {
     let second = Engine::start("vllm 0.35.0", true, &tokens(1, 33), Value::Null).await;
     world
         .scorer
-        .scoring()
+        .engines()
         .describe(&pool(&[&vllm, &second, &too_old]));
     let answer = world
         .score(ScoreQuery {

@@ -36,7 +36,7 @@ async fn world(config: &str) -> World {
     source.options.engine = "sglang".parse().unwrap();
 
     let world = World::with_engines(vec![model], EngineSettings::default()).await;
-    until(|| world.scorer.scoring().library().try_get("m").is_ok()).await;
+    until(|| world.scorer.models().library().try_get("m").is_ok()).await;
 
     let space = space("m", None, 16);
     let blocks = vec![stored(&space, &tokens(1, 32), Medium::Gpu)];
@@ -52,7 +52,7 @@ fn describe(world: &World, kind: EngineKind, has_hybrid_cache: Option<bool>) {
 
     let mut pool = [of(ENGINE, kind), of("10.0.0.2:8000", Sglang)].concat();
     Arc::make_mut(&mut pool[0]).revision.has_hybrid_cache = has_hybrid_cache;
-    world.scorer.scoring().describe(&pool);
+    world.scorer.engines().describe(&pool);
 }
 
 async fn trust(world: &World) -> String {

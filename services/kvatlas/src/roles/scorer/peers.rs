@@ -23,7 +23,7 @@ pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<PeerS
 
 /// Keeps one task for each configured peer.
 async fn follow_peers(scorer: &Scorer, mut peers: Vec<PeerSettings>, mut reloads: Reloads) {
-    let samples = &scorer.scoring().peers;
+    let samples = scorer.scoring().peers();
     let mut tasks: Vec<(PeerSettings, AbortOnDropHandle<()>)> = Vec::new();
 
     loop {

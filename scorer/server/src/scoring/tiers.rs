@@ -4,51 +4,19 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use common_server::config::Mistakes;
 use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
 use scorer_replica::{Directory, KnownPublisher};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::{IndexQuery, ReuseLimits};
-use crate::scoring::answer::{BlockFormat, ScoreBasis};
-use crate::scoring::keys::{KeyPlan, KeySource};
-use crate::scoring::{CandidateSet, Row, Warnings};
+use super::answer::{BlockFormat, Row, ScoreBasis};
+use super::keys::{KeyPlan, KeySource};
+use super::lookup::{IndexQuery, ReuseLimits};
+use crate::candidates::CandidateSet;
+use crate::settings::SharedTierSettings;
 use crate::trust::EngineTrust;
-
-/// A folder or store that several engines write and read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SharedTierSettings {
-    /// A [cache tier that engines
-    /// share](../guides/engines/kv-offloading.md#share-a-directory-between-engines), as their KV
-    /// events name it: `cpu`, `disk` or `remote`. Required.
-    pub medium: String,
-    /// The engines that share the tier, as `[cluster/]ip[:port]`. An empty list means all engines
-    /// of a store.
-    #[serde(default)]
-    pub endpoints: Vec<String>,
-}
-
-impl SharedTierSettings {
-    pub(crate) fn validate(&self, mistakes: &mut Mistakes) {
-        let medium = self.medium.parse::<Medium>();
-        if !medium.is_ok_and(|medium| medium != Medium::Gpu) {
-            mistakes.push(
-                "medium",
-                format!("{:?}", self.medium),
-                "cpu, disk or remote",
-            );
-        }
-
-        for endpoint in &self.endpoints {
-            if let Err(error) = endpoint.parse::<Candidate>() {
-                mistakes.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
-            }
-        }
-    }
-}
+use crate::view::Warnings;
 
 #[derive(Debug)]
 pub(crate) struct SharedTier {

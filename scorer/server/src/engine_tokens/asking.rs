@@ -8,9 +8,10 @@
 
 use std::hash::RandomState;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common_server::metrics::{Counters, Registry};
+use common_server::metrics::Counters;
 use parking_lot::MappedRwLockWriteGuard;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, LearningPhase, Lora, PromptExtras};
@@ -20,15 +21,19 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{EngineAnswers, NoAnswer};
-use super::clients::TokenClient;
-use super::latency::PromptClass;
-use super::render::{EngineTokens, RenderRequest};
+use super::budget::EngineBudget;
+use super::publishers::PublisherClients;
 use super::selection::EngineSelection;
-use super::{EngineBudget, Engines, Rendering, RenderingId, TokenizeError};
-use crate::linking::{ReadPrompt, SeenPrompt};
-use crate::scoring::{Outcome, ScoreError, Scoring, Target, View, model_in_body};
+use crate::engines::{
+    EngineAnswers, EngineTokens, Engines, NoAnswer, PromptClass, RenderRequest, Rendering,
+    RenderingId, TokenClient, TokenizeError,
+};
+use crate::error::ScoreError;
+use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
+use crate::resolve::{Resolver, Target, model_in_body};
+use crate::scoring::Outcome;
 use crate::tokenize::Prepared;
+use crate::view::View;
 
 /// The answer cache's memory limit and its initial number of entries.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -46,7 +51,7 @@ pub(crate) enum TokenNeed {
 impl TokenNeed {
     /// `None` if the scorer's own `result` for an input of this `api` stands.
     pub(crate) fn of(
-        scoring: &Scoring,
+        engines: &Engines,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         api: &str,
@@ -56,7 +61,6 @@ impl TokenNeed {
             return None;
         }
 
-        let engines = scoring.engines();
         let is_needed = match result {
             Ok(outcome) if outcome.answer.prompt_extent() == PromptExtent::UntilMedia => {
                 return engines.settings.media.then_some(Self::Media);
@@ -73,9 +77,15 @@ impl TokenNeed {
     }
 }
 
-/// The cache and the metric of the prompts that are sent to engines.
+/// What all prompts that are sent to engines share.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(crate) struct EngineTokenizer {
+    resolver: Arc<Resolver>,
+    /// Gets the tokens that come too late for their query.
+    inbox: Arc<Inbox>,
+    publishers: Arc<PublisherClients>,
+    /// Counts the prompts, for the round-robin.
+    rotation: AtomicUsize,
     cache: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
     results: Counters<1>,
@@ -90,21 +100,26 @@ impl Weighter<u128, Arc<EngineTokens>> for ByteWeighter {
     }
 }
 
-impl Asking {
-    pub(super) fn new() -> Self {
+impl EngineTokenizer {
+    pub(crate) fn new(resolver: Arc<Resolver>, inbox: Arc<Inbox>, results: Counters<1>) -> Self {
         Self {
+            publishers: Arc::new(PublisherClients::new(Arc::clone(&resolver.engines))),
+            resolver,
+            inbox,
+            rotation: AtomicUsize::new(0),
             cache: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
             seeds: [RandomState::new(), RandomState::new()],
-            results: Counters::default(),
+            results,
         }
     }
 
-    pub(super) fn register(&self, registry: &mut Registry) {
-        registry.declare_as(
-            "kvatlas_scorer_engine_prompts",
-            "Prompts whose token ids a query needed from an engine, by result",
-            self.results.clone(),
-        );
+    pub(super) fn engines(&self) -> &Arc<Engines> {
+        &self.resolver.engines
+    }
+
+    /// See [`PublisherClients::learn_version`].
+    pub(crate) fn learn_version(&self, model: &str) {
+        self.publishers.learn_version(model);
     }
 
     fn count(&self, result: &'static str) {
@@ -114,7 +129,7 @@ impl Asking {
 
 /// A query, and the engines that can be asked for its tokens.
 pub(crate) struct EngineQuery {
-    scoring: Arc<Scoring>,
+    tokenizer: Arc<EngineTokenizer>,
     query: Arc<ScoreQuery>,
     rendering: Option<Rendering>,
     rendering_id: RenderingId,
@@ -144,18 +159,20 @@ enum NoTokens {
 impl EngineQuery {
     /// `None` if no engine can be asked.
     pub(crate) fn new(
-        scoring: &Arc<Scoring>,
+        tokenizer: &Arc<EngineTokenizer>,
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: &Input,
         need: TokenNeed,
     ) -> Option<Arc<Self>> {
-        let engines = scoring.engines();
-        let (model, lora) = base_model(scoring, query, rendering, input)?;
-        let rendering_id = scoring.rendering_for(&model, rendering);
+        let engines = tokenizer.engines();
+        let (model, lora) = base_model(&tokenizer.resolver, query, rendering, input)?;
+        let rendering_id = engines.rendering_for(&model, rendering);
 
         let selection = EngineSelection {
-            scoring,
+            engines,
+            publishers: &tokenizer.publishers,
+            rotation: tokenizer.rotation.fetch_add(1, Ordering::Relaxed),
             model: &model,
             query,
             rendering,
@@ -175,7 +192,7 @@ impl EngineQuery {
         }
 
         Some(Arc::new(Self {
-            scoring: Arc::clone(scoring),
+            tokenizer: Arc::clone(tokenizer),
             query: Arc::clone(query),
             rendering: rendering.cloned(),
             rendering_id,
@@ -194,8 +211,8 @@ impl EngineQuery {
         max_wait: Duration,
     ) -> Option<ReadPrompt> {
         let deadline = Instant::now() + max_wait;
-        let asking = &self.scoring.engines().asking;
-        Engines::learn_version(&self.scoring, &self.model);
+        let tokenizer = &self.tokenizer;
+        tokenizer.learn_version(&self.model);
 
         let Some(_waiting) = budget.queries.try_acquire(&self.model) else {
             self.note_busy();
@@ -213,16 +230,16 @@ impl EngineQuery {
             let _permits = permits;
             let fetched = this.fetch(input, deadline).await;
             if let Err(Ok(late)) = sender.send(fetched) {
-                this.scoring.inbox().push(SeenPrompt::Read(late));
+                this.tokenizer.inbox.push(SeenPrompt::Read(late));
             }
         });
 
         let Ok(received) = timeout_at(deadline, receiver).await else {
-            asking.count("late");
+            tokenizer.count("late");
             return None;
         };
         let answer = received.unwrap_or(Err(NoTokens::Failed));
-        asking.count(match &answer {
+        tokenizer.count(match &answer {
             Ok(_) => "answered",
             Err(NoTokens::Failed) => "failed",
             Err(NoTokens::Skipped) => "skipped",
@@ -231,7 +248,7 @@ impl EngineQuery {
     }
 
     fn note_busy(&self) {
-        self.scoring.engines().asking.count("busy");
+        self.tokenizer.count("busy");
 
         let failure = NoAnswer::of_query(&TokenizeError::Busy);
         self.answers().note(&self.model, Err(failure));
@@ -252,7 +269,7 @@ impl EngineQuery {
                 .map(|(_, tokens)| Arc::new(tokens))
                 .ok_or(NoTokens::Failed)
         };
-        let cache = &self.scoring.engines().asking.cache;
+        let cache = &self.tokenizer.cache;
         let tokens = cache.get_or_insert_async(&prompt.hash, ask).await?;
 
         let extras = PromptExtras {
@@ -287,7 +304,7 @@ impl EngineQuery {
 
     /// Whether an engine of the model has missed events and open questions, which late tokens answer too.
     fn may_link_blocks(&self) -> bool {
-        self.scoring.replicas().iter().any(|replica| {
+        self.tokenizer.resolver.replicas.iter().any(|replica| {
             let content = replica.content();
             let directory = content.directory();
 
@@ -312,7 +329,7 @@ impl EngineQuery {
 
     /// Holds the lock of all models.
     fn answers(&self) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
-        let agreement = &self.scoring.engines().agreement;
+        let agreement = &self.tokenizer.engines().agreement;
         agreement.answers(&self.model, self.rendering_id)
     }
 
@@ -325,17 +342,21 @@ impl EngineQuery {
     }
 
     fn read_blocking(&self, input: Input) -> Option<EnginePrompt> {
-        let engines = self.scoring.engines();
-        let prompts = self.scoring.prompts();
+        let engines = self.tokenizer.engines();
+        let prompts = engines.models.prompts();
         let api = input.kind();
         let bytes = input.text_bytes().unwrap_or(0);
         let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
 
         let selects_adapter = !matches!(input, Input::Responses(_));
         let rendering = self.rendering.as_ref();
-        let target = self
-            .scoring
-            .resolve(&self.query, rendering, &parsed, selects_adapter);
+        let target = Target::of_query(
+            &self.tokenizer.resolver,
+            &self.query,
+            rendering,
+            &parsed,
+            selects_adapter,
+        );
         let lora = target.map_or_else(|_| self.lora.clone(), |target| target.lora);
         let salt = self
             .query
@@ -371,7 +392,7 @@ impl EngineQuery {
             listed_name.map(|_| self.rendering_id),
             salt.as_ref().map(CacheSalt::expose),
         );
-        let hash = request.hash(scope, &engines.asking.seeds);
+        let hash = request.hash(scope, &self.tokenizer.seeds);
         Some(EnginePrompt {
             class: PromptClass::new(bytes, request.has_media),
             request,
@@ -425,7 +446,7 @@ impl EngineQuery {
 
 /// The base model and adapter of the query's model name, also if only the engines' lists have it.
 fn base_model(
-    scoring: &Scoring,
+    resolver: &Resolver,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
     input: &Input,
@@ -435,13 +456,13 @@ fn base_model(
         name => name.to_owned(),
     };
 
-    let view = View::of(scoring.replicas());
+    let view = View::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
-    if let Ok(target) = Target::of_body(scoring, &view.directories(), &name, None, false, rules) {
+    if let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules) {
         return Some((target.model, target.lora));
     }
 
-    let served = scoring.engines().served();
+    let served = resolver.engines.served();
     let (base, _, is_adapter) = served.find(&name)?;
     Some((base.to_owned(), is_adapter.then(|| Lora::named(&name))))
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use common_server::metrics::Counter;
+use common_server::metrics::{Counter, Registry};
 use parking_lot::Mutex;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{Lora, MediaItem, PromptExtras};
@@ -13,15 +13,15 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::engines::Rendering;
-use crate::scoring::Target;
+use crate::resolve::Target;
 use crate::tokenize::Prepared;
 
 /// How long a prompt is kept. Its request may wait in an engine's queue before any block is stored.
-pub(super) const PROMPT_TTL: Duration = Duration::from_secs(120);
+pub(crate) const PROMPT_TTL: Duration = Duration::from_secs(120);
 
 /// The limits of the inbox while questions come, and those of the prompts that are being searched.
-pub(super) const PROMPTS_MAX: usize = 512;
-pub(super) const BYTES_MAX: usize = 32 << 20;
+pub(crate) const PROMPTS_MAX: usize = 512;
+pub(crate) const BYTES_MAX: usize = 32 << 20;
 
 /// The limits in a fleet without questions.
 const IDLE_PROMPTS_MAX: usize = 32;
@@ -91,7 +91,7 @@ impl ReadPrompt {
 }
 
 impl UnreadPrompt {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let input = match &self.query.input {
             Input::Tokens(ids) => ids.capacity() * size_of::<u32>(),
             Input::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
@@ -102,7 +102,7 @@ impl UnreadPrompt {
     }
 }
 
-pub(super) fn prepared_bytes(prepared: &Prepared) -> usize {
+pub(crate) fn prepared_bytes(prepared: &Prepared) -> usize {
     match prepared {
         Prepared::Tokens(prompt) => prompt.text.bytes() + extras_bytes(&prompt.extras),
         Prepared::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
@@ -122,7 +122,7 @@ fn lora_bytes(lora: Option<&Lora>) -> usize {
 
 /// Whether a question will need the prompts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Demand {
+pub(crate) enum Demand {
     /// Nothing links blocks in this process.
     #[default]
     Never,
@@ -149,6 +149,14 @@ struct PromptQueue {
 }
 
 impl Inbox {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.declare_as(
+            "kvatlas_scorer_linking_dropped_prompts",
+            "Prompts that made room for newer ones while blocks were waiting to be linked",
+            self.dropped_early.clone(),
+        );
+    }
+
     pub(crate) fn push(&self, prompt: SeenPrompt) {
         let bytes = prompt.bytes();
         let now = Instant::now();
@@ -182,22 +190,22 @@ impl Inbox {
         }
     }
 
-    pub(super) fn set_demand(&self, demand: Demand) {
+    pub(crate) fn set_demand(&self, demand: Demand) {
         self.queue.lock().demand = demand;
     }
 
-    pub(super) async fn filled(&self) {
+    pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }
 
     /// Oldest first.
-    pub(super) fn take(&self) -> VecDeque<(Instant, SeenPrompt)> {
+    pub(crate) fn take(&self) -> VecDeque<(Instant, SeenPrompt)> {
         let mut queue = self.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.prompts)
     }
 
-    pub(super) fn drop_old(&self) {
+    pub(crate) fn drop_old(&self) {
         let mut queue = self.queue.lock();
         while queue
             .prompts

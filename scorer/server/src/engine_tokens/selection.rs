@@ -11,21 +11,21 @@
 //! | its events alone | only by a setting | only by a setting |
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use proto_api::{Candidate, ScoreQuery};
 
-use super::clients::TokenClient;
-use super::model_engine::ModelEngine;
-use super::served::BaseModel;
-use super::{Rendering, TokenizeError, publishers};
-use crate::scoring::{Scoring, View};
+use super::publishers::{self, PublisherClients};
+use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenClient, TokenizeError};
+use crate::view::View;
 
 /// The most engines among which one prompt's engine is chosen.
 const CHOICES_MAX: usize = 4;
 
 pub(super) struct EngineSelection<'a> {
-    pub(super) scoring: &'a Scoring,
+    pub(super) engines: &'a Engines,
+    pub(super) publishers: &'a PublisherClients,
+    /// The position of the round-robin.
+    pub(super) rotation: usize,
     /// The base model.
     pub(super) model: &'a str,
     pub(super) query: &'a ScoreQuery,
@@ -37,31 +37,26 @@ pub(super) struct EngineSelection<'a> {
 impl EngineSelection<'_> {
     /// The next engines of a round-robin that are not paused. An error says why none may be asked.
     pub(super) fn clients(&self) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
-        let served = self.scoring.engines().served();
+        let served = self.engines.served();
         let base = served.find(self.model).map(|(_, base, _)| base);
-        let turn = self.scoring.engines().turn.fetch_add(1, Ordering::Relaxed);
 
         let of_pools = match base {
-            Some(base) if !base.engines.is_empty() => self.of_pools(base, turn),
+            Some(base) if !base.engines.is_empty() => self.of_pools(base),
             _ => Ok(Vec::new()),
         };
         if !self.includes_publishers || of_pools.as_ref().is_ok_and(|found| !found.is_empty()) {
             return of_pools;
         }
-        self.of_publishers(base, turn)
+        self.of_publishers(base)
     }
 
-    fn of_pools(
-        &self,
-        base: &BaseModel,
-        turn: usize,
-    ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+    fn of_pools(&self, base: &BaseModel) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
         let is_of_picker = self.query.fallback.is_some();
-        if is_of_picker && self.scoring.engines().older_pickers.exist() {
+        if is_of_picker && self.engines.older_pickers.exist() {
             return Err(TokenizeError::OlderPickers);
         }
 
-        let candidates = rotated(&self.query.candidates, turn);
+        let candidates = rotated(&self.query.candidates, self.rotation);
         let engines_of = |candidate: &Candidate| base.engines_at(candidate.address());
         if !self.knows_one_cluster() {
             let mut own = candidates
@@ -77,7 +72,8 @@ impl EngineSelection<'_> {
         if !base.engines.iter().any(|engine| engine.is_trusted) {
             return Err(TokenizeError::Untrusted);
         }
-        Ok(self.first_usable(rotated(&base.engines, turn).filter(|engine| engine.is_trusted)))
+        Ok(self
+            .first_usable(rotated(&base.engines, self.rotation).filter(|engine| engine.is_trusted)))
     }
 
     fn first_usable<'e>(
@@ -105,7 +101,7 @@ impl EngineSelection<'_> {
     }
 
     fn knows_one_cluster(&self) -> bool {
-        let replicas = self.scoring.replicas();
+        let replicas = &self.engines.replicas;
         let view = View::of(replicas);
         let directories = view.directories();
 
@@ -117,8 +113,8 @@ impl EngineSelection<'_> {
 
     /// The address of another cluster's engine may lead to any pod of this one.
     fn is_in_own_cluster(&self, candidate: &Candidate) -> bool {
-        let own_cluster = self.scoring.engines().settings.cluster.as_str();
-        let view = View::of(self.scoring.replicas());
+        let own_cluster = self.engines.settings.cluster.as_str();
+        let view = View::of(&self.engines.replicas);
         let directories = view.directories();
 
         let mut publishers = directories
@@ -133,16 +129,15 @@ impl EngineSelection<'_> {
     fn of_publishers(
         &self,
         base: Option<&BaseModel>,
-        turn: usize,
     ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
         let candidates = &self.query.candidates;
         let addresses =
-            publishers::addresses(self.scoring, self.model, candidates, self.rendering)?;
+            publishers::addresses(self.engines, self.model, candidates, self.rendering)?;
 
-        let clients = rotated(&addresses, turn).map(|address| {
+        let clients = rotated(&addresses, self.rotation).map(|address| {
             match base.and_then(|base| base.engines_at(&address.to_string()).first()) {
                 Some(described) => Arc::clone(&described.client),
-                None => self.scoring.engines().publisher_client(*address),
+                None => self.publishers.client(*address),
             }
         });
         let usable = clients.filter(|client| !client.is_paused());
@@ -150,7 +145,7 @@ impl EngineSelection<'_> {
     }
 }
 
-fn rotated<T>(items: &[T], turn: usize) -> impl Iterator<Item = &T> {
-    let (earlier, later) = items.split_at(turn % items.len().max(1));
+fn rotated<T>(items: &[T], rotation: usize) -> impl Iterator<Item = &T> {
+    let (earlier, later) = items.split_at(rotation % items.len().max(1));
     later.iter().chain(earlier)
 }

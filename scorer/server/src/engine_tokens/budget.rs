@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::agreement;
+use crate::engines::model_entry;
 
 /// The prompts that may be at engines at once. Further ones wait until their deadline.
 const IN_FLIGHT: usize = 128;
@@ -58,6 +58,6 @@ impl SharedLimit {
 
     fn of_model(&self, model: &str) -> Arc<Semaphore> {
         let new = || Arc::new(Semaphore::new(self.per_model));
-        Arc::clone(agreement::entry(&mut self.by_model.lock(), model, new))
+        Arc::clone(model_entry(&mut self.by_model.lock(), model, new))
     }
 }

@@ -10,14 +10,14 @@ use futures::stream::FuturesUnordered;
 use scorer_prompt::with_causes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::RenderingId;
-use super::answers::NoAnswer;
-use super::follow::TICK;
-use super::model_engine::ModelEngine;
-use super::probe_round::{ProbeResult, ProbeRound};
-use super::served::BaseModel;
-use super::template::ProbedTemplate;
-use crate::scoring::{Scoring, View};
+use super::probe_series::ProbeRound;
+use crate::engines::{
+    BaseModel, Engines, ModelEngine, NoAnswer, ProbeRecord, ProbedTemplate, RenderingId,
+};
+use crate::view::View;
+
+/// How often tokenizers and versions are looked at.
+pub(super) const TICK: Duration = Duration::from_millis(250);
 
 /// The budget: how many engines' probes begin in one [`TICK`], and how many run at once.
 const ROUNDS_PER_TICK: usize = 2;
@@ -38,19 +38,6 @@ const FIRST_RETRY: Duration = Duration::from_secs(2);
 /// So many retries do not wait behind the repeated rounds of a large fleet.
 const URGENT_RETRIES: u32 = 3;
 
-/// The probes of one model at one run of an engine.
-#[derive(Debug, Default)]
-pub(super) struct ProbeRecord {
-    /// Until the first answer, that of the engine's previous run.
-    pub(super) result: Option<ProbeResult>,
-    ended_at: Option<Instant>,
-    /// Rounds in a row without an answer.
-    failures: u32,
-    /// Whether the scorer had the model's tokenizer in the last round.
-    had_tokenizer: bool,
-    is_running: bool,
-}
-
 /// The most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
@@ -64,26 +51,8 @@ enum Urgency {
     Repeat(Instant),
 }
 
-impl ProbeRecord {
-    pub(super) fn is_answered(&self) -> bool {
-        self.ended_at.is_some() && self.failures == 0
-    }
-
-    pub(super) fn make_due(&mut self) {
-        self.ended_at = None;
-    }
-
-    fn interval(&self, is_in_doubt: impl FnOnce() -> bool) -> Duration {
-        match self.failures.checked_sub(1) {
-            Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(INTERVAL),
-            None if is_in_doubt() => INTERVAL_IN_DOUBT,
-            None => INTERVAL,
-        }
-    }
-}
-
 /// Never returns.
-pub(super) async fn probe_engines(scoring: &Arc<Scoring>) {
+pub(super) async fn probe_engines(engines: &Arc<Engines>) {
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -100,14 +69,14 @@ pub(super) async fn probe_engines(scoring: &Arc<Scoring>) {
         }
 
         if std::mem::take(&mut has_new_template) {
-            scoring.regroup_engines();
+            engines.regroup();
         }
         // The findings about a rendering end with its last engine.
-        let agreement = &scoring.engines().agreement;
-        agreement.retain(|model, id| scoring.renderings_in_use(model).contains(&id));
+        let agreement = &engines.agreement;
+        agreement.retain(|model, id| engines.renderings_in_use(model).contains(&id));
 
         let budget = ROUNDS_PER_TICK.min(ROUNDS_IN_FLIGHT - rounds.len());
-        for (urgency, engine) in due_engines(scoring).into_iter().take(budget) {
+        for (urgency, engine) in due_engines(engines).into_iter().take(budget) {
             if let Urgency::Repeat(_) = urgency {
                 if Instant::now() < next_repeat {
                     break;
@@ -115,23 +84,23 @@ pub(super) async fn probe_engines(scoring: &Arc<Scoring>) {
                 next_repeat = Instant::now() + REPEAT_GAP;
             }
             engine.probes.lock().is_running = true;
-            rounds.push(probe(scoring, engine));
+            rounds.push(probe(engines, engine));
         }
     }
 }
 
 /// The most urgent first.
-fn due_engines(scoring: &Scoring) -> Vec<(Urgency, Arc<ModelEngine>)> {
-    let served = scoring.engines().served();
+fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
+    let served = engines.served();
     let now = Instant::now();
 
     let mut due = Vec::new();
     for (model, base) in served.bases() {
-        let has_tokenizer = scoring.library().loaded(model).is_some();
-        if !has_tokenizer && !is_left_to_engines(scoring, model, base) {
+        let has_tokenizer = engines.models.library().loaded(model).is_some();
+        if !has_tokenizer && !is_left_to_engines(engines, model, base) {
             continue;
         }
-        let doubted = scoring.engines().agreement.in_doubt(model);
+        let doubted = engines.agreement.in_doubt(model);
 
         let mut revisions = HashSet::new();
         for engine in &base.engines {
@@ -148,7 +117,7 @@ fn due_engines(scoring: &Scoring) -> Vec<(Urgency, Arc<ModelEngine>)> {
             };
             let urgency = match record.ended_at {
                 Some(ended_at) if record.had_tokenizer || !has_tokenizer => {
-                    let due_at = ended_at + record.interval(is_in_doubt);
+                    let due_at = ended_at + time_to_next(&record, is_in_doubt);
                     if due_at <= now && (1..=URGENT_RETRIES).contains(&record.failures) {
                         Urgency::Retry
                     } else {
@@ -168,31 +137,38 @@ fn due_engines(scoring: &Scoring) -> Vec<(Urgency, Arc<ModelEngine>)> {
     due
 }
 
+fn time_to_next(record: &ProbeRecord, is_in_doubt: impl FnOnce() -> bool) -> Duration {
+    match record.failures.checked_sub(1) {
+        Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(INTERVAL),
+        None if is_in_doubt() => INTERVAL_IN_DOUBT,
+        None => INTERVAL,
+    }
+}
+
 /// Whether engines are asked for the tokens of a model whose tokenizer is not loaded. Probes then find
 /// the engines that can answer for each other.
-fn is_left_to_engines(scoring: &Scoring, model: &str, base: &BaseModel) -> bool {
-    let engines = scoring.engines();
-    if !engines.settings.asks_about_prompts() || scoring.library().is_loading(model) {
+fn is_left_to_engines(engines: &Engines, model: &str, base: &BaseModel) -> bool {
+    if !engines.settings.asks_about_prompts() || engines.models.library().is_loading(model) {
         return false;
     }
-    if scoring.catalog().find(model).is_some() || engines.agreement.has_answers(model) {
+    if engines.models.catalog().find(model).is_some() || engines.agreement.has_answers(model) {
         return true;
     }
 
-    let view = View::of(scoring.replicas());
+    let view = View::of(&engines.replicas);
     let directories = view.directories();
     base.names.iter().any(|name| directories.know_model(name))
 }
 
 /// Sends all probes to one engine. Returns whether it has another template than was assumed.
-async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
+async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
     let model = &engine.model;
-    let rules = scoring.rules_at(model, &engine.address);
-    let mut round = ProbeRound::new(scoring, &engine, rules);
+    let rules = engines.rules_at(model, &engine.address);
+    let mut round = ProbeRound::new(engines, &engine, rules);
     let began = Instant::now();
     let answered = round.run().await;
 
-    let assumed = scoring.rendering_at(model, &engine.address).template;
+    let assumed = engines.rendering_at(model, &engine.address).template;
     let template = answered.as_ref().map_or(assumed, |result| result.template);
     if let Ok(result) = &answered
         && let Some(difference) = &result.difference
@@ -203,7 +179,7 @@ async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
 
     let is_repeat = engine.probes.lock().is_answered();
     if is_repeat && template != assumed {
-        probe_again(scoring, model, assumed);
+        probe_again(engines, model, assumed);
     }
 
     let mut record = engine.probes.lock();
@@ -232,7 +208,6 @@ async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
     };
     drop(record);
 
-    let engines = scoring.engines();
     let needs_engines = round.has_untokenized || template.differs();
     if needs_engines && engines.settings.asks_about_prompts() {
         let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error, began));
@@ -246,8 +221,8 @@ async fn probe(scoring: &Arc<Scoring>, engine: Arc<ModelEngine>) -> bool {
 }
 
 /// A template that prints the date changes its answers at all its engines at once.
-fn probe_again(scoring: &Scoring, model: &str, template: ProbedTemplate) {
-    let served = scoring.engines().served();
+fn probe_again(engines: &Engines, model: &str, template: ProbedTemplate) {
+    let served = engines.served();
     let Some((_, base, _)) = served.find(model) else {
         return;
     };

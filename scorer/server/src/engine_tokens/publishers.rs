@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use proto_api::Candidate;
 use tokio::time::Instant;
 
-use super::clients::TokenClient;
-use super::{Engines, Rendering, TokenizeError, agreement};
-use crate::scoring::{CandidateSet, Scoring, View};
+use crate::candidates::CandidateSet;
+use crate::engines::{Engines, Rendering, TokenClient, TokenizeError, model_entry};
+use crate::view::View;
 
 /// How long an engine's version and routes are remembered. Its restarts are not seen here.
 const CLIENT_TTL: Duration = Duration::from_secs(600);
@@ -22,17 +22,26 @@ const CLIENT_TTL: Duration = Duration::from_secs(600);
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const VERSION_CHECK_ENGINES: usize = 3;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PublisherClients {
+    engines: Arc<Engines>,
     /// Each with the time of its making.
     clients: Mutex<HashMap<SocketAddr, (Arc<TokenClient>, Instant)>>,
     /// When each model's engine version is checked next.
     version_checks: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Engines {
-    pub(super) fn publisher_client(&self, address: SocketAddr) -> Arc<TokenClient> {
-        let mut clients = self.publishers.clients.lock();
+impl PublisherClients {
+    pub(super) fn new(engines: Arc<Engines>) -> Self {
+        Self {
+            engines,
+            clients: Mutex::default(),
+            version_checks: Mutex::default(),
+        }
+    }
+
+    pub(super) fn client(&self, address: SocketAddr) -> Arc<TokenClient> {
+        let mut clients = self.clients.lock();
         if let Some((client, made_at)) = clients.get(&address)
             && made_at.elapsed() < CLIENT_TTL
         {
@@ -43,42 +52,44 @@ impl Engines {
         clients.retain(|_, (_, made_at)| made_at.elapsed() < CLIENT_TTL);
 
         let location = EngineLocation::of(address);
-        let client = Arc::new(TokenClient::new(location, self.key.clone(), None));
+        let client = Arc::new(TokenClient::new(location, self.engines.key.clone(), None));
         clients.insert(address, (Arc::clone(&client), Instant::now()));
         client
     }
 
     /// Finds out in the background which engine version serves the model, so that the library
     /// renders the model's prompts as that version does.
-    pub(crate) fn learn_version(scoring: &Arc<Scoring>, model: &str) {
-        let engines = scoring.engines();
+    pub(super) fn learn_version(self: &Arc<Self>, model: &str) {
+        let engines = &self.engines;
+
         // The versions of a pool's engines are known from their descriptions.
         if !engines.settings.calls_publishers() || engines.served().find(model).is_some() {
             return;
         }
-        if engines.is_version_check_due(model) {
-            tokio::spawn(check_version(Arc::clone(scoring), model.to_owned()));
+        if self.is_version_check_due(model) {
+            tokio::spawn(check_version(Arc::clone(self), model.to_owned()));
         }
     }
 
     fn is_version_check_due(&self, model: &str) -> bool {
         let now = Instant::now();
-        let mut version_checks = self.publishers.version_checks.lock();
+        let mut version_checks = self.version_checks.lock();
         if version_checks.get(model).is_some_and(|next| now < *next) {
             return false;
         }
-        *agreement::entry(&mut version_checks, model, || now) = now + VERSION_CHECK_INTERVAL;
+        *model_entry(&mut version_checks, model, || now) = now + VERSION_CHECK_INTERVAL;
         true
     }
 }
 
 /// Gives the library the version of the first of the model's engines that tells it.
-async fn check_version(scoring: Arc<Scoring>, model: String) {
-    let addresses = addresses(&scoring, &model, &[], None).unwrap_or_default();
+async fn check_version(publishers: Arc<PublisherClients>, model: String) {
+    let engines = &publishers.engines;
+    let addresses = addresses(engines, &model, &[], None).unwrap_or_default();
     for address in addresses.into_iter().take(VERSION_CHECK_ENGINES) {
-        let client = scoring.engines().publisher_client(address);
+        let client = publishers.client(address);
         if let Ok(version) = client.version().await {
-            let library = scoring.library();
+            let library = engines.models.library();
             let rules = version.unless_configured(library.configured_engine(&model));
             library.describe(&model, None, Some(rules));
             return;
@@ -88,12 +99,12 @@ async fn check_version(scoring: Arc<Scoring>, model: String) {
 
 /// The candidates whose events name this model, within `rendering`. Fails if all have host names.
 pub(super) fn addresses(
-    scoring: &Scoring,
+    engines: &Engines,
     model: &str,
     candidates: &[Candidate],
     rendering: Option<&Rendering>,
 ) -> Result<Vec<SocketAddr>, TokenizeError> {
-    let view = View::of(scoring.replicas());
+    let view = View::of(&engines.replicas);
     let directories = view.directories();
     let candidates = CandidateSet::new(candidates);
     let named = directories
@@ -108,7 +119,7 @@ pub(super) fn addresses(
     let mut host_name = None;
     for address in named {
         if let Ok(ip) = address.parse::<IpAddr>() {
-            addresses.insert(SocketAddr::new(ip, scoring.engines().settings.port));
+            addresses.insert(SocketAddr::new(ip, engines.settings.port));
         } else if let Ok(address) = address.parse() {
             addresses.insert(address);
         } else {

@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use proto_api::v1::{Decision, Prediction};
 use proto_model::BlockKey;
+use scorer_replica::Replicas;
 
-use super::RenderingId;
-use super::agreement::{APIS, HitDifference};
-use crate::scoring::{Scoring, Target, View};
-use crate::trust::UpperBounds;
+use crate::engines::{APIS, HitDifference, RenderingId};
+use crate::resolve::{Resolver, Target};
+use crate::upper_bound::UpperBounds;
+use crate::view::View;
 
 /// How long events may take after a request has ended.
 const EVENTS_WAIT: Duration = Duration::from_secs(1);
@@ -52,15 +53,15 @@ enum Verdict {
 }
 
 /// Counts the hits that agree at once, and judges the others in the background.
-pub(crate) fn check_hits(scoring: &Arc<Scoring>, decisions: &[Decision]) {
+pub(crate) fn check_hits(resolver: &Arc<Resolver>, decisions: &[Decision]) {
     let mut waiting = Vec::new();
     for hit in decisions
         .iter()
-        .filter_map(|decision| Hit::of(scoring, decision))
+        .filter_map(|decision| Hit::of(resolver, decision))
     {
-        if hit.agrees(scoring) {
-            scoring
-                .engines()
+        if hit.agrees(&resolver.replicas) {
+            resolver
+                .engines
                 .agreement
                 .count(&hit.model, hit.rendering, hit.api, None);
         } else if hit.is_conclusive && waiting.len() < WAITING_MAX {
@@ -69,24 +70,24 @@ pub(crate) fn check_hits(scoring: &Arc<Scoring>, decisions: &[Decision]) {
     }
 
     if !waiting.is_empty() {
-        tokio::spawn(judge_after_events(Arc::clone(scoring), waiting));
+        tokio::spawn(judge_after_events(Arc::clone(resolver), waiting));
     }
 }
 
-async fn judge_after_events(scoring: Arc<Scoring>, mut waiting: Vec<Hit>) {
+async fn judge_after_events(resolver: Arc<Resolver>, mut waiting: Vec<Hit>) {
     for _ in 0..WAITS_MAX {
         tokio::time::sleep(EVENTS_WAIT).await;
-        if !View::of(scoring.replicas()).is_live() {
+        if !View::of(&resolver.replicas).is_live() {
             return;
         }
 
         waiting.retain(|hit| {
-            if !hit.is_indexed(&scoring) {
+            if !hit.is_indexed(&resolver.replicas) {
                 // An index that lags has missed evictions too, which would explain a shorter hit.
                 return !matches!(hit.verdict, Verdict::Shorter);
             }
-            let difference = (!hit.agrees(&scoring)).then_some(&hit.counts);
-            let agreement = &scoring.engines().agreement;
+            let difference = (!hit.agrees(&resolver.replicas)).then_some(&hit.counts);
+            let agreement = &resolver.engines.agreement;
             agreement.count(&hit.model, hit.rendering, hit.api, difference);
             false
         });
@@ -116,7 +117,7 @@ impl Verdict {
 }
 
 impl Hit {
-    fn of(scoring: &Scoring, decision: &Decision) -> Option<Self> {
+    fn of(resolver: &Resolver, decision: &Decision) -> Option<Self> {
         let prediction = decision.prediction.as_ref()?;
         let result = decision.result.as_ref()?;
         let chosen = decision.endpoints.first()?;
@@ -127,22 +128,24 @@ impl Hit {
         let verdict = Verdict::of(prediction, reported)?;
 
         let api = APIS.iter().position(|api| *api == prediction.api)?;
-        let view = View::of(scoring.replicas());
-        let target = Target::resolve(scoring, &view.directories(), &decision.model, None).ok()?;
-        let rendering = scoring.rendering_at(&target.model, &chosen.address);
+        let view = View::of(&resolver.replicas);
+        let target = Target::resolve(resolver, &view.directories(), &decision.model, None).ok()?;
+        let rendering = resolver
+            .engines
+            .rendering_at(&target.model, &chosen.address);
 
         let others = [Some(chosen.requests), chosen.running, chosen.waiting];
         let is_idle = others.into_iter().flatten().all(|count| count == 0);
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
-        let agreement = &scoring.engines().agreement;
+        let agreement = &resolver.engines.agreement;
         let is_doubted = agreement.is_doubted(&target.model, rendering, APIS[api]);
         let has_events = !decision.learning && (prediction.exact || is_doubted);
 
         let is_conclusive = match verdict {
             Verdict::Same => true,
             Verdict::Shorter => {
-                let bounds = UpperBounds::of(scoring, &target.model);
+                let bounds = UpperBounds::of(&resolver.engines, &target.model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
             Verdict::Longer(_) => {
@@ -168,8 +171,8 @@ impl Hit {
     }
 
     /// Whether the index has an event that the engine made after the decision. Events come in order.
-    fn is_indexed(&self, scoring: &Scoring) -> bool {
-        let view = View::of(scoring.replicas());
+    fn is_indexed(&self, replicas: &Replicas) -> bool {
+        let view = View::of(replicas);
         let directories = view.directories();
         directories
             .iter()
@@ -178,7 +181,7 @@ impl Hit {
             .any(|status| status.cursor.timestamp.0 >= self.decided_at_us)
     }
 
-    fn agrees(&self, scoring: &Scoring) -> bool {
+    fn agrees(&self, replicas: &Replicas) -> bool {
         let key = match self.verdict {
             Verdict::Same => return true,
             Verdict::Shorter => return false,
@@ -186,7 +189,7 @@ impl Hit {
         };
 
         // A longer hit agrees if any engine has confirmed the block after the predicted ones.
-        let view = View::of(scoring.replicas());
+        let view = View::of(replicas);
         view.contents()
             .iter()
             .any(|content| content.has_confirmed(key))

@@ -2,20 +2,9 @@
 
 use std::sync::Arc;
 
-use common_engine::EngineDescription;
-use hashbrown::HashMap;
 use scorer_prompt::{Engine, HybridLayers};
 
-use crate::engines::Renderings;
-use crate::scoring::Scoring;
-
-/// What the engines of one model say of their caches.
-#[derive(Debug, Default)]
-pub(crate) struct HybridCaches {
-    /// By `ip:port` and by `ip`, because events may have either form.
-    by_address: HashMap<String, bool>,
-    is_any_hybrid: bool,
-}
+use crate::engines::{Engines, HybridCaches, Renderings};
 
 pub(crate) struct UpperBounds {
     layers: HybridLayers,
@@ -25,29 +14,11 @@ pub(crate) struct UpperBounds {
     configured: Engine,
 }
 
-impl HybridCaches {
-    pub(crate) fn of<'a>(engines: impl Iterator<Item = &'a EngineDescription>) -> Self {
-        let mut caches = Self::default();
-        for engine in engines {
-            let Some(is_hybrid) = engine.revision.has_hybrid_cache else {
-                continue;
-            };
-
-            let address = engine.location.address;
-            for name in [address.to_string(), address.ip().to_string()] {
-                *caches.by_address.entry(name).or_default() |= is_hybrid;
-            }
-            caches.is_any_hybrid |= is_hybrid;
-        }
-        caches
-    }
-}
-
 impl UpperBounds {
     /// `None` for a plain model, whose engines then cost no lookups.
-    pub(crate) fn of(scoring: &Scoring, model: &str) -> Option<Self> {
-        let layers = scoring.library().hybrid_layers(model);
-        let served = scoring.engines().served();
+    pub(crate) fn of(engines: &Engines, model: &str) -> Option<Self> {
+        let layers = engines.models.library().hybrid_layers(model);
+        let served = engines.served();
         let reported = served.find(model).map(|(_, base, _)| &base.hybrid_caches);
 
         let is_hybrid =
@@ -55,8 +26,8 @@ impl UpperBounds {
         is_hybrid.then(|| Self {
             layers,
             reported: reported.cloned(),
-            renderings: scoring.engines().renderings(model),
-            configured: scoring.library().engine(model),
+            renderings: engines.renderings(model),
+            configured: engines.models.library().engine(model),
         })
     }
 

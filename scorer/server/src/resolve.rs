@@ -1,17 +1,43 @@
-//! Resolves the names in a request: its model and its candidates.
+//! Resolves the name of a request's model to a base model and an adapter.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hashbrown::{HashMap, HashSet};
-use proto_api::{Candidate, host_and_port};
-use proto_model::{Extras, KeySpace, Lora, Publisher};
+use proto_api::{Input, ScoreQuery};
+use proto_model::{Extras, KeySpace, Lora};
 use scorer_prompt::Engine;
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::Replicas;
+use serde::Deserialize;
 
-use super::view::Directories;
-use super::{ScoreError, Scoring, Warnings};
-use crate::models::{ModelCatalog, ModelSettings};
+use crate::catalog::{ModelCatalog, ModelSettings};
+use crate::engines::{Engines, Rendering};
+use crate::error::ScoreError;
+use crate::models::Models;
+use crate::peer_samples::PeerSamples;
+use crate::settings::EngineSettings;
+use crate::tokenize::Parsed;
+use crate::view::{Directories, View, Warnings};
+
+/// The four sources of models' names.
+#[derive(Debug)]
+pub(crate) struct Resolver {
+    pub(crate) models: Arc<Models>,
+    pub(crate) replicas: Replicas,
+    pub(crate) engines: Arc<Engines>,
+    pub(crate) peers: PeerSamples,
+}
+
+impl Resolver {
+    pub(crate) fn new(models: Arc<Models>, replicas: Replicas, settings: EngineSettings) -> Self {
+        let engines = Engines::new(settings, Arc::clone(&models), replicas.clone());
+        Self {
+            models,
+            replicas,
+            engines: Arc::new(engines),
+            peers: PeerSamples::default(),
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -22,16 +48,49 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    /// The model and the adapter that the query names, or else its body.
+    pub(crate) fn of_query(
+        resolver: &Resolver,
+        query: &ScoreQuery,
+        rendering: Option<&Rendering>,
+        parsed: &Parsed,
+        selects_adapter: bool,
+    ) -> Result<Self, ScoreError> {
+        let model = match query.model.as_str() {
+            "" => parsed.model().unwrap_or_default(),
+            model => model,
+        };
+        let lora = query.extras.lora_name();
+        let is_body = matches!(parsed, Parsed::Chat(..) | Parsed::Completion(_));
+
+        let view = View::of(&resolver.replicas);
+        let directories = view.directories();
+        if is_body && lora.is_none() {
+            let lora_path = parsed.lora_path();
+            let rules = rendering.map(|rendering| rendering.rules);
+            Self::of_body(
+                resolver,
+                &directories,
+                model,
+                lora_path,
+                selects_adapter,
+                rules,
+            )
+        } else {
+            Self::resolve(resolver, &directories, model, lora)
+        }
+    }
+
     /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
     /// then by the engines' lists, then by the peers' samples. An empty name means the only known
     /// model.
     pub(crate) fn resolve(
-        scoring: &Scoring,
+        resolver: &Resolver,
         directories: &Directories<'_>,
         model: &str,
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
-        let catalog = scoring.catalog();
+        let catalog = resolver.models.catalog();
         let model = match model {
             "" => only(known(&catalog, directories)).ok_or(ScoreError::ModelMissing)?,
             model => model,
@@ -41,9 +100,9 @@ impl Target {
             (found.name.clone(), adapter.cloned())
         } else if let Some(found) = announced(directories, model)? {
             found
-        } else if let Some(found) = listed(scoring, directories, model) {
+        } else if let Some(found) = listed(resolver, directories, model) {
             found
-        } else if scoring.peers.know_model(model) {
+        } else if resolver.peers.know_model(model) {
             (model.to_owned(), None)
         } else {
             return Err(unknown(&catalog, directories, model));
@@ -66,16 +125,16 @@ impl Target {
     /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
     /// nothing selects one. `rules` default to those of most of the model's engines.
     pub(crate) fn of_body(
-        scoring: &Scoring,
+        resolver: &Resolver,
         directories: &Directories<'_>,
         model: &str,
         lora_path: Option<&str>,
         selects_adapter: bool,
         rules: Option<Engine>,
     ) -> Result<Self, ScoreError> {
-        let resolve = |model: &str, lora| Self::resolve(scoring, directories, model, lora);
+        let resolve = |model: &str, lora| Self::resolve(resolver, directories, model, lora);
         let is_sglang = |target: &Self| {
-            let rules = rules.unwrap_or_else(|| scoring.library().engine(&target.model));
+            let rules = rules.unwrap_or_else(|| resolver.models.library().engine(&target.model));
             matches!(rules, Engine::Sglang(_))
         };
 
@@ -83,7 +142,7 @@ impl Target {
             Ok(target) if is_sglang(&target) => (target, None),
             Err(error @ ScoreError::UnknownModel { .. }) => {
                 let (base, adapter) = model.split_once(':').unzip();
-                let served = scoring.engines().served();
+                let served = resolver.engines.served();
                 let only = only(served.bases().map(|(name, _)| name));
                 let mut bases = base.into_iter().chain(only);
                 let target = bases.find_map(|base| resolve(base.trim(), None).ok());
@@ -149,7 +208,7 @@ impl Target {
 
     /// Whether the space is that of the query's adapter. Some engine versions send only the
     /// adapter's number, which the space has as `#id`.
-    pub(super) fn fits(&self, space: &KeySpace) -> bool {
+    pub(crate) fn fits(&self, space: &KeySpace) -> bool {
         match (&self.lora, &space.lora) {
             (None, None) => true,
             (Some(lora), Some(name)) => {
@@ -178,19 +237,19 @@ fn announced(
 
 /// Resolves a name that engines list. A model without events or a tokenizer stays unknown.
 fn listed(
-    scoring: &Scoring,
+    resolver: &Resolver,
     directories: &Directories<'_>,
     name: &str,
 ) -> Option<(String, Option<Lora>)> {
-    let served = scoring.engines().served();
+    let served = resolver.engines.served();
     let (first, base, is_adapter) = served.find(name)?;
     let mut names = base.names.iter();
 
-    let model = if scoring.catalog().find(first).is_some() {
+    let model = if resolver.models.catalog().find(first).is_some() {
         first
     } else if let Some(with_events) = names.find(|name| directories.know_model(name)) {
         with_events
-    } else if scoring.library().loaded(first).is_some() {
+    } else if resolver.models.library().loaded(first).is_some() {
         first
     } else {
         return None;
@@ -220,131 +279,23 @@ fn known<'a>(catalog: &'a ModelCatalog, directories: &'a Directories<'_>) -> BTr
 }
 
 /// The name, if there is exactly one.
-pub(super) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut names = names.into_iter();
     let first = names.next()?;
     names.next().is_none().then_some(first)
 }
 
-/// Up to this many publishers per candidate, scanning all publishers is faster than looking up each
-/// candidate.
-const SCAN_RATIO: usize = 4;
-
-/// A query's candidates, found by host: comparing each with each publisher would take longer
-/// than the lookup itself.
-#[derive(Debug)]
-pub(crate) struct CandidateSet<'a> {
-    candidates: &'a [Candidate],
-    /// Port and index of each candidate, sorted by port: one host may have hundreds.
-    by_host: HashMap<&'a str, Vec<(Option<&'a str>, usize)>>,
-}
-
-impl<'a> CandidateSet<'a> {
-    pub(crate) fn new(candidates: &'a [Candidate]) -> Self {
-        let mut by_host = HashMap::with_capacity(candidates.len());
-        for (index, candidate) in candidates.iter().enumerate() {
-            let (host, port) = host_and_port(candidate.address());
-            let ports = by_host.entry(host).or_insert_with(|| Vec::with_capacity(1));
-            ports.push((port, index));
-        }
-        for ports in by_host.values_mut() {
-            ports.sort_unstable();
-        }
-
-        Self {
-            candidates,
-            by_host,
-        }
+pub(crate) fn model_in_body(input: &Input) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Body {
+        model: String,
     }
 
-    pub(crate) fn is_all(&self) -> bool {
-        self.candidates.is_empty()
-    }
-
-    /// The indexes of the candidates that match the publisher.
-    pub(crate) fn matching(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
-        let (host, port) = host_and_port(publisher.endpoint.address());
-        let at_host = self.by_host.get(host).map_or(&[][..], Vec::as_slice);
-
-        // A port is compared only if both sides have one. Candidates without a port sort first.
-        let (lower, others) = at_host.split_at(at_host.partition_point(|(own, _)| *own < port));
-        let any_port = lower.iter().take_while(|(own, _)| own.is_none());
-        let same_port = others
-            .iter()
-            .take_while(move |(own, _)| port.is_none() || *own == port);
-
-        any_port
-            .chain(same_port)
-            .map(|(_, index)| *index)
-            .filter(|index| self.candidates[*index].matches_cluster_and_rank(publisher))
-    }
-
-    /// The publishers that match a candidate, each once; all publishers if there are no candidates.
-    /// With candidates, the time is proportional to their number.
-    pub(crate) fn known<'d>(&self, directory: &'d Directory) -> Vec<&'d KnownPublisher> {
-        if self.is_all() {
-            return directory.publishers().collect();
-        }
-
-        if directory.len() <= SCAN_RATIO * self.len() {
-            let is_named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
-            return directory.publishers().filter(is_named).collect();
-        }
-
-        let mut listed = HashSet::with_capacity(self.len());
-        let mut named = Vec::with_capacity(self.len());
-        for candidate in self.candidates {
-            for known in directory.at_address(candidate.address()) {
-                if candidate.matches_cluster_and_rank(&known.name) && listed.insert(known.slot) {
-                    named.push(known);
-                }
-            }
-        }
-        named
-    }
-
-    /// The names of the candidates whose flag in `seen` is false. An alias of several addresses is
-    /// listed once, and only if none of them was seen.
-    pub(crate) fn unseen(&self, seen: &[bool]) -> Vec<String> {
-        let flagged = || self.candidates.iter().zip(seen);
-        let mut settled_aliases: HashSet<_> = flagged()
-            .filter(|(candidate, seen)| **seen && candidate.is_alias())
-            .map(|(candidate, _)| candidate.to_string())
-            .collect();
-
-        let mut names = Vec::new();
-        for (candidate, _) in flagged().filter(|(_, seen)| !**seen) {
-            let name = candidate.to_string();
-            if !candidate.is_alias() || settled_aliases.insert(name.clone()) {
-                names.push(name);
-            }
-        }
-        names
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.candidates.len()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proto_model::Rank;
-
-    use super::*;
-
-    #[test]
-    fn candidates_of_one_host_are_found_by_their_port() {
-        let names = ["h:81", "h", "g:80", "h:80", "c/h:80#0", "h:80#1", "h:8"];
-        let candidates = names.map(|name| name.parse().unwrap());
-        let set = CandidateSet::new(&candidates);
-        let matching = |endpoint: &str| {
-            let (endpoint, rank) = (endpoint.parse().unwrap(), Rank(0));
-            let publisher = Publisher { endpoint, rank };
-            set.matching(&publisher).collect::<BTreeSet<_>>()
-        };
-        assert_eq!(matching("c/h:80"), [1, 3, 4].into());
-        assert_eq!(matching("c/h:82"), [1].into());
-        assert_eq!(matching("c/h"), [0, 1, 3, 4, 6].into());
+    match input {
+        Input::Chat(body)
+        | Input::Completion(body)
+        | Input::Responses(body)
+        | Input::Messages(body) => Some(serde_json::from_slice::<Body>(body).ok()?.model),
+        Input::Text(_) | Input::Tokens(_) | Input::Keys(_) => None,
     }
 }

@@ -6,23 +6,14 @@ use proto_model::TokenId;
 use scorer_prompt::{Engine, LoadedModel};
 use tokio::task::spawn_blocking;
 
-use super::clients::RenderRoutes;
-use super::comparisons::{Difference, IdentifiedEngine, template_of};
-use super::model_engine::ModelEngine;
-use super::template::ProbedTemplate;
-use super::{Probe, TokenizeError};
-use crate::scoring::Scoring;
+use crate::engines::{
+    Difference, Engines, IdentifiedEngine, ModelEngine, Probe, ProbeResult, RenderRoutes,
+    TokenizeError, template_of,
+};
 use crate::tokenize::Prepared;
 
-#[derive(Debug, Clone, Default)]
-pub(super) struct ProbeResult {
-    pub(super) template: ProbedTemplate,
-    /// The first probe that differs, as the text of a finding.
-    pub(super) difference: Option<String>,
-}
-
 pub(super) struct ProbeRound<'a> {
-    scoring: &'a Arc<Scoring>,
+    engines: &'a Arc<Engines>,
     engine: &'a ModelEngine,
     /// The rules by which the scorer renders its side. Settings can make them another version's.
     rules: Engine,
@@ -33,16 +24,20 @@ pub(super) struct ProbeRound<'a> {
 }
 
 impl<'a> ProbeRound<'a> {
-    pub(super) fn new(scoring: &'a Arc<Scoring>, engine: &'a ModelEngine, rules: Engine) -> Self {
+    pub(super) fn new(engines: &'a Arc<Engines>, engine: &'a ModelEngine, rules: Engine) -> Self {
         let render = match engine.version {
             Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderRoutes::Open,
             _ => RenderRoutes::Missing,
         };
         Self {
-            scoring,
+            engines,
             engine,
             rules,
-            loaded: scoring.library().known(&engine.model).and_then(Result::ok),
+            loaded: engines
+                .models
+                .library()
+                .known(&engine.model)
+                .and_then(Result::ok),
             render,
             has_untokenized: false,
         }
@@ -93,7 +88,7 @@ impl<'a> ProbeRound<'a> {
         if let (None, Some(ours), Some(loaded)) = (&result.difference, ours, &self.loaded) {
             let identified =
                 IdentifiedEngine::new(self.engine.client.address(), self.engine.version);
-            let template = template_of(self.scoring, &self.engine.model, loaded);
+            let template = template_of(&self.engines.models, &self.engine.model, loaded);
             result.difference = Difference::first(ours, theirs, identified, template)
                 .map(|difference| format!("{difference}, in the probe \"{}\"", probe.name));
         }
@@ -139,13 +134,13 @@ impl<'a> ProbeRound<'a> {
             return None;
         }
 
-        let scoring = Arc::clone(self.scoring);
+        let engines = Arc::clone(self.engines);
         let model = self.engine.model.clone();
         let rules = self.rules;
         let input = probe.input();
 
         let tokenize = move || {
-            let prompts = scoring.prompts();
+            let prompts = engines.models.prompts();
             let parsed = prompts.parse(input, &Default::default()).ok()?;
             let prepared = prompts.prepare(&model, rules, parsed, Default::default());
             let Ok(Prepared::Tokens(mut prompt)) = prepared else {

@@ -1,0 +1,36 @@
+//! What the probes of an engine have found, and when.
+
+use futures::StreamExt;
+use tokio::time::Instant;
+
+use super::template::ProbedTemplate;
+
+/// The probes of one model at one run of an engine.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeRecord {
+    /// Until the first answer, that of the engine's previous run.
+    pub(crate) result: Option<ProbeResult>,
+    pub(crate) ended_at: Option<Instant>,
+    /// Rounds in a row without an answer.
+    pub(crate) failures: u32,
+    /// Whether the scorer had the model's tokenizer in the last round.
+    pub(crate) had_tokenizer: bool,
+    pub(crate) is_running: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ProbeResult {
+    pub(crate) template: ProbedTemplate,
+    /// The first probe that differs, as the text of a finding.
+    pub(crate) difference: Option<String>,
+}
+
+impl ProbeRecord {
+    pub(crate) fn is_answered(&self) -> bool {
+        self.ended_at.is_some() && self.failures == 0
+    }
+
+    pub(crate) fn make_due(&mut self) {
+        self.ended_at = None;
+    }
+}

@@ -1,0 +1,20 @@
+//! What all gRPC services of a scorer share.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use indexer_store::IndexWatch;
+use tokio_util::sync::CancellationToken;
+use tonic::service::LayerExt;
+
+use crate::routes::Routes;
+use crate::scorer::Scorer;
+
+/// Implements all services, one per file.
+pub(super) struct GrpcService {
+    pub(super) scorer: Arc<Scorer>,
+    pub(super) routes: Arc<Routes>,
+    /// In the order of the scorer's replicas.
+    pub(super) stores: Vec<Arc<dyn IndexWatch>>,
+    pub(super) stop: CancellationToken,
+}

@@ -1,0 +1,14 @@
+//! What all HTTP handlers of a scorer share.
+
+use std::sync::Arc;
+
+use axum::response::IntoResponse;
+
+use super::instances::InstanceNames;
+use crate::scorer::Scorer;
+
+#[derive(Debug, Clone)]
+pub(super) struct Http {
+    pub(super) scorer: Arc<Scorer>,
+    pub(super) instances: Arc<InstanceNames>,
+}

@@ -1,0 +1,106 @@
+//! From a query's input to a prompt that can be keyed.
+
+use proto_api::{Input, ScoreQuery};
+use proto_model::PromptExtras;
+use scorer_prompt::Engine;
+
+use crate::engines::Rendering;
+use crate::error::ScoreError;
+use crate::inbox::{ReadPrompt, UnreadPrompt};
+use crate::resolve::{Resolver, Target};
+use crate::tokenize::{Parsed, Prepared};
+use crate::view::View;
+
+/// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an
+/// error, `unread` has the input if it is worth another try.
+pub(crate) fn prepare(
+    resolver: &Resolver,
+    input: Input,
+    query: &ScoreQuery,
+    rendering: Option<&Rendering>,
+    unread: &mut Option<Input>,
+) -> Result<(Target, Engine, Prepared), ScoreError> {
+    *unread = input.is_body().then(|| input.clone());
+    if query.fallback.is_some() && input.is_body() {
+        fail_early_without_tokenizer(resolver, &input, &query.model, rendering)?;
+    }
+
+    let selects_adapter = !matches!(input, Input::Responses(_));
+    let parsed = resolver.models.prompts().parse(input, &query.document)?;
+    let target = match Target::of_query(resolver, query, rendering, &parsed, selects_adapter) {
+        Ok(target) => target,
+        Err(error) => {
+            *unread = unread.take().or_else(|| parsed.into_plain_input());
+            return Err(error);
+        }
+    };
+    if let Parsed::Text(text) = &parsed
+        && !resolver.models.is_loaded(&target.model)
+    {
+        *unread = Some(Input::Text(text.clone()));
+    }
+
+    let rules = match parsed {
+        // No rules apply to these, so they need not wait for the library's lock.
+        Parsed::Tokens(_) | Parsed::Keys(_) => Engine::default(),
+        _ => resolver.engines.rules_for(&target.model, rendering),
+    };
+
+    let PromptExtras {
+        lora: _,
+        items,
+        salt,
+    } = &query.extras;
+    let extras = PromptExtras {
+        lora: target.lora.clone(),
+        items: items.clone(),
+        salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
+    };
+    let mut prepared = resolver
+        .models
+        .prompts()
+        .prepare(&target.model, rules, parsed, extras)?;
+
+    let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
+    if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {
+        prompt.tokenize(usize::MAX)?;
+    }
+    Ok((target, rules, prepared))
+}
+
+pub(crate) fn read_again(
+    resolver: &Resolver,
+    prompt: &UnreadPrompt,
+) -> Result<ReadPrompt, ScoreError> {
+    let UnreadPrompt { query, rendering } = prompt;
+    let (target, _, prepared) = prepare(
+        resolver,
+        query.input.clone(),
+        query,
+        rendering.as_ref(),
+        &mut None,
+    )?;
+    Ok(ReadPrompt::new(target, prepared))
+}
+
+/// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
+fn fail_early_without_tokenizer(
+    resolver: &Resolver,
+    input: &Input,
+    model: &str,
+    rendering: Option<&Rendering>,
+) -> Result<(), ScoreError> {
+    if model.is_empty() || resolver.models.is_loaded(model) {
+        return Ok(());
+    }
+
+    let view = View::of(&resolver.replicas);
+    let rules = rendering.map(|rendering| rendering.rules);
+    let target = Target::of_body(resolver, &view.directories(), model, None, false, rules)?;
+    // A completion may bring its token ids.
+    if !matches!(input, Input::Completion(_)) {
+        let rules = resolver.engines.rules_for(&target.model, rendering);
+        resolver.models.prompts().model(&target.model, rules)?;
+    }
+    Ok(())
+}

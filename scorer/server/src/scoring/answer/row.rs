@@ -1,0 +1,162 @@
+//! One endpoint and rank of an answer.
+
+use std::sync::Arc;
+
+use proto_api::v1::{self, EndpointScore, MediumTokens, Profile};
+use proto_model::{Cursor, KeySpace, LearningPhase, Publisher};
+use scorer_replica::KnownPublisher;
+use serde::Deserialize;
+
+use super::matched::MatchedBlocks;
+use crate::trust::EngineTrust;
+
+/// One endpoint and rank of an outcome.
+#[derive(Debug, Clone)]
+pub struct Row {
+    pub publisher: Arc<Publisher>,
+    pub(crate) held: MatchedBlocks,
+    /// The publisher's position in its events. `None` until the store has reported it, and in
+    /// estimates.
+    pub(crate) cursor: Option<Cursor>,
+    /// The publisher's place in its directory, if the row is about its events.
+    pub(crate) slot: Option<usize>,
+    pub(crate) learning: Option<LearningPhase>,
+    /// Set when the row is added to a `Listing`.
+    pub(crate) trust: EngineTrust,
+    /// The endpoint's block format; that of its match, if there is one.
+    pub(crate) format: Option<BlockFormat>,
+    pub(crate) score: f64,
+}
+
+/// How prompts are cut into blocks, and what the blocks' keys are made of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct BlockFormat {
+    pub(crate) profile: Profile,
+    /// Tokens per block, or bytes of text.
+    pub(crate) block_size: u32,
+}
+
+impl From<&KeySpace> for BlockFormat {
+    fn from(space: &KeySpace) -> Self {
+        Self {
+            profile: space.profile.into(),
+            block_size: space.block_size,
+        }
+    }
+}
+
+impl BlockFormat {
+    /// The format that all spaces share, if any.
+    pub(crate) fn of_all<'a>(spaces: impl Iterator<Item = &'a KeySpace>) -> Option<Self> {
+        let mut formats = spaces.map(Self::from);
+        let first = formats.next()?;
+        formats.all(|format| format == first).then_some(first)
+    }
+}
+
+impl Row {
+    /// Tokens per block. 0 if the endpoint has never stored a block of this model and the other
+    /// endpoints do not agree on a size.
+    pub fn block_size(&self) -> u32 {
+        self.format.map_or(0, |format| format.block_size)
+    }
+
+    /// Tokens that the engine will not compute again.
+    pub fn reusable_tokens(&self) -> u32 {
+        let whole = self.held.reusable.saturating_mul(self.block_size());
+        whole.saturating_add(self.held.tail_tokens)
+    }
+
+    /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
+    pub(crate) fn has_incomplete_events(&self) -> bool {
+        self.trust_only().has_incomplete_events()
+    }
+
+    pub(crate) fn is_routed_only(&self) -> bool {
+        self.trust_only().trust() == v1::Trust::Estimated
+    }
+
+    /// The fields that say how far the row can be believed.
+    fn trust_only(&self) -> EndpointScore {
+        let learning = self.learning.map(v1::LearningPhase::from);
+        EndpointScore {
+            trust: self.trust.level.into(),
+            trust_reason: self.trust.reason.into(),
+            unheard_ms: self.trust.unheard_ms,
+            learning: learning.unwrap_or_default().into(),
+            ..EndpointScore::default()
+        }
+    }
+
+    pub(super) fn to_score(&self) -> EndpointScore {
+        let block_size = self.block_size();
+        let profile = self
+            .format
+            .map_or(Profile::Content, |format| format.profile);
+        let tokens = |blocks: u32| match profile {
+            Profile::Text => 0,
+            _ => blocks.saturating_mul(block_size),
+        };
+        let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
+
+        EndpointScore {
+            cluster: self.publisher.endpoint.cluster().to_owned(),
+            address: self.publisher.endpoint.address().to_owned(),
+            rank: self.publisher.rank.0,
+            matched_blocks: self.held.matched,
+            matched_tokens: tokens(self.held.matched).saturating_add(self.held.tail_tokens),
+            reusable_tokens: self.reusable_tokens(),
+            by_medium: Some(MediumTokens {
+                gpu: gpu.saturating_add(self.held.tail_tokens),
+                cpu,
+                disk,
+                remote,
+            }),
+            score: self.score,
+            incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
+            block_size,
+            profile: profile.into(),
+            last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
+            speculative_tokens: tokens(self.held.speculative),
+            servable_tokens: tokens(self.held.servable),
+            ..self.trust_only()
+        }
+    }
+
+    pub(crate) fn clear_match(&mut self) {
+        self.held = MatchedBlocks::default();
+        self.score = 0.0;
+    }
+
+    pub(crate) fn unmatched(known: &KnownPublisher, format: Option<BlockFormat>) -> Self {
+        Self {
+            publisher: Arc::clone(&known.name),
+            held: MatchedBlocks::default(),
+            cursor: known.status.as_ref().map(|status| status.cursor),
+            slot: Some(known.slot),
+            learning: known.learning.map(|learning| learning.phase),
+            trust: EngineTrust::NO_EVENTS,
+            format,
+            score: 0.0,
+        }
+    }
+
+    /// A row estimated from the prompt's text.
+    pub(crate) fn of_text(
+        known: &KnownPublisher,
+        format: BlockFormat,
+        blocks: u32,
+        prompt_blocks: u32,
+    ) -> Self {
+        Self {
+            publisher: Arc::clone(&known.name),
+            held: MatchedBlocks::of_text(blocks),
+            cursor: None,
+            slot: None,
+            learning: None,
+            trust: EngineTrust::NO_EVENTS,
+            format: Some(format),
+            score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
+        }
+    }
+}

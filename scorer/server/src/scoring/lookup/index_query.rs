@@ -1,0 +1,75 @@
+//! A lookup in one store's index, and what it finds for a holder.
+
+use std::sync::Arc;
+
+use proto_model::{Holder, KeySpace};
+use scorer_index::{HolderFilter, Match};
+use scorer_replica::{Content, KnownPublisher};
+
+use crate::candidates::CandidateSet;
+use crate::view::View;
+
+/// A lookup in one store's index, among the holders in `filter`; `None` means all.
+#[derive(Debug)]
+pub(crate) struct IndexQuery<'a> {
+    pub(crate) content: &'a Content,
+    pub(crate) filter: Option<HolderFilter>,
+}
+
+impl<'a> IndexQuery<'a> {
+    /// One query per store. `holders` selects which holders of each candidate are looked up.
+    pub(crate) fn of_all<I: IntoIterator<Item = Option<Holder>>>(
+        view: &'a View,
+        candidates: &CandidateSet<'_>,
+        holders: impl Fn(&KnownPublisher) -> I,
+    ) -> Vec<Self> {
+        let named = |content: &Content| {
+            let directory = content.directory();
+            let known = candidates.known(&directory);
+            let mut filter = HolderFilter::with_capacity(known.len());
+            filter.extend(known.into_iter().flat_map(&holders).flatten());
+            filter
+        };
+        let query = |content: &'a Arc<Content>| Self {
+            content,
+            filter: (!candidates.is_all()).then(|| named(content)),
+        };
+        view.contents().iter().map(query).collect()
+    }
+
+    /// The same query among all holders.
+    pub(crate) fn among_all(&self) -> Self {
+        Self {
+            content: self.content,
+            filter: None,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct HolderMatch {
+    pub(crate) holder: Holder,
+    /// The space in which it matched.
+    pub(crate) space: Arc<KeySpace>,
+    /// All matched blocks, including the prompt's last one.
+    pub(crate) full: Match,
+    /// The matched blocks that the engine will reuse; `None` if there are none.
+    pub(crate) reusable: Option<Match>,
+    /// Reusable tokens after the last whole block.
+    pub(crate) tail_tokens: u32,
+}
+
+impl HolderMatch {
+    /// Blocks that the engine will not compute again.
+    pub(crate) fn reusable_blocks(&self) -> u32 {
+        self.reusable.map_or(0, |reusable| reusable.blocks)
+    }
+
+    /// Reusable and matched tokens, by which matches are compared.
+    pub(crate) fn tokens(&self) -> (u64, u64) {
+        let tokens = |blocks: u32| {
+            u64::from(blocks) * u64::from(self.space.block_size) + u64::from(self.tail_tokens)
+        };
+        (tokens(self.reusable_blocks()), tokens(self.full.blocks))
+    }
+}
