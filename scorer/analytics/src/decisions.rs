@@ -7,7 +7,7 @@ mod ring;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use proto_api::DecisionCounter;
@@ -15,7 +15,7 @@ use proto_api::v1::Decision;
 
 use crate::compat;
 use crate::counters::{CountedEngines, CounterGain};
-use crate::savings::{PromptHistory, Tally};
+use crate::savings::{PromptHistory, RoutedRequests, Tally};
 use ring::DecisionRing;
 
 pub use filter::DecisionFilter;
@@ -111,9 +111,11 @@ impl Decisions {
         self.tally.add_gains(gains, Instant::now());
     }
 
-    /// How far back prompts are known.
-    pub(crate) fn remembered(&self, now: Instant) -> Duration {
-        self.state.lock().prompts.remembered(now)
+    pub fn routed_requests(&self) -> RoutedRequests<'_> {
+        RoutedRequests {
+            tally: &self.tally,
+            remembered: self.state.lock().prompts.remembered(Instant::now()),
+        }
     }
 
     /// At most `limit` of the decisions that match `filter`, newest first.

@@ -21,5 +21,6 @@ pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
     Basis, Cause, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache, ReasonShare,
-    RequesterShare, Savings, StoredBlocks, Tally, causes_in_words, register_savings, span,
+    RequesterShare, RoutedRequests, Savings, StoredBlocks, Tally, causes_in_words,
+    register_savings, span,
 };

@@ -19,6 +19,7 @@ mod reasons;
 mod repairs;
 mod replay;
 mod requesters;
+mod shares;
 mod stored_blocks;
 mod tally;
 mod without_events;
@@ -28,7 +29,7 @@ pub use hits::{Basis, Hits};
 pub use metrics::register_savings;
 pub use more_cache::MoreCache;
 pub(crate) use prompt_history::PromptHistory;
-pub use reasons::causes_in_words;
+pub use reasons::{causes_in_words, span};
 pub use stored_blocks::StoredBlocks;
 pub use tally::Tally;
 
@@ -38,17 +39,14 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Decisions;
 use more_cache::Outlook;
 use reasons::{CauseKind, Reason};
 use requesters::Attribute;
+use shares::{REQUESTS_MIN, is_routed_here, share};
 use tally::{Sum, Sums};
 
 /// The keys, tenants or conversations that a cause lists.
 const LISTED_MAX: usize = 5;
-
-/// With fewer requests, a few conversations decide every share.
-const REQUESTS_MIN: u64 = 30;
 
 const TOO_FEW_REQUESTS: &str = "These are too few requests to draw conclusions from.";
 const HITS_ARE_ESTIMATED: &str = "The estimate from where prompts were sent assumes that an engine \
@@ -173,18 +171,29 @@ pub struct EventSums {
     pub remedy: Option<String>,
 }
 
+/// What a report reads of the pickers' decisions.
+#[derive(Debug, Clone, Copy)]
+pub struct RoutedRequests<'a> {
+    pub(crate) tally: &'a Tally,
+    /// How far back prompts are known.
+    pub(crate) remembered: Duration,
+}
+
 impl Savings {
     /// The sums of the last `period`. Requests may name an alias or an adapter, whereas events name
     /// the base model, so `base_model` resolves each name that it knows.
     pub fn of<'a>(
-        decisions: &Decisions,
+        requests: RoutedRequests<'_>,
         stores: impl Iterator<Item = &'a StoredBlocks>,
         period: Duration,
         base_model: impl Fn(&str) -> Option<String>,
         models_with_events: &BTreeSet<String>,
     ) -> Self {
         let now = Instant::now();
-        let requests = &decisions.tally;
+        let RoutedRequests {
+            tally: requests,
+            remembered,
+        } = requests;
         let mut named_sums = Vec::new();
         for store in stores {
             named_sums.extend(store.tally.last(period, now));
@@ -199,7 +208,6 @@ impl Savings {
             fleet.merge(&sums);
         }
 
-        let remembered = decisions.remembered(now);
         let of_model = |(name, sums): (String, Sums)| {
             let has_events = models_with_events.contains(&name);
             ModelSavings::new(Some(name), &sums, remembered, has_events)
@@ -327,17 +335,6 @@ impl EventSums {
     }
 }
 
-/// Whether the reported requests can account for the avoidable tokens that events show. The sample
-/// may err a little, so only twice as many tokens prove another router.
-fn is_routed_here(sums: &Sums) -> bool {
-    let avoidable = sums[Sum::Within8] + sums[Sum::StoredElsewhere];
-    avoidable / 2 <= sums.compared()
-}
-
-fn share(part: u64, whole: u64) -> Option<f64> {
-    (whole > 0).then(|| part as f64 / whole as f64)
-}
-
 fn caveats(sums: &Sums) -> Vec<String> {
     let mut caveats = Vec::new();
     if hits::rest_on_estimates(sums) {
@@ -385,15 +382,6 @@ fn remedy(reason: Reason, sums: &Sums) -> &'static str {
 
 fn mean_unused_seconds(sums: &Sums) -> Option<u64> {
     sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens])
-}
-
-/// A time in the unit that suits it.
-pub fn span(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ 0..=119 => format!("{seconds} s"),
-        seconds @ 120..=7199 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
 }
 
 #[cfg(test)]

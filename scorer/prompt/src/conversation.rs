@@ -1,6 +1,5 @@
 //! Converts a chat to the template's input. Each engine does this differently.
 
-pub(crate) mod harmony;
 mod sglang;
 mod sglang_models;
 mod vllm;
@@ -8,12 +7,14 @@ mod vllm;
 use std::sync::Arc;
 
 use minijinja::Value;
-use minijinja::value::{Enumerator, Object, ObjectExt};
+use minijinja::value::{Enumerator, Object};
 
 use crate::engine::Engine;
-use crate::model::{ModelFamily, ServingSettings};
+use crate::long_texts::text_value;
 use crate::read::{ChatParts, Content, Message};
-use crate::render::{ContentFormat, EffortStyle, from_json, text_value};
+use crate::reasoning::EffortStyle;
+use crate::serving::{ContentFormat, ModelFamily, ServingSettings};
+use crate::values::from_json;
 
 /// What a template is given, and how its output becomes the prompt.
 pub(crate) struct Conversation {
@@ -197,7 +198,7 @@ impl TurnContent {
 
 /// Joins the system texts of `/v1/messages` as vLLM does: within each message, or, with
 /// `into_one`, into one message at the front.
-fn with_joined_system(mut messages: Vec<Message>, into_one: bool) -> Vec<Message> {
+pub(crate) fn with_joined_system(mut messages: Vec<Message>, into_one: bool) -> Vec<Message> {
     let is_system = |message: &Message| message.role == "system";
     if into_one {
         // The sort is stable, so system messages and the others each keep their order.

@@ -4,24 +4,31 @@
 //! |---|---|
 //! | read the body | `read` |
 //! | make the chat that the engine gives to its template | `conversation` |
-//! | render the template | `render` |
+//! | render the template | `render`, `harmony` |
 //! | tokenize the text | `model/prompt_text`, `model/tokenizer`, `token_cache` |
 //!
 //! Sync throughout; [`ModelLibrary::get`] and the hub client block on files and the network,
 //! everything else only computes.
 
+mod causes;
 mod conversation;
 mod engine;
+mod harmony;
 mod hub;
 mod json;
 mod library;
 mod limits;
+mod long_texts;
 mod model;
 mod prompt;
 mod read;
+mod reasoning;
 mod render;
+mod serving;
 mod token_cache;
+mod values;
 
+pub use causes::with_causes;
 pub use engine::{Engine, EngineError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
 pub use json::JsonError;
@@ -30,20 +37,12 @@ pub use library::{
     ModelSource, SourceChanges, Unlisted,
 };
 pub use limits::{RenderLimits, RequestLimits};
-pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText, ServingSettings};
+pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText};
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
     PlainPrompt, PromptLogprobs, TokenizeOptions, Truncate,
 };
-pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};
+pub use render::{RenderError, Template, TemplateError};
+pub use serving::{Clock, ContentFormat, ServingSettings};
 pub use token_cache::TokenCacheStats;
-
-/// The error and its chain of causes in one line, for logs and statuses.
-pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |cause| (*cause).source()) {
-        text = format!("{text}: {cause}");
-    }
-    text
-}

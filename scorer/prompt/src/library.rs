@@ -7,25 +7,26 @@ mod reload;
 mod slot;
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use parking_lot::{Mutex, RwLock};
 
+use crate::causes::with_causes;
 use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
-use crate::model::{HybridLayers, LoadError, Model, ServingSettings, read_model_config};
+use crate::model::{HybridLayers, LoadError, Model, read_model_config};
+use crate::serving::ServingSettings;
 use crate::token_cache::{MODEL_BYTES, TokenCache, TokenCacheStats};
-use crate::with_causes;
 use layers::LayersByModel;
 use location::Described;
+use slot::ModelSlot;
+
 pub use progress::{LOAD_MAX, LoadStall};
 pub use reload::SourceChanges;
-use slot::ModelSlot;
 
 #[derive(Clone)]
 pub struct LibrarySettings {

@@ -13,7 +13,6 @@ mod tokenizer;
 mod tokenizer_config;
 mod vocabularies;
 
-pub(crate) use family::ModelFamily;
 pub(crate) use files::{
     CONFIG_FILE, OPTIONAL_FILES, TIKTOKEN_FILE, TOKENIZER_FILE, VOCABULARY_FILES, has_vocabulary,
     read_model_config,
@@ -22,24 +21,23 @@ pub use files::{LoadError, ModelFiles};
 pub use hybrid_layers::HybridLayers;
 pub use prompt_text::PromptText;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use minijinja::Value;
 use parking_lot::RwLock;
 use proto_model::CacheSalt;
-use serde_json::{Map, Value as Json, json};
+use serde_json::json;
 
-use crate::conversation::harmony;
 use crate::engine::Engine;
+use crate::harmony;
 use crate::limits::{RenderLimits, RequestLimits};
 use crate::prompt::{PromptError, TokenizedPrompt};
 use crate::read::{
     BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
     TokenizeOptions, Truncate,
 };
-use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
+use crate::render::{Rendered, Template, TemplateError};
+use crate::serving::{ModelFamily, ModelTraits, ServingSettings};
 use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
@@ -48,32 +46,6 @@ use vocabularies::Vocabularies;
 
 /// How many renderings for other engines a model keeps. The oldest is dropped first.
 const OTHER_RENDERINGS_MAX: usize = 16;
-
-/// How the engines serve the model, where that differs from what its files say.
-#[derive(Debug, Clone, Default)]
-pub struct ServingSettings {
-    pub engine: Engine,
-    /// The source of a template to use instead of the model's
-    /// (`--chat-template`).
-    pub chat_template: Option<String>,
-    /// The form in which templates take content (`--chat-template-content-format`); detected if
-    /// absent.
-    pub content_format: Option<ContentFormat>,
-    /// Template variables for requests that do not set them
-    /// (`--default-chat-template-kwargs`).
-    pub template_variables: Map<String, Json>,
-    /// Whether a request that forbids the model to call tools leaves them out of the
-    /// prompt (vLLM's `--exclude-tools-when-tool-choice-none`).
-    pub exclude_unused_tools: bool,
-    /// Reasoning efforts that templates know by other names than requests do
-    /// (vLLM's `--reasoning-effort-map`).
-    pub reasoning_efforts: BTreeMap<String, String>,
-    /// The engines' context in tokens (`--max-model-len`), needed only for
-    /// requests that truncate to it.
-    pub max_model_len: Option<usize>,
-    pub render: RenderLimits,
-    pub clock: Clock,
-}
 
 /// A loaded model, as one kind and version of engine renders it. Shared between threads.
 #[derive(Debug)]
@@ -102,13 +74,6 @@ struct ModelSources {
     config: TokenizerConfig,
     vocabularies: Vocabularies,
     traits: ModelTraits,
-}
-
-/// What a template's input takes from the model.
-#[derive(Debug)]
-pub(crate) struct ModelTraits {
-    pub(crate) special_tokens: Vec<(String, Value)>,
-    pub(crate) family: ModelFamily,
 }
 
 impl Model {

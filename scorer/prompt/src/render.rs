@@ -5,20 +5,14 @@ mod content_format;
 mod environment;
 mod error;
 mod filters;
-mod long_texts;
 mod methods;
 mod operators;
 mod python;
-mod reasoning;
 mod shape;
 mod source;
 mod tojson;
 
-pub use content_format::ContentFormat;
-pub use environment::Clock;
 pub use error::{RenderError, TemplateError};
-pub(crate) use long_texts::text_value;
-pub(crate) use reasoning::{EffortStyle, ReasoningStyle, THINK_TAGS};
 
 use std::io;
 use std::sync::OnceLock;
@@ -29,8 +23,11 @@ use serde_json::Value as Json;
 use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, Ending, Media};
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
-use crate::model::{ModelTraits, ServingSettings};
+use crate::long_texts;
 use crate::read::{ChatInterface, ChatParts, SglangRules};
+use crate::reasoning::ReasoningStyle;
+use crate::serving::{ContentFormat, ModelTraits, ServingSettings};
+use crate::values::from_json;
 
 const NAME: &str = "chat_template";
 
@@ -393,24 +390,5 @@ impl io::Write for BoundedOutput {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Converts by moving: no text is cloned on the way.
-pub(crate) fn from_json(json: Json) -> Value {
-    match json {
-        Json::Null => Value::from(()),
-        Json::Bool(value) => Value::from(value),
-        Json::Number(number) => match (number.as_i64(), number.as_u64()) {
-            (Some(value), _) => Value::from(value),
-            (None, Some(value)) => Value::from(value),
-            (None, None) => Value::from(number.as_f64().unwrap_or(f64::NAN)),
-        },
-        Json::String(text) => text_value(text),
-        Json::Array(values) => values.into_iter().map(from_json).collect(),
-        Json::Object(map) => Value::from_pairs(
-            map.into_iter()
-                .map(|(name, value)| (name, from_json(value))),
-        ),
     }
 }

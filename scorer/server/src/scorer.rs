@@ -160,7 +160,7 @@ impl Scorer {
             .collect();
 
         Savings::of(
-            &self.decisions,
+            self.decisions.routed_requests(),
             replicas.stored_blocks(),
             period,
             base_model,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::reasons::Reason;
-use super::share;
+use super::shares::share;
 use super::tally::{Sum, Sums};
 use crate::counters::{CounterSums, Tokens};
 

@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::hits;
 use super::reasons::Reason;
+use super::shares::{is_routed_here, share};
 use super::tally::{Sum, Sums};
-use super::{hits, is_routed_here, share};
 
 /// The multiples of today's caches that are estimated.
 pub(super) const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];

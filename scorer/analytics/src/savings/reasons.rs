@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use proto_api::v1::Causes;
 
-use super::span;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CauseKind {
     New,
@@ -373,4 +371,13 @@ fn details_of(kind: CauseKind, causes: &Causes) -> Vec<String> {
         details.push(format!("last used {unused} before"));
     }
     details
+}
+
+/// A time in the unit that suits it.
+pub fn span(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ 0..=119 => format!("{seconds} s"),
+        seconds @ 120..=7199 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
 }

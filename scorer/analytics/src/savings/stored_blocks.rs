@@ -21,7 +21,8 @@ use super::more_cache::TIMES;
 use super::repairs::{Repair, RepairDetector};
 use super::replay::ReplayDetector;
 use super::tally::{PendingSums, Sum, Tally};
-use crate::{BlockHistory, IndexView, ObservedIndex};
+use crate::block_history::BlockHistory;
+use crate::observed_index::{IndexView, ObservedIndex};
 
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.

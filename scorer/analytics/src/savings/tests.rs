@@ -16,7 +16,7 @@ use scorer_index::PrefixIndex;
 use super::evicted::EvictedBlocks;
 use super::more_cache::TIMES;
 use super::*;
-use crate::{CounterGain, DecisionFilter, IndexView, ObservedIndex, Tokens};
+use crate::{CounterGain, DecisionFilter, Decisions, IndexView, ObservedIndex, Tokens};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -264,7 +264,7 @@ fn savings_of(reports: Vec<Decision>) -> ModelSavings {
     let decisions = Decisions::default();
     decisions.keep(reports, &BTreeMap::new());
     Savings::of(
-        &decisions,
+        decisions.routed_requests(),
         std::iter::empty(),
         HOUR,
         |_| None,
@@ -358,7 +358,7 @@ fn savings_without_events(engine: &str, counted: CounterGain) -> ModelSavings {
     decisions.add_gains(&[counted]);
 
     let mut savings = Savings::of(
-        &decisions,
+        decisions.routed_requests(),
         std::iter::empty(),
         HOUR,
         |_| None,
@@ -439,7 +439,13 @@ fn an_observer_has_the_counters_hit_rate_and_misses_events_only_where_there_are_
 
     for has_events in [false, true] {
         let with_events = BTreeSet::from_iter(has_events.then(|| "m".to_owned()));
-        let savings = Savings::of(&decisions, std::iter::empty(), HOUR, |_| None, &with_events);
+        let savings = Savings::of(
+            decisions.routed_requests(),
+            std::iter::empty(),
+            HOUR,
+            |_| None,
+            &with_events,
+        );
 
         for sums in [&savings.fleet, &savings.models[0]] {
             assert_eq!((sums.requests, sums.hit_rate), (0, Some(0.25)));
@@ -603,7 +609,7 @@ fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
     decisions.keep(vec![by_load.clone(), by_load], &BTreeMap::new());
 
     let fleet = Savings::of(
-        &decisions,
+        decisions.routed_requests(),
         std::iter::empty(),
         HOUR,
         |_| None,

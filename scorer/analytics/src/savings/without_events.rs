@@ -1,8 +1,9 @@
 //! Tells operators whose engines publish no KV events whether more cache, or events, could help them.
 
+use super::hits;
 use super::reasons::Reason;
+use super::shares::{REQUESTS_MIN, share};
 use super::tally::{Sum, Sums};
-use super::{REQUESTS_MIN, hits, share};
 
 /// Less than one in so many prompt tokens is within the error of an estimate from the text.
 const NOTABLE_PARTS: u64 = 50;

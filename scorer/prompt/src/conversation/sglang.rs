@@ -10,9 +10,8 @@ use super::{
     tool_reference_part,
 };
 use crate::engine::Engine;
-use crate::model::ModelFamily;
 use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
-use crate::render::ContentFormat;
+use crate::serving::{ContentFormat, ModelFamily};
 
 pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let engine = rules.options.engine;

@@ -5,9 +5,9 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Map, Value as Json};
 
 use super::ChatRules;
-use crate::model::ModelFamily;
 use crate::read::{Message, ToolCall};
-use crate::render::EffortStyle;
+use crate::reasoning::EffortStyle;
+use crate::serving::ModelFamily;
 
 const EFFORT: &str = "reasoning_effort";
 

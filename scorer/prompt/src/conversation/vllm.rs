@@ -11,12 +11,11 @@ use super::{
     tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
-use crate::model::ServingSettings;
 use crate::read::{
     ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice,
     without_billing_line,
 };
-use crate::render::ContentFormat;
+use crate::serving::{ContentFormat, ServingSettings};
 
 pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let tools = tools(&mut parts, rules.options);

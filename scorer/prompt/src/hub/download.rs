@@ -8,10 +8,10 @@ use sha2::{Digest as _, Sha256};
 use super::cache::{self, Snapshot};
 use super::client::{Client, Fetched};
 use super::{HubError, HubModel, HubSettings};
+use crate::causes::with_causes;
 use crate::model::{
     OPTIONAL_FILES, TIKTOKEN_FILE, TOKENIZER_FILE, VOCABULARY_FILES, has_vocabulary,
 };
-use crate::with_causes;
 
 /// Timeout for resolving the revision when a cached commit is available as a fallback.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

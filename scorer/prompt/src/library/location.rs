@@ -6,7 +6,8 @@ use std::sync::Arc;
 use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
 use crate::engine::Engine;
 use crate::hub::HubModel;
-use crate::model::{CONFIG_FILE, ServingSettings, has_vocabulary};
+use crate::model::{CONFIG_FILE, has_vocabulary};
+use crate::serving::ServingSettings;
 
 /// Beyond this many names, the descriptions of models that have no slot in the library are dropped.
 /// Engines describe their models again, whereas a traffic policy assigns a location once, which stays.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::slot::ModelSlot;
 use super::{LibraryError, ModelLibrary, ModelSource};
-use crate::model::ServingSettings;
+use crate::serving::ServingSettings;
 
 #[derive(Debug, Default)]
 pub struct SourceChanges {

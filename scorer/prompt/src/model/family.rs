@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::{LoadError, ModelFiles, TokenizerConfig, kimi};
 use crate::engine::Engine;
+use crate::serving::ModelFamily;
 
 pub(super) const MISTRAL_FORMAT: &str = "Mistral's own format";
 
@@ -35,15 +36,6 @@ const SGLANG_OWN_RENDERERS: [&str; 7] = [
     "Qwen4Tokenizer",
 ];
 const SGLANG_OWN_MODEL_TYPES: [&str; 4] = ["deepseek_v41", "ernie5_5_moe", "qwen4", "qwen4_moe"];
-
-/// The models with a template that have rules of their own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ModelFamily {
-    Gigachat4,
-    Kimi,
-    MinimaxM3,
-    Other,
-}
 
 impl ModelFamily {
     pub(super) fn of(files: &ModelFiles, tokenizer: &TokenizerConfig) -> Result<Self, LoadError> {

@@ -6,9 +6,10 @@ use std::fmt;
 use proto_model::CacheSalt;
 
 use super::tokenizer::Truncation;
-use super::{Model, ModelFamily, kimi};
+use super::{Model, kimi};
 use crate::prompt::PromptError;
 use crate::read::TokenizeOptions;
+use crate::serving::ModelFamily;
 
 /// The least bytes of a segment and of one tokenising step, unless the text ends earlier.
 const SEGMENT_BYTES: usize = 1024;

@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::tokenizer_config::templates;
-use super::{LoadError, ModelFiles, ServingSettings, TokenizerConfig};
-use crate::conversation::harmony;
+use super::{LoadError, ModelFiles, TokenizerConfig};
 use crate::render::Template;
+use crate::serving::ServingSettings;
 
 /// A model's templates, chosen as vLLM chooses: a configured one for everything;
 /// else the processor's, unless there are tools; else the tokenizer's.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::files::{TEKKEN_FILE, TIKTOKEN_FILE};
 use super::tokenizer::ModelTokenizer;
-use super::{LoadError, ModelFiles, ServingSettings, SpecialTokens, TokenizerConfig, kimi, tekken};
+use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig, kimi, tekken};
 use crate::engine::Engine;
+use crate::serving::ServingSettings;
 
 #[derive(Debug)]
 pub(super) enum Vocabularies {

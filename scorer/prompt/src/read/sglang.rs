@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::BodyError;
 use super::fields::{ObjectFields, Path};
 use crate::engine::Engine;
-use crate::render::ReasoningStyle;
+use crate::reasoning::ReasoningStyle;
 
 /// What SGLang's conversions depend on besides the body.
 #[derive(Debug, Clone, Copy)]

@@ -2,22 +2,12 @@
 //! does (`--chat-template-content-format auto`).
 
 use minijinja::machinery::parse;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value as Json;
 
 use super::environment;
 use crate::engine::Engine;
-
-/// How message content is given to a template.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ContentFormat {
-    /// As one text.
-    #[serde(rename = "string")]
-    String,
-    /// As a list of parts.
-    #[serde(rename = "openai")]
-    Parts,
-}
+use crate::serving::ContentFormat;
 
 impl ContentFormat {
     /// A template wants parts if it loops over the content of a message. A source that

@@ -1,49 +1,15 @@
 //! The Jinja environment of `transformers`: its settings, filters and globals.
 
-use std::fmt;
-use std::sync::Arc;
-
+use jiff::Timestamp;
+use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, fmt::strtime};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{AutoEscape, Environment, Error, UndefinedBehavior, Value};
 
 use super::error::{Raised, invalid};
 use super::{filters, methods, python};
 use crate::limits::RenderLimits;
-
-/// What `strftime_now` reads: the engine's wall clock and time zone. Templates
-/// that print the date give equal prompts only if both agree.
-#[derive(Clone)]
-pub struct Clock(Arc<dyn Fn() -> i64 + Send + Sync>);
-
-impl Clock {
-    /// The system's clock in the process's time zone (`TZ`, or else `/etc/localtime`), as in Python.
-    pub fn system() -> Self {
-        Self::from_fn(|| chrono::Local::now().naive_local().and_utc().timestamp())
-    }
-
-    /// Any clock: local seconds since 1970-01-01T00:00.
-    pub fn from_fn(now: impl Fn() -> i64 + Send + Sync + 'static) -> Self {
-        Self(Arc::new(now))
-    }
-
-    fn now(&self) -> i64 {
-        (self.0)()
-    }
-}
-
-impl Default for Clock {
-    fn default() -> Self {
-        Self::system()
-    }
-}
-
-impl fmt::Debug for Clock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Clock(..)")
-    }
-}
+use crate::serving::Clock;
 
 /// The syntax that both rendering and format detection parse with.
 pub(super) fn syntax() -> SyntaxConfig {

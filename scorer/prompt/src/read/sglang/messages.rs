@@ -7,7 +7,7 @@ use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::{ObjectFields, Path, within};
 use crate::read::messages::{call, content_of, image};
-use crate::render::{EffortStyle, THINK_TAGS};
+use crate::reasoning::{EffortStyle, THINK_TAGS};
 
 /// Prefixes of the types of tools that Anthropic's servers define. The model is not shown them.
 const SERVER_TOOLS: [&str; 4] = ["web_search_", "computer_", "bash_", "text_editor_"];

@@ -6,10 +6,11 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::with_joined_system;
-use crate::model::ServingSettings;
+use crate::conversation::with_joined_system;
 use crate::read::{ChatInterface, ChatParts, Message, ToolChoice};
-use crate::render::{RenderError, Rendered, Template, from_json};
+use crate::render::{RenderError, Rendered, Template};
+use crate::serving::ServingSettings;
+use crate::values::from_json;
 
 pub(crate) const TEMPLATE: &str = include_str!("harmony.jinja");
 

@@ -46,7 +46,7 @@ impl ReasoningStyle {
         efforts: EffortStyle::Usual,
     };
 
-    pub(super) fn detect(source: &str) -> Self {
+    pub(crate) fn detect(source: &str) -> Self {
         let has_all = |texts: &[&str]| texts.iter().all(|text| source.contains(text));
         let efforts = if has_all(&["reasoning_effort", "[THINK]"]) {
             EffortStyle::Mistral

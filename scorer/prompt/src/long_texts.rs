@@ -25,7 +25,7 @@ pub(crate) fn text_value(mut text: String) -> Value {
     Value::from(&text[PADDING.len()..])
 }
 
-pub(super) fn append(output: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn append(output: &mut Vec<u8>, bytes: &[u8]) {
     output.reserve(bytes.len());
     for piece in bytes.chunks(PIECE_BYTES) {
         output.extend_from_slice(piece);
