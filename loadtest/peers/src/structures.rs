@@ -108,7 +108,7 @@ impl Subject for Ours {
     }
 
     fn rest(&self) {
-        while self.index.sweep(65_536) {}
+        while self.index.purge(65_536) {}
     }
 
     fn ask<'a>((keys, _): &mut Self::Reader, prompt: impl Iterator<Item = &'a Block>) {

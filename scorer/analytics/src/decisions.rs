@@ -15,7 +15,7 @@ use proto_api::v1::Decision;
 
 use crate::compat;
 use crate::counters::{CountedEngines, CounterGain};
-use crate::savings::{PromptHistory, RoutedRequests, Tally};
+use crate::savings::{RoutedRequests, SentPrompts, Tally};
 use ring::DecisionRing;
 
 pub use filter::DecisionFilter;
@@ -36,7 +36,7 @@ pub struct Decisions {
 #[derive(Debug)]
 struct State {
     ring: DecisionRing,
-    prompts: PromptHistory,
+    prompts: SentPrompts,
     counted_engines: CountedEngines,
 }
 
@@ -51,7 +51,7 @@ impl Decisions {
     pub fn new(tally: Arc<Tally>) -> Self {
         let state = State {
             ring: DecisionRing::new(CAPACITY),
-            prompts: PromptHistory::default(),
+            prompts: SentPrompts::default(),
             counted_engines: CountedEngines::default(),
         };
         Self {

@@ -1,21 +1,20 @@
-//! Explains where requests went, and what the engines' caches saved. A query reads only [`BlockHistory`].
+//! Explains where requests went, and what the engines' caches saved. A query reads only [`SeenBlocks`].
 //!
 //! | module | reads | serves |
 //! |---|---|---|
 //! | `decisions` | pickers' decisions | `GET /v1/decisions`, `kvatlas why` |
 //! | `savings` | decisions, engines' counters, and a store's deltas through [`ObservedIndex`] | `GET /v1/savings`, `kvatlas report`, metrics |
-//! | `block_history` | a store's deltas | the trace in a score response, which tells evictions from other misses |
+//! | `seen_blocks` | a store's deltas | the trace in a score response, which tells evictions from other misses |
 //! | [`history`] | decisions and engines' counters | `GET /v1/overview`, the dashboard |
 
-mod block_history;
 mod compat;
 mod counters;
 mod decisions;
 pub mod history;
 mod observed_index;
 mod savings;
+mod seen_blocks;
 
-pub use block_history::{BlockHistory, PastBlocks};
 pub use counters::{CounterGain, Tokens};
 pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
@@ -24,3 +23,4 @@ pub use savings::{
     RequesterShare, RoutedRequests, Savings, StoredBlocks, Tally, causes_in_words,
     register_savings, span,
 };
+pub use seen_blocks::{PastBlocks, SeenBlocks};

@@ -1,7 +1,7 @@
 //! What caches save, why tokens were computed all the same, and what would help.
 //!
 //! ```text
-//!  decisions of all pickers ─▶ prompt_history, causes ─▶ tally ─┐
+//!  decisions of all pickers ─▶ sent_prompts, causes ───▶ tally ─┐
 //!  the engines' counters ────▶ counted ────────────────▶ tally ─┤
 //!  a store's deltas ─────────▶ stored_blocks, evicted ─▶ tally ─┴─▶ Savings, metrics
 //! ```
@@ -14,11 +14,11 @@ mod evicted;
 mod hits;
 mod metrics;
 mod more_cache;
-mod prompt_history;
 mod reasons;
 mod repairs;
 mod replay;
 mod requesters;
+mod sent_prompts;
 mod shares;
 mod stored_blocks;
 mod tally;
@@ -28,8 +28,8 @@ pub use counted::EngineMetrics;
 pub use hits::{Basis, Hits};
 pub use metrics::register_savings;
 pub use more_cache::MoreCache;
-pub(crate) use prompt_history::PromptHistory;
 pub use reasons::{causes_in_words, span};
+pub(crate) use sent_prompts::SentPrompts;
 pub use stored_blocks::StoredBlocks;
 pub use tally::Tally;
 

@@ -102,7 +102,7 @@ impl PrefixIndex {
 
     /// Cleans up after ended holders, visiting at most `budget` block slots. Returns whether work
     /// remains. Applying deltas does a little of this too; call it periodically when idle.
-    pub fn sweep(&self, budget: usize) -> bool {
+    pub fn purge(&self, budget: usize) -> bool {
         self.writer.lock().run_deferred(budget)
     }
 
@@ -184,7 +184,7 @@ impl Default for IndexLimits {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IndexStats {
     /// Distinct block keys, including those whose last holder has ended and that
-    /// the sweep has not reached.
+    /// the purge has not reached.
     pub blocks: usize,
     /// (holder, medium, key) triples of living holders.
     pub memberships: u64,
@@ -193,8 +193,8 @@ pub struct IndexStats {
     pub holder_sets: usize,
     /// Bytes of all structures, from their capacities.
     pub bytes: usize,
-    /// Block slots that the sweep still has to visit for ended holders.
-    pub pending_sweep: usize,
+    /// Block slots that the purge still has to visit for ended holders.
+    pub pending_purge: usize,
     /// Memberships refused or forgotten because of [`IndexLimits::max_bytes`].
     pub overflowed: u64,
 }

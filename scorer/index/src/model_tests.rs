@@ -1,4 +1,4 @@
-//! Random histories, compared with a naive model.
+//! Random sequences of changes, compared with a naive model.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use proto_model::{BlockKey, Delta, Endpoint, Holder, Medium, MediumSet, Publishe
 use crate::audit::audit;
 use crate::{HolderFilter, IndexLimits, PrefixIndex, Scratch};
 
-/// Bytes that the roster and free lists may take beyond the limit, which applies to blocks.
+/// Bytes that the table of slots and free lists may take beyond the limit, which applies to blocks.
 const SMALL_BOOKS: usize = 28 << 10;
 
 /// The model: every block's holders and their media.
@@ -132,7 +132,7 @@ pub(crate) fn answer(
     answer
 }
 
-/// One step of a history. Indexes are reduced to the range that exists.
+/// One step of a sequence. Indexes are reduced to the range that exists.
 #[derive(Debug, Clone)]
 enum Event {
     Begin,
@@ -148,7 +148,7 @@ enum Event {
         run: (u64, u64, u64),
         step: u64,
     },
-    Sweep(usize),
+    Purge(usize),
     Rebuild,
 }
 
@@ -179,7 +179,7 @@ fn event() -> impl Strategy<Value = Event> {
             .prop_map(|(who, medium, run)| Event::Store { who, medium, run }),
         5 => (any::<usize>(), 0_u8..4, run(), 1_u64..5)
             .prop_map(|(who, medium, run, step)| Event::Remove { who, medium, run, step }),
-        4 => prop_oneof![0_usize..40, 0_usize..5000].prop_map(Event::Sweep),
+        4 => prop_oneof![0_usize..40, 0_usize..5000].prop_map(Event::Purge),
         1 => Just(Event::Rebuild),
     ]
 }
@@ -231,7 +231,7 @@ fn delta(event: &Event, model: &mut Model) -> Option<Delta> {
                 .filter(|key| key.0.is_multiple_of(*step))
                 .collect(),
         },
-        Event::Sweep(_) | Event::Rebuild => return None,
+        Event::Purge(_) | Event::Rebuild => return None,
     })
 }
 
@@ -305,7 +305,7 @@ fn check_medium(
     let held = (0..).zip(blocks());
     let held = held.filter(|(_, at)| few.iter().any(|who| has(at, who)));
     let found = index.ranges_on(keys, medium, |who| few.contains(&who));
-    // Blocks of ended holders stay in the index until they are swept.
+    // Blocks of ended holders stay in the index until they are purged.
     let found = found.into_iter().flatten();
     let found = found.take_while(|at| (*at as usize) < blocks().count());
     assert!(found.eq(held.map(|(at, _)| at)));
@@ -324,8 +324,8 @@ proptest! {
         let (index, mut model) = (PrefixIndex::new(limits), Model::default());
         for event in &events {
             match event {
-                Event::Sweep(budget) => {
-                    index.sweep(*budget);
+                Event::Purge(budget) => {
+                    index.purge(*budget);
                 }
                 Event::Rebuild => {}
                 _ => if let Some(delta) = delta(event, &mut model) {
@@ -351,14 +351,14 @@ proptest! {
     }
 
     #[test]
-    fn every_history_gives_the_models_answers(
+    fn every_sequence_gives_the_models_answers(
         events in proptest::collection::vec(event(), 1..if cfg!(miri) { 20 } else { 120 }),
     ) {
         let (mut index, mut model) = (PrefixIndex::new(IndexLimits::default()), Model::default());
         for (n, event) in events.iter().enumerate() {
             match event {
-                Event::Sweep(budget) => {
-                    index.sweep(*budget);
+                Event::Purge(budget) => {
+                    index.purge(*budget);
                 }
                 Event::Rebuild => index = rebuilt(&model),
                 _ => if let Some(delta) = delta(event, &mut model) {
@@ -371,9 +371,9 @@ proptest! {
             }
         }
         check(&index, &model);
-        while index.sweep(1 << 20) {}
+        while index.purge(1 << 20) {}
         check(&index, &model);
-        prop_assert_eq!(index.stats().pending_sweep, 0);
+        prop_assert_eq!(index.stats().pending_purge, 0);
         prop_assert_eq!(index.stats().blocks, model.blocks.len());
     }
 }

@@ -25,7 +25,7 @@ pub(crate) const SET_PAGE: usize = 8192;
 /// The most keys that are prefetched together. Their lines stay in the first-level cache.
 const PREFETCH_BURST: usize = 64;
 
-/// Marks a live holder in the roster.
+/// Marks a live holder in the table of slots.
 const LIVE: u64 = 1 << 32;
 
 /// All that readers and the writer share.
@@ -107,7 +107,7 @@ pub(crate) struct Core {
     pub(crate) pages: Directory<Page>,
     pub(crate) set_pages: Directory<SetPage>,
     /// Holder slot to holder.
-    pub(crate) roster: Arc<[AtomicU64]>,
+    pub(crate) holder_slots: Arc<[AtomicU64]>,
     /// Holder to holder slot, for lookups among candidates. The writer locks it only when a holder
     /// begins or ends.
     pub(crate) slots: Arc<RwLock<HashMap<Holder, u32>>>,
@@ -129,7 +129,7 @@ impl Core {
             table: std::array::from_fn(|_| SubTable::new(0)),
             pages: directory(&[], 64, |_| false),
             set_pages: directory(&[], 1024, |_| false),
-            roster: (0..64).map(|_| AtomicU64::new(0)).collect(),
+            holder_slots: (0..64).map(|_| AtomicU64::new(0)).collect(),
             slots: Arc::default(),
         }
     }
@@ -167,7 +167,7 @@ impl Core {
         loop {
             let slot = entry.load(Ordering::Acquire);
             let found = self.block_at(slot, key)?;
-            // If the entry has changed, the block has just moved, and the next round follows it.
+            // If the entry has changed, the block has just moved, and the next try follows it.
             if found.is_some() || entry.load(Ordering::Acquire) == slot {
                 return Ok(found);
             }
@@ -302,13 +302,13 @@ impl Core {
     /// The holder in a slot, unless it has ended.
     #[inline]
     pub(crate) fn holder(&self, slot: u32) -> Option<Holder> {
-        live_holder(self.roster.get(slot as usize)?)
+        live_holder(self.holder_slots.get(slot as usize)?)
     }
 
-    /// The roster from a slot on.
+    /// The table of slots from a slot on.
     #[inline]
-    pub(crate) fn roster_from(&self, first: u32) -> &[AtomicU64] {
-        self.roster.get(first as usize..).unwrap_or_default()
+    pub(crate) fn holder_slots_from(&self, first: u32) -> &[AtomicU64] {
+        self.holder_slots.get(first as usize..).unwrap_or_default()
     }
 
     /// Shows readers the holder of a slot, or with `None` that the slot's holder has ended.
@@ -320,7 +320,7 @@ impl Core {
         slots.extend(holder.map(|holder| (holder, slot)));
 
         let word = holder.map_or(0, |holder| LIVE | u64::from(holder.0));
-        self.roster[slot as usize].store(word, Ordering::Release);
+        self.holder_slots[slot as usize].store(word, Ordering::Release);
     }
 }
 

@@ -42,7 +42,7 @@ struct RankedGroup {
 
 /// Counts the sets of these records, as if they had only the holders that `counts` accepts.
 pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> bool) -> Sharing {
-    let mut shared_by_slot = vec![0; core.roster.len()];
+    let mut shared_by_slot = vec![0; core.holder_slots.len()];
     let mut ranking: Vec<RankedGroup> = Vec::new();
     let mut slots = Vec::new();
 
@@ -50,7 +50,7 @@ pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> b
         let blocks = references(core, *record);
         let set = core.lanes(*record).unwrap_or_default();
 
-        // Ended holders stay in sets until the sweep removes them.
+        // Ended holders stay in sets until the purge removes them.
         slots.clear();
         slots.extend(
             set.iter()

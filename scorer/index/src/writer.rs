@@ -13,8 +13,8 @@
 //!    block is written to its new slot before its old slot is cleared. A reader that finds the old
 //!    slot empty sees that the table entry has changed.
 //!
-//! An ended holder leaves the roster at once, so lookups skip it. Its slot is reused only after a
-//! sweep has removed it from every set and the epoch has advanced.
+//! An ended holder leaves the table of slots at once, so lookups skip it. Its slot is reused only after a
+//! purge has removed it from every set and the epoch has advanced.
 //!
 //! If a removal has no memory for the resulting set, the whole block is dropped. Matches may then
 //! be too short, but never too long.
@@ -24,10 +24,10 @@ mod blocks;
 mod changes;
 mod compact;
 mod groups;
+mod holder_slots;
 mod prefetch;
-mod roster;
+mod purge;
 mod stale;
-mod sweep;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
@@ -42,17 +42,17 @@ use crate::shared::{Core, SharedIndex, directory};
 use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use arena::Arena;
-use roster::Roster;
+use holder_slots::HolderSlots;
+use purge::Pass;
 use stale::StaleEntry;
-use sweep::Round;
 
 /// Keys handled between two calls of [`Writer::maintain`].
 const CHUNK: usize = 64;
 
-/// The most slots that the sweep visits per key stored. The sweep visits one slot, plus one each
-/// time the ended holders' memberships amount to a quarter of all blocks. So a round ends before
-/// memory grows, even without idle time. Per key removed the sweep visits one slot.
-const SWEEP_PER_STORE: usize = 4;
+/// The most slots that the purge visits per key stored. The purge visits one slot, plus one each
+/// time the ended holders' memberships amount to a quarter of all blocks. So a pass ends before
+/// memory grows, even without idle time. Per key removed the purge visits one slot.
+const PURGE_PER_STORE: usize = 4;
 
 /// Retired slots and records needed before the epoch advances. A higher value wastes memory; a
 /// lower one restarts more lookups.
@@ -73,16 +73,16 @@ pub(crate) struct Writer {
     table_bytes: usize,
     arena: Arena,
     sets: Interner,
-    roster: Roster,
-    /// The sweep's current round.
-    round: Option<Round>,
+    holder_slots: HolderSlots,
+    /// The purge's current pass.
+    pass: Option<Pass>,
     /// The page being emptied, and the next offset in it.
     victim: Option<(u32, usize)>,
     /// The first slot of the group whose common set has yet to be recomputed.
     open: Option<u32>,
     blocks: usize,
     memberships: u64,
-    /// Memberships of holders that have ended since the last round began.
+    /// Memberships of holders that have ended since the last pass began.
     ended_memberships: u64,
 }
 
@@ -98,8 +98,8 @@ impl Writer {
             stale: [const { Vec::new() }; SUB_TABLES],
             arena: Arena::default(),
             sets: Interner::default(),
-            roster: Roster::default(),
-            round: None,
+            holder_slots: HolderSlots::default(),
+            pass: None,
             victim: None,
             open: None,
             blocks: 0,
@@ -123,7 +123,7 @@ impl Writer {
                 medium,
                 keys,
             } => {
-                if let Some(slot) = self.roster.slot(*holder) {
+                if let Some(slot) = self.holder_slots.slot(*holder) {
                     self.store(slot, *medium, keys);
                 }
             }
@@ -132,7 +132,7 @@ impl Writer {
                 medium,
                 keys,
             } => {
-                if let Some(slot) = self.roster.slot(*holder) {
+                if let Some(slot) = self.holder_slots.slot(*holder) {
                     self.remove(slot, *medium, keys);
                 }
             }
@@ -177,16 +177,16 @@ impl Writer {
         IndexStats {
             blocks: self.blocks,
             memberships: self.memberships,
-            holders: self.roster.len(),
+            holders: self.holder_slots.len(),
             holder_sets: self.sets.len(),
             bytes: self.bytes(),
-            pending_sweep: self.pending_sweep(),
+            pending_purge: self.pending_purge(),
             overflowed: self.shared.overflowed.load(Ordering::Relaxed),
         }
     }
 
     pub(crate) fn held_by(&self, holder: Holder) -> [u64; MEDIA] {
-        self.roster.held_by(holder)
+        self.holder_slots.held_by(holder)
     }
 
     /// The records of at most `limit` holder sets.
@@ -195,33 +195,36 @@ impl Writer {
     }
 
     fn begin(&mut self, holder: Holder) {
-        if self.roster.slot(holder).is_some() {
+        if self.holder_slots.slot(holder).is_some() {
             return;
         }
 
         self.maintain_for_store(CHUNK);
-        let Some(slot) = self.roster.begin(holder) else {
+        let Some(slot) = self.holder_slots.begin(holder) else {
             self.refuse(1);
             return;
         };
 
-        if slot as usize >= self.core.roster.len() {
-            self.double_roster();
+        if slot as usize >= self.core.holder_slots.len() {
+            self.double_holder_slots();
         }
         self.core.put_holder(slot, Some(holder));
     }
 
-    fn double_roster(&mut self) {
+    fn double_holder_slots(&mut self) {
         let mut core = (*self.core).clone();
-        let existing = core.roster.iter().map(|word| word.load(Ordering::Relaxed));
-        let vacant = std::iter::repeat_n(0, core.roster.len());
-        core.roster = existing.chain(vacant).map(Into::into).collect();
+        let existing = core
+            .holder_slots
+            .iter()
+            .map(|word| word.load(Ordering::Relaxed));
+        let vacant = std::iter::repeat_n(0, core.holder_slots.len());
+        core.holder_slots = existing.chain(vacant).map(Into::into).collect();
         self.publish(core);
     }
 
-    /// Hides the holder from lookups at once. The sweep removes its memberships later.
+    /// Hides the holder from lookups at once. The purge removes its memberships later.
     fn end(&mut self, holder: Holder) {
-        if let Some((slot, memberships)) = self.roster.end(holder) {
+        if let Some((slot, memberships)) = self.holder_slots.end(holder) {
             self.core.put_holder(slot, None);
             self.memberships = self.memberships.saturating_sub(memberships);
             self.ended_memberships += memberships;
@@ -230,14 +233,14 @@ impl Writer {
 
     /// Does the share of deferred work that is due for storing `keys` keys.
     fn maintain_for_store(&mut self, keys: usize) {
-        let unswept = self.ended_memberships + self.round.as_ref().map_or(0, Round::memberships);
-        let quarters = 4 * unswept / (self.blocks as u64).max(1);
+        let unpurged = self.ended_memberships + self.pass.as_ref().map_or(0, Pass::memberships);
+        let quarters = 4 * unpurged / (self.blocks as u64).max(1);
         let extra_slots = usize::try_from(quarters).unwrap_or(usize::MAX);
-        let slots_per_key = extra_slots.saturating_add(1).min(SWEEP_PER_STORE);
+        let slots_per_key = extra_slots.saturating_add(1).min(PURGE_PER_STORE);
         self.maintain(keys * slots_per_key, keys);
     }
 
-    /// Runs before each chunk of work. Sweeps up to `slots` slots, compacts up to `moves` blocks,
+    /// Runs before each chunk of work. Purges up to `slots` slots, compacts up to `moves` blocks,
     /// and grows the directories if needed.
     fn maintain(&mut self, slots: usize, moves: usize) {
         let threshold = RETIRED_MIN.max(self.arena.present() * PAGE / 64);
@@ -247,7 +250,7 @@ impl Writer {
             self.reclaim();
         }
 
-        self.sweep(slots);
+        self.purge(slots);
         self.compact(moves, false);
         self.widen_directories();
         self.sets.budget = self.bytes_left();
@@ -258,17 +261,17 @@ impl Writer {
         self.shared.bump();
         self.arena.reclaim();
         self.sets.reclaim(&self.core);
-        self.roster.reclaim();
+        self.holder_slots.reclaim();
         self.drop_empty_pages(false);
     }
 
     fn has_retired(&self) -> bool {
-        self.arena.retired() + self.sets.retired() + self.roster.retired() > 0
+        self.arena.retired() + self.sets.retired() + self.holder_slots.retired() > 0
     }
 
     fn has_deferred_work(&self) -> bool {
-        self.round.is_some()
-            || self.roster.has_ended()
+        self.pass.is_some()
+            || self.holder_slots.has_ended()
             || self.victim.is_some()
             || self.sets.is_sparse()
     }
@@ -331,9 +334,9 @@ impl Writer {
             + self.arena.bytes()
             + self.sets.bytes()
             + (self.core.pages.len() + self.core.set_pages.len()) * 16
-            + self.core.roster.len() * 8
-            + self.roster.bytes()
-            + self.round.as_ref().map_or(0, Round::bytes)
+            + self.core.holder_slots.len() * 8
+            + self.holder_slots.bytes()
+            + self.pass.as_ref().map_or(0, Pass::bytes)
     }
 
     fn bytes_left(&self) -> usize {

@@ -31,7 +31,7 @@ const PROTECTED_SHARE: f64 = 0.5;
 
 #[derive(Debug)]
 pub(crate) struct TokenCache {
-    segments: Cache<u128, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, EvictedSegments>,
+    segments: Cache<SegmentKey, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, EvictedSegments>,
     segment_bytes_max: u64,
     evictions: EvictedSegments,
     hits: AtomicU64,
@@ -79,7 +79,7 @@ impl TokenCache {
         }
     }
 
-    pub(crate) fn get(&self, key: u128) -> Option<Arc<[u32]>> {
+    pub(crate) fn get(&self, key: SegmentKey) -> Option<Arc<[u32]>> {
         let ids = self.segments.get(&key);
         let counter = if ids.is_some() {
             &self.hits
@@ -90,7 +90,7 @@ impl TokenCache {
         ids
     }
 
-    pub(crate) fn insert(&self, key: u128, ids: &[u32]) {
+    pub(crate) fn insert(&self, key: SegmentKey, ids: &[u32]) {
         if bytes_of(ids) > self.segment_bytes_max {
             self.bypassed.fetch_add(1, Relaxed);
         } else {
@@ -124,6 +124,10 @@ pub(crate) struct SegmentKeys {
     seed: u64,
 }
 
+/// A hash of a segment and of all text before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct SegmentKey(u128);
+
 impl SegmentKeys {
     pub(crate) fn new() -> Self {
         Self {
@@ -132,20 +136,20 @@ impl SegmentKeys {
     }
 
     /// The key that precedes a text's first segment.
-    pub(crate) fn start(&self, salt: Option<&CacheSalt>) -> u128 {
-        salt.map_or(0, |salt| self.hash(salt.expose().as_bytes()))
+    pub(crate) fn start(&self, salt: Option<&CacheSalt>) -> SegmentKey {
+        salt.map_or(SegmentKey(0), |salt| self.hash(salt.expose().as_bytes()))
     }
 
     /// The key of a segment after the one with the key `before`.
-    pub(crate) fn after(&self, before: u128, text: &str) -> u128 {
+    pub(crate) fn after(&self, before: SegmentKey, text: &str) -> SegmentKey {
         let mut both = [0; 32];
-        both[..16].copy_from_slice(&before.to_le_bytes());
-        both[16..].copy_from_slice(&self.hash(text.as_bytes()).to_le_bytes());
+        both[..16].copy_from_slice(&before.0.to_le_bytes());
+        both[16..].copy_from_slice(&self.hash(text.as_bytes()).0.to_le_bytes());
         self.hash(&both)
     }
 
-    fn hash(&self, bytes: &[u8]) -> u128 {
-        xxh3_128_with_seed(bytes, self.seed)
+    fn hash(&self, bytes: &[u8]) -> SegmentKey {
+        SegmentKey(xxh3_128_with_seed(bytes, self.seed))
     }
 }
 
@@ -156,8 +160,8 @@ fn bytes_of(ids: &[u32]) -> u64 {
 #[derive(Debug, Clone)]
 struct ByteWeighter;
 
-impl Weighter<u128, Arc<[u32]>> for ByteWeighter {
-    fn weight(&self, _: &u128, ids: &Arc<[u32]>) -> u64 {
+impl Weighter<SegmentKey, Arc<[u32]>> for ByteWeighter {
+    fn weight(&self, _: &SegmentKey, ids: &Arc<[u32]>) -> u64 {
         bytes_of(ids)
     }
 }
@@ -165,11 +169,11 @@ impl Weighter<u128, Arc<[u32]>> for ByteWeighter {
 #[derive(Debug, Clone, Default)]
 struct EvictedSegments(Arc<AtomicU64>);
 
-impl Lifecycle<u128, Arc<[u32]>> for EvictedSegments {
+impl Lifecycle<SegmentKey, Arc<[u32]>> for EvictedSegments {
     /// Freed when the cache's lock has been released.
     type RequestState = Vec<Arc<[u32]>>;
 
-    fn on_evict(&self, dropped: &mut Self::RequestState, _: u128, ids: Arc<[u32]>) {
+    fn on_evict(&self, dropped: &mut Self::RequestState, _: SegmentKey, ids: Arc<[u32]>) {
         self.0.fetch_add(1, Relaxed);
         dropped.push(ids);
     }
@@ -186,7 +190,7 @@ mod tests {
         let cache = TokenCache::new(1 << 20);
         let misses_of_turn = |keys: Range<u128>| {
             let before = cache.stats().misses;
-            for key in keys.filter(|key| cache.get(*key).is_none()) {
+            for key in keys.map(SegmentKey).filter(|key| cache.get(*key).is_none()) {
                 cache.insert(key, &[0; 232]);
             }
             cache.stats().misses - before

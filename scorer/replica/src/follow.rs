@@ -21,11 +21,11 @@ use crate::replica::{Replica, WENT_BACK_THRESHOLD};
 use crate::unheard_log::UnheardLog;
 
 /// Steps of clearing the blocks of ended holders and of compacting the index, per watch item.
-const SWEEP_STEPS: usize = 8192;
+const PURGE_STEPS: usize = 8192;
 
-/// The pause after a sweep that has left no work. Compaction after every item would move blocks out of
+/// The pause after a purge that has left no work. Compaction after every item would move blocks out of
 /// pages that the next items empty or fill anyway.
-const SWEEP_PAUSE: Duration = Duration::from_millis(900);
+const PURGE_PAUSE: Duration = Duration::from_millis(900);
 
 /// The pause before a replica follows its store back. By default, a node or a Redis follower that has
 /// been out of date for this long serves no watch, so the next snapshot is not a lagging one's.
@@ -153,7 +153,7 @@ async fn follow_watch(
     let mut items = watch.watch_from(*resume);
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
-    let mut sweep_at = Instant::now();
+    let mut purge_at = Instant::now();
     let mut unheard_log = UnheardLog::default();
     loop {
         let item = match next_item(&mut items, deadline).await {
@@ -199,8 +199,8 @@ async fn follow_watch(
         }
 
         let now = Instant::now();
-        if staged.is_none() && now >= sweep_at && !replica.content().index().sweep(SWEEP_STEPS) {
-            sweep_at = now + SWEEP_PAUSE;
+        if staged.is_none() && now >= purge_at && !replica.content().index().purge(PURGE_STEPS) {
+            purge_at = now + PURGE_PAUSE;
         }
         if staged.is_none() {
             unheard_log.update(replica, now);

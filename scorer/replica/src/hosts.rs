@@ -12,8 +12,11 @@ use smallvec::SmallVec;
 #[derive(Debug, Default)]
 pub(crate) struct Hosts {
     hasher: RandomState,
-    slots: HashMap<u64, SmallVec<[usize; 2]>>,
+    slots: HashMap<AddressHash, SmallVec<[usize; 2]>>,
 }
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct AddressHash(u64);
 
 #[derive(Hash)]
 enum Port<'a> {
@@ -42,7 +45,7 @@ impl Hosts {
     #[inline]
     pub(crate) fn at(&self, address: &str) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(address);
-        let slots = |port: Port<'_>| self.slots.get(&self.hasher.hash_one((host, port)));
+        let slots = |port: Port<'_>| self.slots.get(&self.hash(host, port));
         let lists = match port {
             Some(_) => [slots(Port::Exactly(None)), slots(Port::Exactly(port))],
             None => [slots(Port::Any), None],
@@ -50,9 +53,14 @@ impl Hosts {
         lists.into_iter().flatten().flatten().copied()
     }
 
-    fn hashes(&self, address: &str) -> [u64; 2] {
+    #[inline]
+    fn hash(&self, host: &str, port: Port<'_>) -> AddressHash {
+        AddressHash(self.hasher.hash_one((host, port)))
+    }
+
+    fn hashes(&self, address: &str) -> [AddressHash; 2] {
         let (host, port) = host_and_port(address);
-        [Port::Any, Port::Exactly(port)].map(|port| self.hasher.hash_one((host, port)))
+        [Port::Any, Port::Exactly(port)].map(|port| self.hash(host, port))
     }
 }
 

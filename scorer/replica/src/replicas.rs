@@ -8,7 +8,7 @@ use futures::future::select_all;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
-use scorer_analytics::{BlockHistory, StoredBlocks};
+use scorer_analytics::{SeenBlocks, StoredBlocks};
 use scorer_index::IndexLimits;
 
 use crate::memory::MemoryShare;
@@ -101,8 +101,8 @@ impl Replicas {
         self.iter().map(|replica| &replica.stored_blocks)
     }
 
-    pub fn block_histories(&self) -> impl Iterator<Item = &BlockHistory> {
-        self.stored_blocks().map(|blocks| &blocks.history)
+    pub fn seen_blocks(&self) -> impl Iterator<Item = &SeenBlocks> {
+        self.stored_blocks().map(|blocks| &blocks.seen_blocks)
     }
 
     /// Notes that an engine has got a request's blocks by KV transfer.

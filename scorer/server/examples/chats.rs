@@ -1,10 +1,10 @@
-//! What a question about a chat costs, from its body to the answer, over HTTP.
+//! What a query about a chat costs, from its body to the answer, over HTTP.
 //!
 //! `cargo run --release -p scorer-server --example chats -- [--model DIRECTORY]`
 //!
 //! Chats are made of this project's pages, in a new order each time, and asked about one
 //! after the other. Times are in milliseconds: the median by the clock, and in brackets
-//! the server's CPU time for one question (Linux only).
+//! the server's CPU time for one query (Linux only).
 
 #![expect(clippy::print_stdout, reason = "the figures are the output")]
 
@@ -67,7 +67,7 @@ impl Texts {
         }
     }
 
-    /// A question or an answer, begun as no other.
+    /// A message, begun as no other.
     fn message(&mut self, role: &str) -> Value {
         let mut text = format!("{:x}:", self.random.random::<u32>());
         for _ in 0..self.random.random_range(1..4) {
@@ -104,8 +104,8 @@ impl Chat {
         json!({"model": "m", "messages": self.messages})
     }
 
-    /// A question about no more than is held, or about all token ids.
-    fn question(&self, held_prefix_only: bool) -> Vec<u8> {
+    /// A query about no more than is held, or about all token ids.
+    fn query(&self, held_prefix_only: bool) -> Vec<u8> {
         let body = json!({
             "chat": self.body(),
             "held_prefix_only": held_prefix_only,
@@ -164,7 +164,7 @@ impl Client {
         (start.elapsed(), answer)
     }
 
-    /// Asks one question after the other; what that took, and the answers.
+    /// Asks one query after the other; what that took, and the answers.
     fn ask_all(&mut self, requests: &[Vec<u8>]) -> (String, Vec<Value>) {
         let cpu = cpu_of_others();
         let answered: Vec<_> = requests.iter().map(|request| self.ask(request)).collect();
@@ -306,13 +306,13 @@ fn main() {
             chats.collect()
         };
         let (whole, mut chats) = (chats(), chats());
-        let questions: Vec<_> = whole.iter().map(|chat| chat.question(false)).collect();
-        let (all, answers) = client.ask_all(&questions);
+        let queries: Vec<_> = whole.iter().map(|chat| chat.query(false)).collect();
+        let (all, answers) = client.ask_all(&queries);
         for (chat, answer) in whole.iter().zip(answers) {
             assert_eq!(answer["token_ids"], json!(chat.tokens(&model)));
         }
-        let questions: Vec<_> = chats.iter().map(|chat| chat.question(true)).collect();
-        let (short, answers) = client.ask_all(&questions);
+        let queries: Vec<_> = chats.iter().map(|chat| chat.query(true)).collect();
+        let (short, answers) = client.ask_all(&queries);
         for answer in answers {
             assert_eq!(answer["prompt_tokens_estimated"], true);
         }
@@ -321,7 +321,7 @@ fn main() {
         for chat in &mut chats {
             runtime.block_on(fleet.publish(&chat.tokens(&model)));
             texts.turn(chat);
-            client.ask(&chat.question(true));
+            client.ask(&chat.query(true));
         }
         let mut held = Vec::new();
         for chat in &mut chats {
@@ -330,8 +330,8 @@ fn main() {
             held.push(tokens.len());
             texts.turn(chat);
         }
-        let questions: Vec<_> = chats.iter().map(|chat| chat.question(true)).collect();
-        let (next, answers) = client.ask_all(&questions);
+        let queries: Vec<_> = chats.iter().map(|chat| chat.query(true)).collect();
+        let (next, answers) = client.ask_all(&queries);
         for (held, answer) in held.iter().zip(answers) {
             let reusable = answer["endpoints"][0]["reusable_tokens"].as_u64();
             assert!(reusable.is_some_and(|reusable| reusable as usize + 64 > *held));

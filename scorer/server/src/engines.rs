@@ -35,13 +35,13 @@ pub use probes::Probe;
 
 pub(crate) use agreement::{HitDifference, model_entry};
 pub(crate) use answers::{EngineAnswers, NoAnswer};
-pub(crate) use clients::{RenderRoutes, TokenClient};
+pub(crate) use clients::{RECHECK_INTERVAL, RenderRoutes, TokenClient};
 pub(crate) use comparisons::{Difference, IdentifiedEngine, template_of};
 pub(crate) use hybrid_caches::HybridCaches;
 pub(crate) use latency::PromptClass;
 pub(crate) use model_engine::ModelEngine;
 pub(crate) use probe_record::{ProbeRecord, ProbeResult};
-pub(crate) use render::{EngineTokens, RenderRequest};
+pub(crate) use render::{EngineTokens, RenderRequest, RequestHash};
 pub(crate) use renderings::{Rendering, RenderingId, Renderings};
 pub(crate) use served::BaseModel;
 pub(crate) use template::{APIS, ProbedTemplate};

@@ -30,9 +30,9 @@ pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
     // An engine may evict a prefix while the request for it waits in its queue.
     let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
     let now = Instant::now();
-    let mut histories = resolver.replicas.block_histories();
+    let mut seen_by_store = resolver.replicas.seen_blocks();
     decision.held_prefix_removed =
-        histories.any(|history| history.was_removed_within(key, period, now));
+        seen_by_store.any(|seen_blocks| seen_blocks.was_removed_within(key, period, now));
 
     let view = View::of(&resolver.replicas);
     let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);

@@ -58,10 +58,10 @@ mod tests {
     #[tokio::test]
     async fn answers_come_while_the_callers_own_threads_are_busy() {
         let runtime = ScoringRuntime::new().unwrap();
-        let (asked, question) = tokio::sync::oneshot::channel::<u32>();
+        let (asked, query) = tokio::sync::oneshot::channel::<u32>();
         let (answer, answered) = std::sync::mpsc::sync_channel(1);
         let work = async move {
-            let number = question.await.unwrap();
+            let number = query.await.unwrap();
             answer.send(number + 1).unwrap();
         };
         let running = runtime.run(work);

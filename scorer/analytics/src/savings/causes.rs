@@ -6,7 +6,7 @@
 //!             hit              index     the index                               by its text
 //! ```
 //! The scorer traces the prompt's blocks through the index when the request is routed. Beyond them
-//! only the text is known, from [`PromptHistory`].
+//! only the text is known, from [`SentPrompts`].
 
 use std::time::Instant;
 
@@ -17,8 +17,8 @@ use proto_api::v1::{
 };
 
 use super::hits::Basis;
-use super::prompt_history::{Comparison, PromptHistory, Use};
 use super::reasons::{CauseKind, Reason};
+use super::sent_prompts::{Comparison, SentPrompts, Use};
 use super::tally::{Sum, Sums, Tally};
 use crate::counters::CounterSums;
 
@@ -48,7 +48,7 @@ struct Explanation {
     changed_at: Option<String>,
 }
 
-impl PromptHistory {
+impl SentPrompts {
     /// Counts a request that an engine of this cluster has answered, explains it, and remembers its
     /// packed `checkpoints`. `is_counted` says whether the engine's own counters are read too.
     pub(crate) fn explain(

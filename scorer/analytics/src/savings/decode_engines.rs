@@ -9,7 +9,7 @@ use proto_api::host_and_port;
 const REPORTED_TTL: Duration = Duration::from_secs(60 * 60);
 const REPORTED_MAX: usize = 1 << 16;
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Has addresses with and without their ports, because topics may have either form.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct DecodeEngines {
     described: HashSet<String>,
     /// When a picker last reported each engine as the decode engine of a request.
     reported: HashMap<String, Instant>,
-    swept_at: Option<Instant>,
+    purged_at: Option<Instant>,
 }
 
 impl DecodeEngines {
@@ -38,7 +38,7 @@ impl DecodeEngines {
     }
 
     pub(super) fn report(&mut self, address: &str, now: Instant) {
-        self.sweep_if_due(now);
+        self.purge_if_due(now);
 
         for name in names(address) {
             if let Some(reported_at) = self.reported.get_mut(name) {
@@ -54,13 +54,13 @@ impl DecodeEngines {
         self.described.contains(name) || reported_at.is_some_and(|last| now - *last < REPORTED_TTL)
     }
 
-    fn sweep_if_due(&mut self, now: Instant) {
+    fn purge_if_due(&mut self, now: Instant) {
         if self
-            .swept_at
-            .is_none_or(|last| now - last >= SWEEP_INTERVAL)
+            .purged_at
+            .is_none_or(|last| now - last >= PURGE_INTERVAL)
         {
             self.reported.retain(|_, last| now - *last < REPORTED_TTL);
-            self.swept_at = Some(now);
+            self.purged_at = Some(now);
         }
     }
 }

@@ -18,7 +18,7 @@ const LIVE_MESSAGES: u64 = 8;
 /// Follows the batches of one holder.
 #[derive(Debug, Default)]
 pub(super) struct ReplayDetector {
-    /// False at first for a holder of a snapshot, whose history is no part of the deltas.
+    /// False at first for a holder of a snapshot, whose past is no part of the deltas.
     is_behind: bool,
     /// The sequence number of the next message.
     next: u64,

@@ -21,8 +21,8 @@ use super::more_cache::TIMES;
 use super::repairs::{Repair, RepairDetector};
 use super::replay::ReplayDetector;
 use super::tally::{PendingSums, Sum, Tally};
-use crate::block_history::BlockHistory;
 use crate::observed_index::{IndexView, ObservedIndex};
+use crate::seen_blocks::SeenBlocks;
 
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.
@@ -37,7 +37,7 @@ const PREFETCH_BLOCKS: usize = 4;
 #[derive(Debug, Default)]
 pub struct StoredBlocks {
     pub(super) tally: Arc<Tally>,
-    pub history: BlockHistory,
+    pub seen_blocks: SeenBlocks,
     state: Mutex<State>,
 }
 
@@ -163,10 +163,10 @@ impl StoredBlocks {
         }
 
         index.view().prefetch(&first_keys);
-        self.history.prefetch(&first_keys);
+        self.seen_blocks.prefetch(&first_keys);
     }
 
-    /// Queries run meanwhile, so the history learns of a loss before the index does, and of a new
+    /// Queries run meanwhile, so `seen_blocks` learns of a loss before the index does, and of a new
     /// block after it. A block that is just being stored then never looks lost.
     fn apply(
         &self,
@@ -188,7 +188,7 @@ impl StoredBlocks {
             Delta::HolderEnded { holder } => {
                 state.end(holder);
                 if view.is_confirmed(holder) && view.held_by(holder) != [0; _] {
-                    self.history.note_loss(batch.now);
+                    self.seen_blocks.note_loss(batch.now);
                 }
             }
             Delta::Removed {
@@ -205,7 +205,7 @@ impl StoredBlocks {
                     if !batch.repair.is_sweep {
                         state.removed(&view, holder, medium, keys, batch);
                     }
-                    self.history.note_removed(&evicted, batch.now);
+                    self.seen_blocks.note_removed(&evicted, batch.now);
                 }
             }
             Delta::Stored {
@@ -228,7 +228,7 @@ impl StoredBlocks {
         drop(view);
         index.apply(delta);
         if let Some(keys) = stored {
-            self.history.note_stored(keys, batch.now);
+            self.seen_blocks.note_stored(keys, batch.now);
         }
     }
 
@@ -236,7 +236,7 @@ impl StoredBlocks {
     pub fn start_over(&self) {
         let mut state = self.state.lock();
         if !state.streams.is_empty() {
-            self.history.note_loss(Instant::now());
+            self.seen_blocks.note_loss(Instant::now());
         }
         state.streams = HashMap::new();
         state.evicted = EvictedByModel::default();

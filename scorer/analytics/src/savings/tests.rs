@@ -559,7 +559,7 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
 
 #[test]
 fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period() {
-    let mut history = PromptHistory::default();
+    let mut seen_blocks = SentPrompts::default();
     let tally = Tally::default();
     let began = Instant::now();
     for (minute, words, key, conversation) in [
@@ -575,7 +575,7 @@ fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period()
             ..decision(words, 60_000 * u64::from(minute), [0, 0])
         };
         let now = began + HOUR / 60 * minute;
-        history.explain(&request, &request.marks, "m", false, &tally, now);
+        seen_blocks.explain(&request, &request.marks, "m", false, &tally, now);
     }
 
     let causes_of_last = |period| {

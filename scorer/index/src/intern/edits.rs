@@ -15,7 +15,7 @@ pub(crate) enum Edit {
     Add { slot: u32, medium: Medium },
     /// Removes the slot's copy on this medium.
     Remove { slot: u32, medium: Medium },
-    /// Removes the holders of the sweep's current round.
+    /// Removes the holders of the purge's current pass.
     Clean,
 }
 

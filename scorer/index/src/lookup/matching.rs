@@ -166,7 +166,7 @@ impl MatchCollector {
     #[inline]
     pub(crate) fn push_uniform(
         &mut self,
-        roster: &[AtomicU64],
+        holder_slots: &[AtomicU64],
         mut slots: u64,
         blocks: u32,
         fastest: Medium,
@@ -174,7 +174,7 @@ impl MatchCollector {
         let mut added = 0;
         let spare = self.spare_capacity();
         while slots != 0 {
-            let holder = roster
+            let holder = holder_slots
                 .get(slots.trailing_zeros() as usize)
                 .and_then(live_holder);
             spare[added % SPAN_CAPACITY] = holder.unwrap_or(Holder(0));

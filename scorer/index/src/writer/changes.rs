@@ -206,7 +206,7 @@ impl Writer {
     }
 
     pub(super) fn count(&mut self, slot: u32, medium: Medium, change: i64) {
-        self.roster.count(slot, medium, change);
+        self.holder_slots.count(slot, medium, change);
         self.memberships = self.memberships.saturating_add_signed(change);
     }
 }

@@ -76,7 +76,7 @@ fn write(index: &PrefixIndex, round: u32, ended: &AtomicU32) {
             medium: Medium::Gpu,
             keys,
         });
-        index.sweep(1 + round as usize % 300);
+        index.purge(1 + round as usize % 300);
     }
     index.apply(&Delta::HolderEnded { holder: passing });
     ended.store(passing.0, Ordering::Release);
@@ -169,7 +169,7 @@ fn turn(index: &PrefixIndex, generation: u64, newest: &AtomicU64) {
         keys: all,
     });
     for _ in 0..40 {
-        index.sweep(256);
+        index.purge(256);
     }
     if let Some(old) = generation.checked_sub(2) {
         index.apply(&Delta::Removed {

@@ -63,11 +63,11 @@ fn ended_holders_give_their_memory_back() {
             });
         }
         assert_eq!(index.stats().memberships, 0);
-        assert!(index.stats().pending_sweep > 0);
-        while index.sweep(10_000) {}
+        assert!(index.stats().pending_purge > 0);
+        while index.purge(10_000) {}
         let after = index.stats();
         assert_eq!(
-            (after.blocks, after.holder_sets, after.pending_sweep),
+            (after.blocks, after.holder_sets, after.pending_purge),
             (0, 0, 0)
         );
         assert!(
@@ -79,7 +79,7 @@ fn ended_holders_give_their_memory_back() {
     }
 }
 
-/// Without calls of `sweep`, ended holders' blocks must be freed as fast as new ones are stored.
+/// Without calls of `purge`, ended holders' blocks must be freed as fast as new ones are stored.
 #[test]
 fn restarts_without_idle_time_do_not_let_memory_grow() {
     let index = PrefixIndex::new(IndexLimits::default());
@@ -112,7 +112,7 @@ fn evictions_here_and_there_give_memory_back() {
     let full = index.stats().bytes;
     // One block in ten stays, so no page becomes empty by itself.
     index.apply(&removed(1, (0..400_000).filter(|key| key % 10 != 0)));
-    while index.sweep(10_000) {}
+    while index.purge(10_000) {}
     let stats = index.stats();
     assert_eq!(stats.blocks, 40_000);
     assert!(stats.bytes < full / 3, "{} of {full}", stats.bytes);
@@ -124,7 +124,7 @@ fn evictions_here_and_there_give_memory_back() {
 /// A block that is moved while a round is under way must not escape the round:
 /// the ended holder's slot would still be in its set when the next holder gets it.
 #[test]
-fn blocks_that_move_during_a_sweep_are_swept() {
+fn blocks_that_move_during_a_purge_are_purged() {
     let index = PrefixIndex::new(IndexLimits::default());
     (1..=3).for_each(|holder| index.apply(&began(holder)));
     index.apply(&stored(1, 0..100_000));
@@ -139,10 +139,10 @@ fn blocks_that_move_during_a_sweep_are_swept() {
         let next = holder.max(3) + 1;
         index.apply(&began(next));
         index.apply(&stored(next, some()));
-        index.sweep(20_000);
+        index.purge(20_000);
     }
     index.apply(&Delta::HolderEnded { holder: Holder(7) });
-    while index.sweep(500) {}
+    while index.purge(500) {}
     for newcomer in 8..12 {
         index.apply(&began(newcomer));
         for key in some() {
@@ -168,10 +168,10 @@ fn many_different_sets_give_memory_back() {
             holder: Holder(holder),
         });
     }
-    while index.sweep(10_000) {}
+    while index.purge(10_000) {}
     // The sets of the last ten are in pages that the first round left sparse.
     index.apply(&stored(999, 0..1));
-    while index.sweep(10_000) {}
+    while index.purge(10_000) {}
     let stats = index.stats();
     assert!(
         stats.bytes < full.bytes / 3,
@@ -199,7 +199,7 @@ fn beyond_the_limit_blocks_are_refused_and_counted() {
     assert_eq!(blocks_of(&index, 2, 0..100_000), 0);
 
     index.apply(&Delta::HolderEnded { holder: Holder(1) });
-    while index.sweep(10_000) {}
+    while index.purge(10_000) {}
     let refused = index.overflowed();
     index.apply(&stored(2, 0..20_000));
     assert_eq!(index.overflowed(), refused, "there is room again");
@@ -214,10 +214,10 @@ fn idle_upkeep_goes_on_until_all_of_the_table_fits() {
     // Too few removals for a sub-table to shrink at once, but enough for it to shrink when idle.
     index.apply(&removed(1, 0..30_000));
     let before = index.bytes();
-    while index.sweep(1_000) {}
+    while index.purge(1_000) {}
     let fits = index.bytes();
     assert!(fits < before, "{fits} of {before}");
-    while index.sweep(10_000_000) {}
+    while index.purge(10_000_000) {}
     assert_eq!(index.bytes(), fits, "nothing was left to give back");
 }
 
@@ -251,7 +251,7 @@ fn what_is_told_again_counts_once_while_sets_are_moved() {
     assert_eq!(index.stats().memberships, kept);
     let again: Vec<u64> = (0..blocks).step_by(4).collect();
     for _ in 0..200 {
-        index.sweep(64);
+        index.purge(64);
         let has = again.iter().filter(|block| holds(7, **block));
         index.apply(&stored(7, has.copied()));
         let has_not = again.iter().filter(|block| !holds(7, **block));
@@ -266,18 +266,18 @@ fn what_is_told_again_counts_once_while_sets_are_moved() {
 }
 
 #[test]
-fn sweeps_of_any_size_end_and_leave_nothing_to_do() {
+fn purges_of_any_size_end_and_leave_nothing_to_do() {
     for budget in [1, 4096] {
         let (index, kept) = sparse_sets(300, 12_000);
         let mut calls = 0;
-        while index.sweep(budget) {
+        while index.purge(budget) {
             calls += 1;
             assert!(calls < 1_000_000, "no end with {budget} steps a call");
         }
-        let swept = index.stats();
-        assert_eq!(swept.memberships, kept);
-        index.sweep(1 << 20);
-        assert_eq!(index.stats().bytes, swept.bytes, "{budget}");
+        let purged = index.stats();
+        assert_eq!(purged.memberships, kept);
+        index.purge(1 << 20);
+        assert_eq!(index.stats().bytes, purged.bytes, "{budget}");
     }
 }
 
@@ -287,7 +287,7 @@ fn a_few_free_pages_of_a_large_index_are_kept_for_the_next_blocks() {
     index.apply_all(&[began(1), stored(1, 0..400_000)]);
     let bytes_without = |keys| {
         index.apply(&removed(1, keys));
-        while index.sweep(1 << 20) {}
+        while index.purge(1 << 20) {}
         index.bytes()
     };
     let full = bytes_without(0..0);
@@ -312,7 +312,7 @@ fn a_conversation_is_matched_exactly_after_its_turns_have_moved_or_left() {
     for turn in (10..20).rev() {
         index.apply(&removed(1, turn * TURN..turn * TURN + 1));
         index.apply(&removed(2, others(turn)));
-        while index.sweep(1_000) {}
+        while index.purge(1_000) {}
         index.apply(&stored(1, others(turn).take(300)));
         assert_eq!(matched(), [turn * TURN; 2]);
     }
@@ -330,7 +330,7 @@ fn compaction_ends_with_runs_of_any_length() {
         }
 
         index.apply(&Delta::HolderEnded { holder: Holder(1) });
-        assert!((0..1_000).any(|_| !index.sweep(1_000)), "{length}");
+        assert!((0..1_000).any(|_| !index.purge(1_000)), "{length}");
         for number in runs.step_by(3) {
             assert_eq!(u64::from(blocks_of(&index, 0, run(number))), length);
         }

@@ -66,7 +66,7 @@ impl Snapshot {
 
     /// Whether the file is cached, or recorded as absent from the hub.
     pub(super) fn knows(&self, file: &str) -> bool {
-        self.has(file) || self.absence_marker(file).exists()
+        self.has(file) || self.absence_file(file).exists()
     }
 
     /// Whether the snapshot is usable when the hub is unreachable. Without the configuration file
@@ -75,7 +75,7 @@ impl Snapshot {
         has_vocabulary(&self.path) && self.knows(CONFIG_FILE)
     }
 
-    fn absence_marker(&self, file: &str) -> PathBuf {
+    fn absence_file(&self, file: &str) -> PathBuf {
         self.model.join(".no_exist").join(&self.commit).join(file)
     }
 
@@ -106,7 +106,7 @@ impl Snapshot {
 
     /// Remembers that the hub has no such file.
     pub(super) fn add_absent(&self, file: &str) -> Result<(), HubError> {
-        write_atomically(&self.absence_marker(file), b"")
+        write_atomically(&self.absence_file(file), b"")
     }
 
     /// Points `revision` at this snapshot. Call it last, so that a reader never finds a revision

@@ -10,6 +10,7 @@ use super::{Model, kimi};
 use crate::prompt::PromptError;
 use crate::read::TokenizeOptions;
 use crate::serving::ModelFamily;
+use crate::token_cache::SegmentKey;
 
 /// The least bytes of a segment and of one tokenising step, unless the text ends earlier.
 const SEGMENT_BYTES: usize = 1024;
@@ -43,7 +44,7 @@ pub struct PromptText {
 /// The segment that is being tokenised; see [`crate::token_cache`].
 #[derive(Debug, Clone, Copy, Default)]
 struct Segment {
-    key: u128,
+    key: SegmentKey,
     end: usize,
     /// The index of its first token id.
     first: usize,

@@ -26,7 +26,7 @@ use super::publishers::PublisherClients;
 use super::selection::EngineSelection;
 use crate::engines::{
     EngineAnswers, EngineTokens, Engines, NoAnswer, PromptClass, RenderRequest, Rendering,
-    RenderingId, TokenClient, TokenizeError,
+    RenderingId, RequestHash, TokenClient, TokenizeError,
 };
 use crate::error::ScoreError;
 use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
@@ -86,7 +86,7 @@ pub(crate) struct EngineTokenizer {
     publishers: Arc<PublisherClients>,
     /// Counts the prompts, for the round-robin.
     rotation: AtomicUsize,
-    cache: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
+    cache: Cache<RequestHash, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
     results: Counters<1>,
 }
@@ -94,8 +94,8 @@ pub(crate) struct EngineTokenizer {
 #[derive(Debug, Clone)]
 struct ByteWeighter;
 
-impl Weighter<u128, Arc<EngineTokens>> for ByteWeighter {
-    fn weight(&self, _: &u128, tokens: &Arc<EngineTokens>) -> u64 {
+impl Weighter<RequestHash, Arc<EngineTokens>> for ByteWeighter {
+    fn weight(&self, _: &RequestHash, tokens: &Arc<EngineTokens>) -> u64 {
         tokens.bytes()
     }
 }
@@ -146,7 +146,7 @@ pub(super) struct EnginePrompt {
     request: RenderRequest,
     lora: Option<Lora>,
     salt: Option<CacheSalt>,
-    hash: u128,
+    hash: RequestHash,
     class: PromptClass,
 }
 

@@ -12,11 +12,10 @@ use proto_api::Candidate;
 use tokio::time::Instant;
 
 use crate::candidates::CandidateSet;
-use crate::engines::{Engines, Rendering, TokenClient, TokenizeError, model_entry};
+use crate::engines::{
+    Engines, RECHECK_INTERVAL, Rendering, TokenClient, TokenizeError, model_entry,
+};
 use crate::view::View;
-
-/// How long an engine's version and routes are remembered. Its restarts are not seen here.
-const CLIENT_TTL: Duration = Duration::from_secs(600);
 
 /// How often the engine version that serves a model is checked, and at how many engines at most.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -43,13 +42,13 @@ impl PublisherClients {
     pub(super) fn client(&self, address: SocketAddr) -> Arc<TokenClient> {
         let mut clients = self.clients.lock();
         if let Some((client, made_at)) = clients.get(&address)
-            && made_at.elapsed() < CLIENT_TTL
+            && made_at.elapsed() < RECHECK_INTERVAL
         {
             return Arc::clone(client);
         }
 
         // The remaining entries are bounded by the number of engines.
-        clients.retain(|_, (_, made_at)| made_at.elapsed() < CLIENT_TTL);
+        clients.retain(|_, (_, made_at)| made_at.elapsed() < RECHECK_INTERVAL);
 
         let location = EngineLocation::of(address);
         let client = Arc::new(TokenClient::new(location, self.engines.key.clone(), None));

@@ -12,7 +12,7 @@ use crate::engines::{
 };
 use crate::tokenize::Prepared;
 
-pub(super) struct ProbeRound<'a> {
+pub(super) struct ProbeSeries<'a> {
     engines: &'a Arc<Engines>,
     engine: &'a ModelEngine,
     /// The rules by which the scorer renders its side. Settings can make them another version's.
@@ -23,7 +23,7 @@ pub(super) struct ProbeRound<'a> {
     pub(super) has_untokenized: bool,
 }
 
-impl<'a> ProbeRound<'a> {
+impl<'a> ProbeSeries<'a> {
     pub(super) fn new(engines: &'a Arc<Engines>, engine: &'a ModelEngine, rules: Engine) -> Self {
         let render = match engine.version {
             Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderRoutes::Open,
@@ -47,7 +47,7 @@ impl<'a> ProbeRound<'a> {
         self.loaded.is_some()
     }
 
-    /// A probe that the engine refuses says nothing, but a round needs one answer.
+    /// A probe that the engine refuses says nothing, but a series needs one answer.
     pub(super) async fn run(&mut self) -> Result<ProbeResult, TokenizeError> {
         let name = &self.engine.listed_name;
         let mut probes = Probe::all(name);

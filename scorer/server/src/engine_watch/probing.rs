@@ -10,9 +10,10 @@ use futures::stream::FuturesUnordered;
 use scorer_prompt::with_causes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::probe_series::ProbeRound;
+use super::probe_series::ProbeSeries;
 use crate::engines::{
-    BaseModel, Engines, ModelEngine, NoAnswer, ProbeRecord, ProbedTemplate, RenderingId,
+    BaseModel, Engines, ModelEngine, NoAnswer, ProbeRecord, ProbedTemplate, RECHECK_INTERVAL,
+    RenderingId,
 };
 use crate::view::View;
 
@@ -20,22 +21,19 @@ use crate::view::View;
 pub(super) const TICK: Duration = Duration::from_millis(250);
 
 /// The budget: how many engines' probes begin in one [`TICK`], and how many run at once.
-const ROUNDS_PER_TICK: usize = 2;
-const ROUNDS_IN_FLIGHT: usize = 8;
+const SERIES_PER_TICK: usize = 2;
+const SERIES_IN_FLIGHT: usize = 8;
 
-/// The time between two repeated rounds, among all engines.
+/// The time between two repeated series, among all engines.
 const REPEAT_GAP: Duration = Duration::from_secs(1);
-
-/// Finds the restarts that nobody has seen.
-const INTERVAL: Duration = Duration::from_secs(600);
 
 /// For the engines of a rendering that is in doubt.
 const INTERVAL_IN_DOUBT: Duration = Duration::from_secs(30);
 
-/// After a round without an answer. It doubles up to [`INTERVAL`].
+/// After a series without an answer. It doubles up to [`RECHECK_INTERVAL`].
 const FIRST_RETRY: Duration = Duration::from_secs(2);
 
-/// So many retries do not wait behind the repeated rounds of a large fleet.
+/// So many retries do not wait behind the repeated series of a large fleet.
 const URGENT_RETRIES: u32 = 3;
 
 /// The most urgent first.
@@ -47,7 +45,7 @@ enum Urgency {
     Joined(Reverse<Instant>),
     /// One of the first [`URGENT_RETRIES`].
     Retry,
-    /// With the time since which the round is due.
+    /// With the time since which the series is due.
     Repeat(Instant),
 }
 
@@ -56,12 +54,12 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut rounds = FuturesUnordered::new();
+    let mut running = FuturesUnordered::new();
     let mut has_new_template = false;
     let mut next_repeat = Instant::now();
     loop {
         tokio::select! {
-            Some(is_new) = rounds.next() => {
+            Some(is_new) = running.next() => {
                 has_new_template |= is_new;
                 continue;
             }
@@ -75,7 +73,7 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
         let agreement = &engines.agreement;
         agreement.retain(|model, id| engines.renderings_in_use(model).contains(&id));
 
-        let budget = ROUNDS_PER_TICK.min(ROUNDS_IN_FLIGHT - rounds.len());
+        let budget = SERIES_PER_TICK.min(SERIES_IN_FLIGHT - running.len());
         for (urgency, engine) in due_engines(engines).into_iter().take(budget) {
             if let Urgency::Repeat(_) = urgency {
                 if Instant::now() < next_repeat {
@@ -84,7 +82,7 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
                 next_repeat = Instant::now() + REPEAT_GAP;
             }
             engine.probes.lock().is_running = true;
-            rounds.push(probe(engines, engine));
+            running.push(probe(engines, engine));
         }
     }
 }
@@ -139,9 +137,9 @@ fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
 
 fn time_to_next(record: &ProbeRecord, is_in_doubt: impl FnOnce() -> bool) -> Duration {
     match record.failures.checked_sub(1) {
-        Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(INTERVAL),
+        Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(RECHECK_INTERVAL),
         None if is_in_doubt() => INTERVAL_IN_DOUBT,
-        None => INTERVAL,
+        None => RECHECK_INTERVAL,
     }
 }
 
@@ -164,9 +162,9 @@ fn is_left_to_engines(engines: &Engines, model: &str, base: &BaseModel) -> bool 
 async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
     let model = &engine.model;
     let rules = engines.rules_at(model, &engine.address);
-    let mut round = ProbeRound::new(engines, &engine, rules);
+    let mut series = ProbeSeries::new(engines, &engine, rules);
     let began = Instant::now();
-    let answered = round.run().await;
+    let answered = series.run().await;
 
     let assumed = engines.rendering_at(model, &engine.address).template;
     let template = answered.as_ref().map_or(assumed, |result| result.template);
@@ -185,12 +183,12 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
     let mut record = engine.probes.lock();
     record.is_running = false;
     record.ended_at = Some(Instant::now());
-    record.had_tokenizer = round.has_tokenizer();
+    record.had_tokenizer = series.has_tokenizer();
     let readiness = match answered {
         Ok(result) => {
             record.failures = 0;
             record.result = Some(result);
-            engine.client.resume(engine.version, round.render)
+            engine.client.resume(engine.version, series.render)
         }
         Err(error) => {
             tracing::debug!(
@@ -208,7 +206,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
     };
     drop(record);
 
-    let needs_engines = round.has_untokenized || template.differs();
+    let needs_engines = series.has_untokenized || template.differs();
     if needs_engines && engines.settings.asks_about_prompts() {
         let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error, began));
         let id = RenderingId { rules, template };

@@ -15,11 +15,14 @@ use super::call::{self, TokenizeError};
 use super::render::{EngineTokens, RenderRequest, TOKENIZE, render_route};
 use super::renderings::rules_of;
 
+/// How long an engine's routes, version and template are believed. It may have restarted unseen.
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+
 /// How long an engine is skipped after it has failed, unless it answers its probes or restarts.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// The same for an engine without any route that tokenises.
-const PAUSE_WITHOUT_ROUTE: Duration = Duration::from_secs(600);
+const PAUSE_WITHOUT_ROUTE: Duration = RECHECK_INTERVAL;
 
 /// An endpoint may be another gateway, which does not know the regions of a prompt that a scorer sends.
 /// No cluster is in this region, so a gateway refuses the prompt instead of passing it on.

@@ -11,9 +11,9 @@ pub(crate) struct ProbeRecord {
     /// Until the first answer, that of the engine's previous run.
     pub(crate) result: Option<ProbeResult>,
     pub(crate) ended_at: Option<Instant>,
-    /// Rounds in a row without an answer.
+    /// Series of probes in a row without an answer.
     pub(crate) failures: u32,
-    /// Whether the scorer had the model's tokenizer in the last round.
+    /// Whether the scorer had the model's tokenizer in the last series.
     pub(crate) had_tokenizer: bool,
     pub(crate) is_running: bool,
 }

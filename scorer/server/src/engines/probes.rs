@@ -115,18 +115,18 @@ impl Probe {
     /// The probes of the APIs that only vLLM's render routes take.
     pub(crate) fn of_render_routes(model: &str) -> Vec<Self> {
         let schema = json!({"type": "object", "properties": {"city": {"type": "string"}}});
-        let question = json!({"role": "user", "content": "Is it cold?"});
+        let user_turn = json!({"role": "user", "content": "Is it cold?"});
 
         let responses_turns = json!({"instructions": "Be brief.", "input": [
             {"role": "user", "content": [{"type": "input_text", "text": "Hi."}]},
             {"role": "assistant", "content": "Hello."},
-            question,
+            user_turn,
         ]});
         let responses_tools = json!({
             "tools": [{"type": "function", "name": "weather", "description": "Today's weather",
                 "parameters": schema, "strict": false}],
             "input": [
-                question,
+                user_turn,
                 {"type": "function_call", "call_id": "abc123xyz", "name": "weather",
                     "arguments": "{\"city\": \"Oslo\"}"},
                 {"type": "function_call_output", "call_id": "abc123xyz", "output": "-3"},
@@ -144,7 +144,7 @@ impl Probe {
             "messages": [
                 {"role": "user", "content": [{"type": "text", "text": "Hi."}]},
                 {"role": "assistant", "content": "Hello."},
-                question,
+                user_turn,
             ],
         });
         let call = json!({"type": "tool_use", "id": "abc123xyz", "name": "weather", "input": {"city": "Oslo"}});
@@ -153,7 +153,7 @@ impl Probe {
             "max_tokens": 1,
             "tools": [{"name": "weather", "description": "Today's weather", "input_schema": schema}],
             "messages": [
-                question,
+                user_turn,
                 {"role": "assistant", "content": [call]},
                 {"role": "user", "content": [result]},
             ],

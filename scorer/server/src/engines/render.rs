@@ -49,6 +49,10 @@ pub(crate) struct RenderRequest {
     is_approximate: bool,
 }
 
+/// Equal for requests that get the same tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct RequestHash(u128);
+
 impl RenderRequest {
     /// `None` for inputs that engines are not asked about. `parsed` is the parsed `input`. `model`
     /// is the engines' name for the model, and is sent only where the API requires one.
@@ -199,10 +203,10 @@ impl RenderRequest {
 
     /// The cache key, which covers the request and its `scope`. Its 128 bits come from secret seeds, so
     /// clients cannot construct a collision.
-    pub(crate) fn hash(&self, scope: impl Hash, seeds: &[RandomState; 2]) -> u128 {
+    pub(crate) fn hash(&self, scope: impl Hash, seeds: &[RandomState; 2]) -> RequestHash {
         let all = (&scope, self.render, &self.body);
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
-        (u128::from(one) << 64) | u128::from(other)
+        RequestHash((u128::from(one) << 64) | u128::from(other))
     }
 }
 

@@ -35,7 +35,7 @@ const FOUND_SCHEMES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The schemes that are proven for the publishers in question, and then keys alone.
+    /// The schemes that are proven for the publishers that ask, and then keys alone.
     Proven,
     /// For other publishers: the configured scheme, the engines' defaults, and the fleet's schemes.
     Likely,
@@ -95,7 +95,7 @@ pub(super) struct Search {
     recent: RecentPrompts,
     /// By stage.
     budgets: [CpuBudget; 3],
-    /// By stage, the group of prompts whose turn it is.
+    /// By stage, the group of prompts that was searched last.
     next_groups: [usize; 3],
     found_schemes: Vec<HashScheme>,
 }

@@ -142,9 +142,9 @@ async fn over_http_it_is_a_failure_like_others() {
 }
 
 #[tokio::test]
-async fn of_a_stream_one_question_fails() {
+async fn of_a_stream_one_query_fails() {
     let metrics = ScorerMetrics::default();
-    let question = |number: u32| {
+    let query = |number: u32| {
         let metrics = metrics.clone();
         async move {
             let work = async move {
@@ -159,7 +159,7 @@ async fn of_a_stream_one_question_fails() {
                 .map_err(|failure| failure.kind)
         }
     };
-    let answers = futures::future::join_all((0..3).map(question)).await;
+    let answers = futures::future::join_all((0..3).map(query)).await;
     assert_eq!(answers, [Ok(0), Err(FailureKind::Internal), Ok(2)]);
     assert_eq!(panic_count(&metrics), "1");
 }

@@ -1,6 +1,6 @@
 //! The queue of commands for one store.
 //!
-//! A single command would cost a whole round of the store's log, so the commands of concurrent
+//! A single command would cost a whole commit of the store's log, so the commands of concurrent
 //! calls are batched. Two batches may be in flight, which is enough to keep a store busy.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A question whose answer does not grow with the fleet.
+//! A query whose answer does not grow with the fleet.
 
 use std::collections::BTreeSet;
 

@@ -77,8 +77,8 @@ async fn bodies_are_taken_as_they_are() {
             json!({"model": "m", "messages": turns, "max_tokens": 9}),
         ),
     ] {
-        let question = json!({input: body, "include_token_ids": true});
-        let (status, reply) = post(&routes, "/v1/score", question).await;
+        let query = json!({input: body, "include_token_ids": true});
+        let (status, reply) = post(&routes, "/v1/score", query).await;
         assert_eq!(status, StatusCode::OK, "{reply}");
         prompts.push(reply["token_ids"].clone());
     }

@@ -106,7 +106,7 @@ proptest! {
         }
         let keys: Vec<BlockKey> = (0..spreads.len() as u64).map(BlockKey).collect();
         prop_assert_eq!(&answer(&index, &keys, None), &truth);
-        while index.sweep(1 << 20) {}
+        while index.purge(1 << 20) {}
         prop_assert_eq!(&answer(&index, &keys, None), &truth);
         let some: HolderFilter = (0..holders).step_by(3).map(Holder).collect();
         truth.retain(|holder, _| some.contains(holder));

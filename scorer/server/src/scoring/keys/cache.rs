@@ -31,7 +31,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 256;
 /// A bounded cache of the engine hashes of prompt chunks. Shared by all threads.
 #[derive(Debug)]
 pub struct KeyCache {
-    chunks: Cache<u64, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
+    chunks: Cache<ChunkHash, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
     evictions: Evictions,
     capacity_bytes: u64,
     hits: AtomicU64,
@@ -59,19 +59,23 @@ struct HashContext {
     parent: EngineDigest,
 }
 
+/// Of a chunk's tokens and its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct ChunkHash(u64);
+
 #[derive(Debug)]
 struct HashedChunk {
     context: HashContext,
     tokens: Box<[TokenId]>,
-    hashes: Box<[u64]>,
+    hashes: Box<[EngineHash]>,
     last: EngineDigest,
 }
 
 #[derive(Debug, Clone)]
 struct ChunkWeight;
 
-impl Weighter<u64, Arc<HashedChunk>> for ChunkWeight {
-    fn weight(&self, _: &u64, chunk: &Arc<HashedChunk>) -> u64 {
+impl Weighter<ChunkHash, Arc<HashedChunk>> for ChunkWeight {
+    fn weight(&self, _: &ChunkHash, chunk: &Arc<HashedChunk>) -> u64 {
         let lists = size_of_val(&*chunk.tokens) + size_of_val(&*chunk.hashes);
         (CHUNK_OVERHEAD_BYTES + lists) as u64
     }
@@ -81,11 +85,11 @@ impl Weighter<u64, Arc<HashedChunk>> for ChunkWeight {
 #[derive(Debug, Clone, Default)]
 struct Evictions(Arc<AtomicU64>);
 
-impl Lifecycle<u64, Arc<HashedChunk>> for Evictions {
+impl Lifecycle<ChunkHash, Arc<HashedChunk>> for Evictions {
     /// Freed when the cache's lock has been released.
     type RequestState = Vec<Arc<HashedChunk>>;
 
-    fn on_evict(&self, dropped: &mut Self::RequestState, _: u64, chunk: Arc<HashedChunk>) {
+    fn on_evict(&self, dropped: &mut Self::RequestState, _: ChunkHash, chunk: Arc<HashedChunk>) {
         self.0.fetch_add(1, Ordering::Relaxed);
         dropped.push(chunk);
     }
@@ -144,9 +148,8 @@ impl KeyCache {
 
         out.reserve(tokens.len() / size);
         let scope = space.scope();
-        let mut add = |hashes: &[u64]| {
-            let hashes = hashes.iter().copied().map(EngineHash);
-            out.extend(hashes.map(|hash| scope.engine_key(hash)));
+        let mut add = |hashes: &[EngineHash]| {
+            out.extend(hashes.iter().map(|hash| scope.engine_key(*hash)));
         };
         let mut context = HashContext {
             algorithm: hasher.rules().algorithm,
@@ -160,7 +163,8 @@ impl KeyCache {
         let chunks = tokens.chunks_exact(size * (CHUNK_TOKENS / size).max(1));
         let rest = chunks.remainder();
         for tokens in chunks {
-            let hash = LocalHash::of(tokens, &[]).0 ^ context.parent.hash().0.rotate_left(32);
+            let hash =
+                ChunkHash(LocalHash::of(tokens, &[]).0 ^ context.parent.hash().0.rotate_left(32));
             let found = self.chunks.get(&hash);
             let chunk = if let Some(chunk) = found.filter(|chunk| chunk.is(&context, tokens)) {
                 hits += 1;
@@ -200,7 +204,7 @@ fn hashes<'t>(
     hasher: &EngineHasher,
     parent: EngineDigest,
     blocks: impl Iterator<Item = &'t [TokenId]>,
-) -> (Box<[u64]>, EngineDigest) {
+) -> (Box<[EngineHash]>, EngineDigest) {
     // The root's digest may be of another length than the blocks'.
     let is_root = parent == hasher.none_hash();
     let after = if is_root {
@@ -211,7 +215,7 @@ fn hashes<'t>(
     let mut chain = after.unwrap_or_else(|| hasher.root());
 
     let hashes = blocks
-        .map(|block| chain.push(block, &EngineExtras::default()).0)
+        .map(|block| chain.push(block, &EngineExtras::default()))
         .collect();
     (hashes, chain.digest())
 }

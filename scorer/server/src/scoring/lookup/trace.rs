@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{PrefixTrace, PromptExtent};
 use proto_model::{BlockKey, Source};
-use scorer_analytics::BlockHistory;
+use scorer_analytics::SeenBlocks;
 use scorer_replica::{Content, Replicas};
 
 use super::index_query::{HolderMatch, IndexQuery};
@@ -22,7 +22,7 @@ const TAIL_BLOCKS: usize = 256;
 /// Gathers the trace of one prompt from all stores and key plans.
 pub(crate) struct Tracer<'a> {
     /// In the order of the stores.
-    histories: Vec<&'a BlockHistory>,
+    seen_by_store: Vec<&'a SeenBlocks>,
     /// The longest prefix that an engine holds, and the key of its last block.
     held_tokens: u32,
     last_held_key: Option<BlockKey>,
@@ -55,7 +55,7 @@ pub(super) struct Traced<'a> {
 impl<'a> Tracer<'a> {
     pub(crate) fn new(replicas: &'a Replicas) -> Self {
         Self {
-            histories: replicas.block_histories().collect(),
+            seen_by_store: replicas.seen_blocks().collect(),
             held_tokens: 0,
             last_held_key: None,
             furthest: None,
@@ -66,9 +66,9 @@ impl<'a> Tracer<'a> {
     /// a hit would have cost.
     pub(super) fn may_know_more(&self, keys: &[BlockKey]) -> bool {
         let tail = &keys[keys.len().saturating_sub(TAIL_BLOCKS)..];
-        self.histories
+        self.seen_by_store
             .iter()
-            .any(|history| history.may_continue(tail))
+            .any(|seen_blocks| seen_blocks.may_continue(tail))
     }
 
     pub(super) fn add(&mut self, traced: &Traced<'_>, workspace: &mut Workspace) {
@@ -107,14 +107,14 @@ impl<'a> Tracer<'a> {
 
     /// `missing` are the keys after the `held` blocks.
     fn reach(&self, traced: &Traced<'_>, held: usize, missing: &[BlockKey]) -> Reach {
-        let history = self.histories[traced.store];
-        let found = history.find(missing);
+        let seen_blocks = self.seen_by_store[traced.store];
+        let found = seen_blocks.find(missing);
 
         let unseen = missing.len() - found.stored;
         let (past, unseen) = if is_held(traced.query.content, missing.first()) {
             // An engine has just stored the next block, or its hybrid model cannot continue there.
             (found.removed, 0)
-        } else if found.stored == 0 || found.removed > 0 || history.has_losses() {
+        } else if found.stored == 0 || found.removed > 0 || seen_blocks.has_losses() {
             (found.stored, unseen)
         } else {
             // The blocks were stored and never left, so the index had no room for them.
@@ -140,7 +140,7 @@ impl<'a> Tracer<'a> {
             };
         };
 
-        let history = self.histories[reach.store];
+        let seen_blocks = self.seen_by_store[reach.store];
         let now = Instant::now();
         PrefixTrace {
             block_size: reach.block_size,
@@ -149,8 +149,12 @@ impl<'a> Tracer<'a> {
             past_tokens: if reach.past > 0 { reach.tokens() } else { 0 },
             engine_ended: reach.has_engine_ended,
             unseen_tokens: tokens(reach.unseen, reach.block_size),
-            intact_ms: millis(history.intact_for(now)),
-            window_ages_ms: history.window_ages(now).into_iter().map(millis).collect(),
+            intact_ms: millis(seen_blocks.intact_for(now)),
+            window_ages_ms: seen_blocks
+                .window_ages(now)
+                .into_iter()
+                .map(millis)
+                .collect(),
             obstacle,
         }
     }

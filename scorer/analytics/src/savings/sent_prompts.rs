@@ -20,7 +20,7 @@ const EVENTS_DELAY_MS: u32 = 2_000;
 
 /// The checkpoints of the prompts that engines have computed. The older half is dropped at once.
 #[derive(Debug, Default)]
-pub(crate) struct PromptHistory {
+pub(crate) struct SentPrompts {
     /// The newer one first.
     generations: [Generation; 2],
 }
@@ -82,7 +82,7 @@ pub(super) struct Comparison<'a> {
     tokens: Vec<u32>,
 }
 
-impl PromptHistory {
+impl SentPrompts {
     /// How far back prompts are known. An older one counts as new.
     pub(crate) fn remembered(&self, now: Instant) -> Duration {
         let generations = self.generations.iter();

@@ -52,7 +52,7 @@ const IS_USED: u32 = 2;
 const IS_REMOVED: u32 = 1;
 
 #[derive(Debug)]
-pub struct BlockHistory(RwLock<State>);
+pub struct SeenBlocks(RwLock<State>);
 
 #[derive(Debug)]
 struct State {
@@ -93,7 +93,7 @@ pub struct PastBlocks {
     pub removed: usize,
 }
 
-impl Default for BlockHistory {
+impl Default for SeenBlocks {
     fn default() -> Self {
         let now = Instant::now();
         Self(RwLock::new(State {
@@ -105,7 +105,7 @@ impl Default for BlockHistory {
     }
 }
 
-impl BlockHistory {
+impl SeenBlocks {
     /// `keys` are consecutive blocks of one prompt.
     pub fn find(&self, keys: &[BlockKey]) -> PastBlocks {
         let state = self.0.read();
@@ -358,23 +358,24 @@ mod tests {
 
     #[test]
     fn a_removal_is_known_after_the_block_was_computed_again() {
-        let history = BlockHistory::default();
+        let seen_blocks = SeenBlocks::default();
         let now = Instant::now();
         let prompt = keys(1, 10);
         let found = || {
-            let past = history.find(&prompt);
+            let past = seen_blocks.find(&prompt);
             (past.stored, past.removed)
         };
 
-        history.note_stored(&prompt[..8], now);
+        seen_blocks.note_stored(&prompt[..8], now);
         assert_eq!(found(), (8, 0));
-        history.note_removed(&prompt[5..8], now);
+        seen_blocks.note_removed(&prompt[5..8], now);
         assert_eq!(found(), (8, 8));
-        history.note_stored(&prompt[5..], now);
+        seen_blocks.note_stored(&prompt[5..], now);
         assert_eq!(found(), (10, 0));
 
         let minute = Duration::from_secs(60);
-        let is_recent = |block: usize, now| history.was_removed_within(prompt[block], minute, now);
+        let is_recent =
+            |block: usize, now| seen_blocks.was_removed_within(prompt[block], minute, now);
         assert_eq!(
             [4, 7, 8].map(|block| is_recent(block, now + minute)),
             [false, true, false]
@@ -384,27 +385,27 @@ mod tests {
 
     #[test]
     fn a_flood_leaves_removals_exact_and_stored_prefixes_nearly_so() {
-        let history = BlockHistory::default();
+        let seen_blocks = SeenBlocks::default();
         let now = Instant::now();
-        history.note_removed(&keys(0, RECENT_SLOTS_MAX / 4), now);
-        assert!(history.0.read().recent.is_flooded(now));
+        seen_blocks.note_removed(&keys(0, RECENT_SLOTS_MAX / 4), now);
+        assert!(seen_blocks.0.read().recent.is_flooded(now));
 
         let mut found_of_halves = 0;
         for seed in 1..=20 {
             let prompt = keys(seed, 1_000);
-            history.note_stored(&prompt, now);
-            assert_eq!(history.find(&prompt).stored, 1_000);
-            found_of_halves += history.find(&prompt[..500]).stored;
+            seen_blocks.note_stored(&prompt, now);
+            assert_eq!(seen_blocks.find(&prompt).stored, 1_000);
+            found_of_halves += seen_blocks.find(&prompt[..500]).stored;
 
-            history.note_removed(&prompt[300..], now);
-            assert_eq!(history.find(&prompt[..500]).removed, 500);
-            assert!(history.was_removed_within(prompt[499], Duration::ZERO, now));
+            seen_blocks.note_removed(&prompt[300..], now);
+            assert_eq!(seen_blocks.find(&prompt[..500]).removed, 500);
+            assert!(seen_blocks.was_removed_within(prompt[499], Duration::ZERO, now));
         }
         assert!(found_of_halves >= 20 * 475, "{found_of_halves}");
 
         let after_flood = keys(21, 10);
-        history.note_stored(&after_flood, now + WINDOW_FLOODED);
-        assert!((1..10).all(|end| history.find(&after_flood[..end]).stored == end));
+        seen_blocks.note_stored(&after_flood, now + WINDOW_FLOODED);
+        assert!((1..10).all(|end| seen_blocks.find(&after_flood[..end]).stored == end));
     }
 
     #[test]
@@ -414,23 +415,23 @@ mod tests {
             (2 * WINDOW_WANTED, SLOTS_MIN),
             (Duration::ZERO, RECENT_SLOTS_MAX),
         ] {
-            let history = BlockHistory::default();
+            let seen_blocks = SeenBlocks::default();
             let began = Instant::now();
             let old = keys(0, 1_000);
-            history.note_removed(&old, began);
+            seen_blocks.note_removed(&old, began);
             for number in 1..=32_u32 {
                 let others = keys(number.into(), SLOTS_MIN / SLOTS_PER_WRITE);
-                history.note_removed(&others, began + window * number);
+                seen_blocks.note_removed(&others, began + window * number);
             }
 
-            assert_eq!(history.0.read().recent.slots.len(), slots);
-            assert!(history.find(&old).removed >= 950);
-            assert!(history.may_continue(&old[..500]));
-            assert!(!history.may_continue(&[old, keys(99, 200)].concat()));
+            assert_eq!(seen_blocks.0.read().recent.slots.len(), slots);
+            assert!(seen_blocks.find(&old).removed >= 950);
+            assert!(seen_blocks.may_continue(&old[..500]));
+            assert!(!seen_blocks.may_continue(&[old, keys(99, 200)].concat()));
             assert!(
                 keys(99, 100_000)
                     .iter()
-                    .all(|key| history.find(&[*key]).stored == 0)
+                    .all(|key| seen_blocks.find(&[*key]).stored == 0)
             );
         }
     }

@@ -9,19 +9,19 @@ use crate::shared::SET_PAGE;
 /// The number of slots is limited because a record with all of them on all media must fit a page.
 pub(crate) const MAX_SLOTS: u32 = (SET_PAGE - 2) as u32 / MEDIA as u32 * SPAN;
 
-/// A slot is reused only after the sweep has removed it from every set and the epoch has advanced.
+/// A slot is reused only after the purge has removed it from every set and the epoch has advanced.
 #[derive(Debug, Default)]
-pub(crate) struct Roster {
+pub(crate) struct HolderSlots {
     by_holder: HashMap<Holder, u32>,
     /// Memberships of each slot, by medium.
     counts: Vec<[u64; MEDIA]>,
     free: Vec<u32>,
-    /// Slots of ended holders that wait for the next round of the sweep.
+    /// Slots of ended holders that wait for the next pass of the purge.
     ended: Vec<u32>,
     retired: Vec<u32>,
 }
 
-impl Roster {
+impl HolderSlots {
     pub(crate) fn bytes(&self) -> usize {
         // Readers have a copy of `by_holder` in `Core::slots`.
         2 * self.by_holder.allocation_size()
@@ -58,7 +58,7 @@ impl Roster {
         Some(slot)
     }
 
-    /// Ends a holder and queues its slot for the sweep. Returns the slot and its number of
+    /// Ends a holder and queues its slot for the purge. Returns the slot and its number of
     /// memberships.
     pub(crate) fn end(&mut self, holder: Holder) -> Option<(u32, u64)> {
         let slot = self.by_holder.remove(&holder)?;
@@ -80,7 +80,7 @@ impl Roster {
         *count = count.saturating_add_signed(change);
     }
 
-    /// The slots that a sweep should take out of all sets.
+    /// The slots that a purge should take out of all sets.
     pub(crate) fn take_ended(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.ended)
     }
@@ -89,7 +89,7 @@ impl Roster {
         !self.ended.is_empty()
     }
 
-    /// Retires slots that the sweep has removed from all sets.
+    /// Retires slots that the purge has removed from all sets.
     pub(crate) fn retire(&mut self, slots: &[u32]) {
         self.retired.extend_from_slice(slots);
     }

@@ -1,8 +1,8 @@
-//! The sweep: removes ended holders from every set, a few blocks at a time.
+//! The purge: removes ended holders from every set, a few blocks at a time.
 //!
-//! A round takes the holders that have ended by its start and visits every slot once. Stores during
-//! the round cannot bring these holders back: a new set has them only if it derives from a set that
-//! had them, and that set's block is still ahead of the round. The same round empties sparse set
+//! A pass takes the holders that have ended by its start and visits every slot once. Stores during
+//! the pass cannot bring these holders back: a new set has them only if it derives from a set that
+//! had them, and that set's block is still ahead of the pass. The same pass empties sparse set
 //! pages.
 
 use super::Writer;
@@ -13,7 +13,7 @@ use crate::page::{GROUP, PAGE};
 use crate::shared::directory;
 
 #[derive(Debug)]
-pub(super) struct Round {
+pub(super) struct Pass {
     /// The holder slots to remove, one word per span.
     ended: Vec<u64>,
     /// The same slots as a list.
@@ -27,7 +27,7 @@ pub(super) struct Round {
     repack: bool,
 }
 
-impl Round {
+impl Pass {
     pub(super) fn bytes(&self) -> usize {
         self.ended.capacity() * 8 + self.slots.capacity() * 4
     }
@@ -39,69 +39,74 @@ impl Round {
 
 impl Writer {
     /// Slots still to be visited on behalf of ended holders.
-    pub(super) fn pending_sweep(&self) -> usize {
+    pub(super) fn pending_purge(&self) -> usize {
         let all_slots = self.arena.high_water_mark() * PAGE;
-        let this_round = self.round.as_ref().map_or(0, |round| {
-            all_slots.saturating_sub(round.page * PAGE + round.offset)
+        let this_pass = self.pass.as_ref().map_or(0, |pass| {
+            all_slots.saturating_sub(pass.page * PAGE + pass.offset)
         });
-        let next_round = if self.roster.has_ended() {
+        let next_pass = if self.holder_slots.has_ended() {
             all_slots
         } else {
             0
         };
-        this_round + next_round
+        this_pass + next_pass
     }
 
-    /// Continues the round, or begins one if there is work.
-    pub(super) fn sweep(&mut self, mut steps: usize) {
-        if self.round.is_none() {
-            self.begin_round();
+    /// Continues the pass, or begins one if there is work.
+    pub(super) fn purge(&mut self, mut steps: usize) {
+        if self.pass.is_none() {
+            self.begin_pass();
         }
-        let Some(mut round) = self.round.take() else {
+        let Some(mut pass) = self.pass.take() else {
             return;
         };
 
         while steps > 0 {
-            if round.page >= self.arena.high_water_mark() {
-                self.end_round(round);
+            if pass.page >= self.arena.high_water_mark() {
+                self.end_pass(pass);
                 return;
             }
 
             // Each slot costs one step, and so does a whole absent page.
-            if self.arena.is_present(round.page) {
-                let end = (round.offset + steps).min(PAGE);
-                steps -= end - round.offset;
-                self.clean_page(&round, end);
-                round.offset = end;
+            if self.arena.is_present(pass.page) {
+                let end = (pass.offset + steps).min(PAGE);
+                steps -= end - pass.offset;
+                self.clean_page(&pass, end);
+                pass.offset = end;
             } else {
                 steps -= 1;
-                round.offset = PAGE;
+                pass.offset = PAGE;
             }
 
-            if round.offset == PAGE {
-                round.page += 1;
-                round.offset = 0;
+            if pass.offset == PAGE {
+                pass.page += 1;
+                pass.offset = 0;
             }
         }
 
-        self.round = Some(round);
+        self.pass = Some(pass);
     }
 
-    fn begin_round(&mut self) {
+    fn begin_pass(&mut self) {
         let repack = self.sets.condemn_if_sparse();
-        if !repack && !self.roster.has_ended() {
+        if !repack && !self.holder_slots.has_ended() {
             return;
         }
 
-        let slots = self.roster.take_ended();
-        let mut ended = vec![0; self.roster.high_water_mark().div_ceil(lanes::SPAN as usize)];
+        let slots = self.holder_slots.take_ended();
+        let mut ended = vec![
+            0;
+            self.holder_slots
+                .high_water_mark()
+                .div_ceil(lanes::SPAN as usize)
+        ];
         for slot in &slots {
             let (span, bit) = lanes::locate(*slot);
             ended[span as usize] |= bit;
         }
 
         self.sets.forget_edits();
-        self.round = Some(Round {
+        self.pass = Some(Pass {
             ended,
             slots,
             memberships: std::mem::take(&mut self.ended_memberships),
@@ -111,12 +116,12 @@ impl Writer {
         });
     }
 
-    fn end_round(&mut self, round: Round) {
+    fn end_pass(&mut self, pass: Pass) {
         self.sets.forget_edits();
-        self.roster.retire(&round.slots);
+        self.holder_slots.retire(&pass.slots);
         self.reclaim();
 
-        if round.repack {
+        if pass.repack {
             let emptied = self.sets.take_emptied();
             let mut core = (*self.core).clone();
             let keep = |page: usize| !emptied.contains(&(page as u32));
@@ -125,12 +130,12 @@ impl Writer {
         }
     }
 
-    fn clean_page(&mut self, round: &Round, end: usize) {
-        let mut offset = round.offset;
+    fn clean_page(&mut self, pass: &Pass, end: usize) {
+        let mut offset = pass.offset;
         while offset < end {
-            let first = (round.page * PAGE + offset) as u32;
+            let first = (pass.page * PAGE + offset) as u32;
             let (before, run) = self.run_at(first, end - offset);
-            self.clean_blocks(round, run, before);
+            self.clean_blocks(pass, run, before);
             offset += run.blocks as usize;
         }
 
@@ -154,23 +159,23 @@ impl Writer {
         (page.set(offset), BlockRun::one(first))
     }
 
-    /// Sweeps blocks that are about to move, because their new slots may be behind the round.
+    /// Purges blocks that are about to move, because their new slots may be behind the pass.
     pub(super) fn clean_before_move(&mut self, run: BlockRun) {
-        if let Some(round) = self.round.take() {
+        if let Some(pass) = self.pass.take() {
             let before = self.set_at(run.first);
-            self.clean_blocks(&round, run, before);
-            self.round = Some(round);
+            self.clean_blocks(&pass, run, before);
+            self.pass = Some(pass);
         }
     }
 
-    /// Removes the round's holders from a run. A run without other holders is dropped.
+    /// Removes the pass's holders from a run. A run without other holders is dropped.
     #[inline]
-    fn clean_blocks(&mut self, round: &Round, run: BlockRun, before: SetId) {
+    fn clean_blocks(&mut self, pass: &Pass, run: BlockRun, before: SetId) {
         if before == SetId::EMPTY {
             return;
         }
 
-        let Ok(after) = self.sets.clean(&self.core, before, &round.ended) else {
+        let Ok(after) = self.sets.clean(&self.core, before, &pass.ended) else {
             for slot in run.first..run.first + run.blocks {
                 self.forget_block(slot, before);
             }
