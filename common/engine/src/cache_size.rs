@@ -19,3 +19,13 @@ impl CacheSize {
         *self == Self::default()
     }
 }
+
+/// The blocks that `tokens` fill at a publisher whose key spaces have these block sizes. `None` if the sizes
+/// differ, because the spaces do not say which of them is a medium's.
+pub fn tokens_in_blocks(tokens: u32, mut block_sizes: impl Iterator<Item = u32>) -> Option<u32> {
+    let block_size = block_sizes.next()?;
+    if block_sizes.any(|other| other != block_size) {
+        return None;
+    }
+    tokens.checked_div(block_size)
+}

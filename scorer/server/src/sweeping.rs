@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::CacheSize;
+use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Excess, LearningPhase, Medium, Sweep};
@@ -197,12 +197,8 @@ fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
 /// `None` if the engine does not tell.
 fn blocks_that_fit(size: CacheSize, medium: Medium, known: &KnownPublisher) -> Option<u64> {
     let in_blocks = |tokens: u32| {
-        // The spaces do not say which of several block sizes is this medium's.
-        let mut sizes = known.spaces.iter().map(|space| space.block_size);
-        let first = sizes
-            .next()
-            .filter(|first| sizes.all(|other| other == *first));
-        first.and_then(|size| tokens.checked_div(size)).unwrap_or(0)
+        let sizes = known.spaces.iter().map(|space| space.block_size);
+        tokens_in_blocks(tokens, sizes).unwrap_or(0)
     };
 
     // A tier's tokens do not tell how many blocks a hybrid model's groups have there.

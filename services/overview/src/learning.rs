@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use common_engine::{names_in_events, tokens_in_blocks};
 use proto_api::v1::{EndpointInfo, LearningPhase};
 use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
@@ -74,7 +75,7 @@ impl CacheSizes {
             let ranks = engine.ranks.len().max(1) as u32;
             let of_rank = engine.kv_tokens.map(|all| all / ranks);
 
-            for name in [engine.address.to_string(), engine.address.ip().to_string()] {
+            for name in names_in_events(engine.address) {
                 let known = tokens.entry(name).or_insert(of_rank);
                 if *known != of_rank {
                     *known = None;
@@ -87,13 +88,7 @@ impl CacheSizes {
     fn blocks_of(&self, endpoint: &EndpointInfo) -> Option<u32> {
         let tokens = (*self.tokens.get(&endpoint.address)?)?;
 
-        // The list does not say which of several block sizes is the GPU's.
-        let mut sizes = endpoint.spaces.iter().map(|space| space.block_size);
-        let block_size = sizes.next()?;
-        if sizes.any(|other| other != block_size) {
-            return None;
-        }
-        tokens.checked_div(block_size)
+        tokens_in_blocks(tokens, endpoint.spaces.iter().map(|space| space.block_size))
     }
 }
 

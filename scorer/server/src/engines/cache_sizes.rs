@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use common_engine::{CacheSize, EngineDescription};
+use common_engine::{CacheSize, EngineDescription, names_in_events};
 
-/// By `ip:port` and by `ip`, because events may have either form.
+/// By their [`names_in_events`].
 #[derive(Debug, Default)]
 pub(crate) struct ReportedSizes(HashMap<String, Vec<Arc<EngineDescription>>>);
 
@@ -13,8 +13,7 @@ impl ReportedSizes {
     pub(super) fn new<'a>(engines: impl Iterator<Item = &'a Arc<EngineDescription>>) -> Self {
         let mut by_name = HashMap::<_, Vec<_>>::new();
         for engine in engines {
-            let address = engine.location.address;
-            for name in [address.to_string(), address.ip().to_string()] {
+            for name in names_in_events(engine.location.address) {
                 by_name.entry(name).or_default().push(Arc::clone(engine));
             }
         }

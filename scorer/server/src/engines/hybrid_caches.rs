@@ -1,12 +1,12 @@
 //! Which engines say that they have a hybrid cache.
 
-use common_engine::EngineDescription;
+use common_engine::{EngineDescription, names_in_events};
 use hashbrown::HashMap;
 
 /// What the engines of one model say of their caches.
 #[derive(Debug, Default)]
 pub(crate) struct HybridCaches {
-    /// By `ip:port` and by `ip`, because events may have either form.
+    /// By their [`names_in_events`].
     pub(crate) by_address: HashMap<String, bool>,
     pub(crate) is_any_hybrid: bool,
 }
@@ -19,8 +19,7 @@ impl HybridCaches {
                 continue;
             };
 
-            let address = engine.location.address;
-            for name in [address.to_string(), address.ip().to_string()] {
+            for name in names_in_events(engine.location.address) {
                 *caches.by_address.entry(name).or_default() |= is_hybrid;
             }
             caches.is_any_hybrid |= is_hybrid;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use common_engine::EngineKind;
+use common_engine::{EngineKind, names_in_events};
 use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
@@ -30,7 +30,7 @@ pub(crate) struct RenderingId {
 pub(crate) struct Renderings {
     /// Those of the most engines first. Empty if no engine is of a known kind.
     pub(crate) ids: Vec<RenderingId>,
-    /// By `ip:port` and by `ip`, because events may have either form.
+    /// By their [`names_in_events`].
     by_address: HashMap<String, RenderingId>,
 }
 
@@ -75,10 +75,9 @@ impl Renderings {
             let distance =
                 |kept: &&RenderingId| (kept.template != own.template, kept.rules != own.rules);
             if let Some(nearest) = of_kind.min_by_key(distance) {
-                by_address.entry(address.to_string()).or_insert(*nearest);
-                by_address
-                    .entry(address.ip().to_string())
-                    .or_insert(*nearest);
+                for name in names_in_events(address) {
+                    by_address.entry(name).or_insert(*nearest);
+                }
             }
         }
         Self { ids, by_address }
