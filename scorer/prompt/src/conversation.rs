@@ -7,7 +7,7 @@ mod vllm;
 use std::sync::Arc;
 
 use minijinja::Value;
-use minijinja::value::{Enumerator, Object};
+use minijinja::value::{Enumerator, Object, ObjectExt};
 
 use crate::engine::Engine;
 use crate::long_texts::text_value;

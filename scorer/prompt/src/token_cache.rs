@@ -125,7 +125,7 @@ pub(crate) struct SegmentKeys {
 }
 
 /// A hash of a segment and of all text before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct SegmentKey(u128);
 
 impl SegmentKeys {
@@ -137,7 +137,9 @@ impl SegmentKeys {
 
     /// The key that precedes a text's first segment.
     pub(crate) fn start(&self, salt: Option<&CacheSalt>) -> SegmentKey {
-        salt.map_or(SegmentKey(0), |salt| self.hash(salt.expose().as_bytes()))
+        salt.map_or_else(SegmentKey::default, |salt| {
+            self.hash(salt.expose().as_bytes())
+        })
     }
 
     /// The key of a segment after the one with the key `before`.

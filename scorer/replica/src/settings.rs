@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use indexer_store::Backoff;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowSettings {
     /// The replica reports itself as stale once its age exceeds this.

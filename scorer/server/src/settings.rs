@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes};
+use common_server::config::{ByteSize, ListenAddress, Mistakes, human_duration};
 use indexer_store::StoreSource;
 use proto_api::{Candidate, MediumWeights};
 use proto_model::{Endpoint, Medium};

@@ -1,7 +1,5 @@
 //! Shares of sums, and when they say enough.
 
-use serde::Deserialize;
-
 use super::tally::{Sum, Sums};
 
 /// With fewer requests, a few conversations decide every share.

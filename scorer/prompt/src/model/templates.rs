@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::tokenizer_config::templates;
 use super::{LoadError, ModelFiles, TokenizerConfig};
+use crate::harmony;
 use crate::render::Template;
 use crate::serving::ServingSettings;
 

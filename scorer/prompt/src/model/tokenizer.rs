@@ -5,7 +5,9 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use tokenizers::piece_normalizers::PrependScheme;
-use tokenizers::pipeline::{Normalizer, PieceNormalizer, PreTokenizerScratch, normalize_all};
+use tokenizers::pipeline::{
+    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizerScratch, normalize_all,
+};
 use tokenizers::{EncodeOptions, Tokenizer};
 
 use super::lookahead::has_short_lookahead;
@@ -13,7 +15,6 @@ use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 use crate::engine::Engine;
 use crate::token_cache::SegmentKeys;
-use crate::values::from_json;
 
 /// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];

@@ -4,7 +4,6 @@ use serde_json::{Map, Value};
 
 use super::files::{CONFIG_FILE, malformed};
 use super::{LoadError, ModelFiles};
-use crate::values::from_json;
 
 /// `tokenizer_config.json`, as far as it decides prompts.
 #[derive(Debug, Clone, Default, PartialEq)]

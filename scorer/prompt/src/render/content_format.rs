@@ -2,7 +2,6 @@
 //! does (`--chat-template-content-format auto`).
 
 use minijinja::machinery::parse;
-use serde::Deserialize;
 use serde_json::Value as Json;
 
 use super::environment;

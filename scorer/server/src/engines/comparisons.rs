@@ -105,7 +105,7 @@ impl SeenDifference {
 
 /// Samples requests for comparison and records the results.
 #[derive(Debug)]
-pub(super) struct Comparisons {
+pub(crate) struct Comparisons {
     share: f64,
     requests: AtomicU64,
     /// One comparison at a time.

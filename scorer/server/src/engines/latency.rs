@@ -30,7 +30,7 @@ impl PromptClass {
 
 /// Keeps durations and not verdicts, because callers have different timeouts.
 #[derive(Debug, Default)]
-pub(super) struct TokenLatency(BTreeMap<PromptClass, ClassLatency>);
+pub(crate) struct TokenLatency(BTreeMap<PromptClass, ClassLatency>);
 
 #[derive(Debug, Default)]
 struct ClassLatency {

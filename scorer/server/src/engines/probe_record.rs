@@ -1,6 +1,5 @@
 //! What the probes of an engine have found, and when.
 
-use futures::StreamExt;
 use tokio::time::Instant;
 
 use super::template::ProbedTemplate;

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use futures::FutureExt;
 use proto_api::{Failure, FailureKind};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Response;
-use tonic::service::LayerExt;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GrpcError {

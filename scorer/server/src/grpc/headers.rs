@@ -47,7 +47,7 @@ pub(super) fn map_unary_status(response: Response<Body>) -> Response<Body> {
     status
         .as_ref()
         .and_then(unreadable_message)
-        .map_or(response, super::failed)
+        .map_or(response, super::failures::failed)
 }
 
 /// No service here returns "out of range" itself.

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use futures::FutureExt;
 use indexer_store::IndexWatch;
 use tokio_util::sync::CancellationToken;
-use tonic::service::LayerExt;
 
 use crate::routes::Routes;
 use crate::scorer::Scorer;

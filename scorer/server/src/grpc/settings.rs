@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use futures::FutureExt;
-use tonic::service::LayerExt;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GrpcSettings {
     /// Concurrent streams and calls on one connection.

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::response::IntoResponse;
-
 use super::instances::InstanceNames;
 use crate::scorer::Scorer;
 

@@ -1,6 +1,5 @@
 //! Why a call of `Routes` has failed, and what its caller is told.
 
-use std::hash::BuildHasher;
 use std::time::Duration;
 
 use proto_api::{Failure, FailureKind, InvalidRoute};

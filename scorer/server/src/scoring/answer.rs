@@ -17,7 +17,6 @@ use proto_api::v1::{EndpointScore, ScoreResponse};
 use proto_api::{Candidate, PromptExtent, ScoreQuery, limits};
 use proto_model::{Medium, Publisher};
 use scorer_replica::{Content, Directory, KnownPublisher, Replicas};
-use serde::Deserialize;
 
 use super::lookup::HolderMatch;
 use crate::candidates::CandidateSet;

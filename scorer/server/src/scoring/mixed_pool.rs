@@ -18,7 +18,6 @@ use hashbrown::HashSet;
 use proto_api::v1::{PrefixTrace, PromptRendering, RouteKeys, ScoreResponse};
 use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
 use scorer_prompt::Engine;
-use serde::Deserialize;
 
 use super::answer::{Outcome, Row, sort_and_limit};
 use super::keys::KeyPlan;

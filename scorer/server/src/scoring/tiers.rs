@@ -8,7 +8,6 @@ use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
 use scorer_replica::{Directory, KnownPublisher};
-use serde::Deserialize;
 
 use super::answer::{BlockFormat, Row, ScoreBasis};
 use super::keys::{KeyPlan, KeySource};

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use proto_model::{Endpoint, Medium};
+use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 use crate::scoring::Row;

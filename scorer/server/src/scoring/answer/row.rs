@@ -5,7 +5,6 @@ use std::sync::Arc;
 use proto_api::v1::{self, EndpointScore, MediumTokens, Profile};
 use proto_model::{Cursor, KeySpace, LearningPhase, Publisher};
 use scorer_replica::KnownPublisher;
-use serde::Deserialize;
 
 use super::matched::MatchedBlocks;
 use crate::trust::EngineTrust;

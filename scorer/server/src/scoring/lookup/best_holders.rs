@@ -5,8 +5,8 @@
 use hashbrown::HashSet;
 use proto_api::{Candidate, ScoreQuery};
 use proto_model::{BlockKey, Endpoint, Holder, Medium};
-use rand::Rng;
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use scorer_index::{Match, Scratch};
 use scorer_replica::Directory;
 
