@@ -47,7 +47,7 @@ fn link(scorer: &Arc<Scorer>, writers: Vec<Arc<dyn IndexWriter>>, stop: &Cancell
     tokio::spawn(writing.run(stop.clone()));
     tokio::spawn(
         stop.clone()
-            .run_until_cancelled_owned(link_blocks(Arc::clone(scorer), routes)),
+            .run_until_cancelled_owned(link_blocks(scorer, routes)),
     );
 }
 

@@ -180,6 +180,8 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "warm_up",
             "ingestor",
             "simulation",
+        ],
+    },
     // The scorer.
     ModuleOrder {
         folder: "scorer/replica/src",
