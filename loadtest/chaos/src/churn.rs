@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use loadtest_engines::{Engine, Population, Program, free_ports, wait_for_port};
+use loadtest_engines::{Engine, Population};
+use loadtest_testbed::{Port, Role, Testbed, retry};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::Settings;
 use crate::client::{Client, matched};
-use crate::member::{READY_LIMIT, wait_for};
 
 const MODEL: &str = "churn";
 const ENGINES: usize = 64;
@@ -45,16 +45,15 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
 #[expect(clippy::print_stdout, reason = "the report is this program's output")]
 pub(crate) async fn run(settings: &Settings) -> Result<()> {
-    let [events, grpc, http] = free_ports().await?;
-    let args = format!(
-        "standalone --bind=tcp://127.0.0.1:{events} --grpc=127.0.0.1:{grpc} \
-         --http=127.0.0.1:{http} --set=telemetry.log_level=warn"
-    );
-    let process = Program::without_log(&settings.kvatlas, "standalone", &args).start()?;
-    wait_for_port(events, READY_LIMIT).await?;
-    wait_for_port(grpc, READY_LIMIT).await?;
-    let mut client = Client::new(grpc)?;
-    let subscriber = format!("tcp://127.0.0.1:{events}");
+    let bed = Testbed::new(&settings.kvatlas)?;
+    let mut standalone = bed.server("standalone", Role::Standalone).await?;
+    standalone.args(["--set=telemetry.log_level=warn"]);
+    // Its warnings are part of the report.
+    standalone.program.log = None;
+    standalone.start().await?;
+
+    let mut client = Client::new(standalone.address(Port::Grpc).port())?;
+    let subscriber = standalone.url(Port::Events);
     let mut engines = Vec::new();
     for number in 0..ENGINES {
         engines.push(Engine::connect(&subscriber, number, MODEL, CAPACITY).await?);
@@ -85,7 +84,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
                 );
             }
         }
-        let resident = process.resident_bytes()?;
+        let resident = standalone.resident_bytes()?;
         println!(
             "{checkpoint:>10} {held:>12} {rate:>9.0} {:>5} MB",
             resident >> 20
@@ -103,7 +102,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
 /// Waits until every engine's last message is in the index, then compares the number
 /// of memberships, and returns it.
 async fn settle(client: &mut Client, engines: &[Engine]) -> Result<u64> {
-    wait_for(SETTLE_LIMIT, async || {
+    retry(SETTLE_LIMIT, async || {
         let (listed, _) = client.endpoints().await?;
         let behind = engines.iter().filter(|engine| {
             let mut listed = listed.iter();

@@ -4,27 +4,24 @@ mod leader;
 mod nodes;
 mod replicated_redis;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
-use loadtest_engines::{Engine, Ports, Program, Proxy, free_port, free_ports, loopback};
+use loadtest_engines::{Engine, Ports, Proxy};
+use loadtest_testbed::{Certificates, Port, Role, Server, Testbed, loopback, raft_store};
 use serde_json::{Value, json};
 
 use self::nodes::DISK_MIB;
 pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
-use crate::certificates::Certificates;
 use crate::fleet::{Fleet, MODEL};
 use crate::links::{Links, Who};
-use crate::member::{Member, Probe};
+use crate::member::{CLOCK_VARIABLE, Member};
 use crate::scenario::Scenario;
 use crate::warm::{self, WarmEngine};
 use crate::{Backend, Settings};
 
 const SCORERS: usize = 2;
-
-/// Names the file from which libfaketime reads a process's clock offset.
-pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
 /// How long a draining scorer goes on answering, so that callers can move to the other one.
 const DRAIN_DELAY: &str = "600ms";
@@ -33,12 +30,11 @@ const DRAIN_DELAY: &str = "600ms";
 pub(crate) struct Scorer {
     pub(crate) member: Member,
     pub(crate) grpc: u16,
-    pub(crate) http: u16,
 }
 
 pub(crate) struct Cluster {
     pub(crate) settings: Settings,
-    pub(crate) dir: PathBuf,
+    pub(crate) bed: Testbed,
     pub(crate) links: Links,
     /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
@@ -54,7 +50,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Writes the configurations; nothing is started yet.
+    /// Nothing is started yet.
     pub(crate) async fn prepare(
         settings: &Settings,
         dir: &Path,
@@ -63,7 +59,7 @@ impl Cluster {
     ) -> Result<Self> {
         let mut cluster = Self {
             settings: settings.clone(),
-            dir: dir.to_owned(),
+            bed: testbed(settings, dir),
             links: Links::default(),
             nodes: Vec::new(),
             redis: Vec::new(),
@@ -74,7 +70,9 @@ impl Cluster {
             _disk: None,
         };
         if settings.scenario == Scenario::NewCertificates {
-            cluster.certificates = Some(Certificates::make(dir.join("certificates"))?);
+            let certificates = Certificates::make(&dir.join("certificates"))?;
+            cluster.bed.settings["store"]["tls"] = certificates.section(Certificates::NODE);
+            cluster.certificates = Some(certificates);
         }
         let ingest = cluster.ingest_settings(fleet, warm).await?;
         match settings.backend {
@@ -99,16 +97,16 @@ impl Cluster {
     pub(crate) async fn start(&mut self) -> Result<()> {
         self.start_replicated_redis().await?;
         for node in &mut self.nodes {
-            node.member.start()?;
+            node.member.spawn()?;
         }
         for node in &mut self.nodes {
-            node.member.ready().await?;
+            node.member.server.ready().await?;
         }
         for member in self.roles() {
-            member.start()?;
+            member.spawn()?;
         }
         for member in self.roles() {
-            member.ready().await?;
+            member.server.ready().await?;
         }
         Ok(())
     }
@@ -143,10 +141,9 @@ impl Cluster {
             let (mut events, mut replay) = (ports.events, ports.replay);
             if self.settings.scenario == Scenario::SilentEngines {
                 for port in [&mut events, &mut replay] {
-                    let (own, who) = (free_port().await?, Who::Engine(number));
-                    let proxy = self.links.proxy(own, *port, who).await?;
+                    let proxy = self.links.proxy(*port, Who::Engine(number)).await?;
+                    *port = proxy.address().port();
                     self.engine_proxies.push(proxy);
-                    *port = own;
                 }
             }
             connect.push(json!({
@@ -160,76 +157,86 @@ impl Cluster {
     }
 
     async fn prepare_roles(&mut self, ingest: &Value) -> Result<()> {
-        let addresses = self.addresses();
         let store = if self.settings.backend.is_redis() {
-            json!({"backend": "redis", "redis": self.redis_setting()})
+            json!({"store": {"backend": "redis", "redis": self.redis_setting()}})
         } else {
-            json!({"backend": "raft", "addresses": addresses})
+            raft_store(self.nodes.iter().map(|node| &node.member.server))
         };
+
         for index in 0..self.settings.scenario.ingestors() {
-            let http = free_port().await?;
-            let mut config = json!({"ingest": ingest, "store": store});
-            config["ingest"]["http"] = json!(loopback(http));
-            let program = self.program(&format!("ingestor-{index}"), "ingestor", config)?;
-            let who = Who::Ingestor(index);
-            let member = Member::new(who, program, Probe::Http(http), &self.links);
+            let mut ingestor = self
+                .server(&format!("ingestor-{index}"), Role::Ingestor)
+                .await?;
+            ingestor.set(store.clone()).set(json!({"ingest": ingest}));
+            let member = Member::new(Who::Ingestor(index), ingestor, &self.links);
             self.ingestors.push(member);
         }
+
         for index in 0..SCORERS {
-            let config = json!({"scorer": {"drain_delay": DRAIN_DELAY}, "store": store});
-            self.add_scorer(&format!("scorer-{index}"), "scorer", config)
+            let mut scorer = self
+                .server(&format!("scorer-{index}"), Role::Scorer)
                 .await?;
+            scorer.set(store.clone());
+            scorer.set(json!({"scorer": {"drain_delay": DRAIN_DELAY}}));
+            self.add_scorer(scorer);
         }
         Ok(())
     }
 
     async fn prepare_standalone(&mut self, ingest: &Value) -> Result<()> {
-        let mut config = json!({"ingest": ingest});
-        if self.settings.scenario == Scenario::DiskFull {
-            let folder = self.dir.join("disk");
-            self._disk = Some(Tmpfs::mount(&folder, DISK_MIB)?);
-            config["store"] = json!({ "data": folder.join("data") });
-        }
-        self.add_scorer("standalone", "standalone", config).await
-    }
+        let mut standalone = self.server("standalone", Role::Standalone).await?;
+        standalone.set(json!({"ingest": ingest}));
 
-    async fn add_scorer(&mut self, name: &str, role: &str, mut config: Value) -> Result<()> {
-        let [grpc, http] = free_ports().await?;
-        config["scorer"]["grpc"] = json!(loopback(grpc));
-        config["scorer"]["http"] = json!(loopback(http));
-        config["scorer"]["index_memory"] = json!("256MiB");
-        let who = Who::Scorer(self.scorers.len());
-        let program = self.program(name, role, config)?;
-        let member = Member::new(who, program, Probe::Http(http), &self.links);
-        self.scorers.push(Scorer { member, grpc, http });
+        if self.settings.scenario == Scenario::DiskFull {
+            let folder = self.bed.folder().join("disk");
+            self._disk = Some(Tmpfs::mount(&folder, DISK_MIB)?);
+            standalone.set(json!({"store": {"data": folder.join("data")}}));
+        }
+        self.add_scorer(standalone);
         Ok(())
     }
 
-    /// Writes the configuration file of a role.
-    fn program(&self, name: &str, role: &str, mut config: Value) -> Result<Program> {
-        config["telemetry"] = json!({"log_level": "info"});
-        config["drain_timeout"] = json!("20s");
-        if let Some(certificates) = &self.certificates {
-            config["store"]["tls"] = certificates.setting();
-        }
-        let is_upgrade = self.settings.scenario == Scenario::Upgrade;
-        let older = self.settings.other_release.as_ref().filter(|_| is_upgrade);
-        let binary = older.unwrap_or(&self.settings.kvatlas);
-        let mut program = Program::role(binary, &self.dir, name, role, &config)?;
-        if self.settings.scenario == Scenario::ClockJump {
-            let clock = self.dir.join(format!("{name}.clock"));
-            std::fs::write(&clock, "+0")?;
-            let variables = [
-                ("LD_PRELOAD", self.settings.faketime.display().to_string()),
-                (CLOCK_VARIABLE, clock.display().to_string()),
-                // A jump takes effect at once. The monotonic clock is not faked.
-                ("FAKETIME_NO_CACHE", "1".to_owned()),
-                ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-            ];
-            program.variables = variables
-                .map(|(name, value)| (name.to_owned(), value))
-                .into();
-        }
-        Ok(program)
+    fn add_scorer(&mut self, mut server: Server) {
+        server.set(json!({"scorer": {"index_memory": "256MiB"}}));
+
+        let grpc = server.address(Port::Grpc).port();
+        let member = Member::new(Who::Scorer(self.scorers.len()), server, &self.links);
+        self.scorers.push(Scorer { member, grpc });
     }
+
+    async fn server(&self, name: &str, role: Role) -> Result<Server> {
+        let mut server = self.bed.server(name, role).await?;
+        // The engines bind, and ingestors connect to them.
+        server.unset_address(Port::Events);
+        self.fake_clock(&mut server)?;
+        Ok(server)
+    }
+
+    /// Runs the server under libfaketime, if the scenario needs that.
+    fn fake_clock(&self, server: &mut Server) -> Result<()> {
+        if self.settings.scenario != Scenario::ClockJump {
+            return Ok(());
+        }
+
+        let clock = server.data().with_extension("clock");
+        std::fs::write(&clock, "+0")?;
+        server.variable("LD_PRELOAD", self.settings.faketime.display());
+        server.variable(CLOCK_VARIABLE, clock.display());
+
+        // A jump takes effect at once. The monotonic clock is not faked.
+        server.variable("FAKETIME_NO_CACHE", 1);
+        server.variable("FAKETIME_DONT_FAKE_MONOTONIC", 1);
+        Ok(())
+    }
+}
+
+/// An upgrade begins with the older release.
+fn testbed(settings: &Settings, dir: &Path) -> Testbed {
+    let is_upgrade = settings.scenario == Scenario::Upgrade;
+    let older = settings.other_release.as_ref().filter(|_| is_upgrade);
+
+    let mut bed = Testbed::in_folder(older.unwrap_or(&settings.kvatlas), dir);
+    bed.redis_server.clone_from(&settings.redis_server);
+    bed.settings = json!({"telemetry": {"log_level": "info"}, "drain_timeout": "20s"});
+    bed
 }

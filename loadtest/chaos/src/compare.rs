@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
+use loadtest_testbed::retry;
 use proto_api::v1::{EndpointInfo, ReplicaState, Trust};
 use tonic::Status;
 
 use crate::chains;
 use crate::client::{Client, matched};
 use crate::fleet::{self, ENGINES, POPULATION, UNIQUE_PROMPTS, anchor, unique};
-use crate::member::wait_for;
 use crate::warm::WarmEngine;
 use crate::world::World;
 
@@ -45,7 +45,7 @@ pub(crate) async fn compare(world: &World, name: &str, mut client: Client) {
         ensure!(differences.is_empty(), "prompts differ");
         Ok(())
     };
-    if let Err(wrong) = wait_for(limit, equal).await {
+    if let Err(wrong) = retry(limit, equal).await {
         findings.violation(ORACLE, format!("{name} at rest: {wrong:#}"));
         for wrong in differences {
             findings.violation(ORACLE, format!("{name}: {wrong}"));

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::{Engine, Population, Ports, Prompt, free_ports};
+use loadtest_engines::{Engine, Population, Ports, Prompt};
+use loadtest_testbed::free_ports;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::{Mutex, MutexGuard, watch};

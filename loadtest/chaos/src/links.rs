@@ -6,7 +6,8 @@ use std::fs;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, Quality, loopback};
+use loadtest_engines::{Proxy, Quality};
+use loadtest_testbed::{free_port, loopback};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -45,7 +46,7 @@ pub(crate) struct Links {
 
 #[derive(Default)]
 struct Inner {
-    /// By process id.
+    /// The latest process of each member, by process id.
     running: HashMap<u32, Who>,
     /// By target, and then by source. Every other link is open.
     qualities: HashMap<Who, HashMap<Who, Quality>>,
@@ -67,11 +68,9 @@ struct Connection {
 
 impl Links {
     pub(crate) fn started(&self, process: u32, who: Who) {
-        self.inner.lock().running.insert(process, who);
-    }
-
-    pub(crate) fn ended(&self, process: u32) {
-        self.inner.lock().running.remove(&process);
+        let running = &mut self.inner.lock().running;
+        running.retain(|_, earlier| *earlier != who);
+        running.insert(process, who);
     }
 
     /// Sets the quality of connections that `from` makes to `to`.
@@ -96,7 +95,8 @@ impl Links {
     }
 
     /// Starts a proxy in front of `to`. Other processes get only the proxy's address.
-    pub(crate) async fn proxy(&self, port: u16, target: u16, to: Who) -> Result<Proxy> {
+    pub(crate) async fn proxy(&self, target: u16, to: Who) -> Result<Proxy> {
+        let port = free_port().await?;
         let links = self.clone();
         let target = loopback(target);
         Proxy::start(port, target, move |client_port| {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use loadtest_engines::readyz;
+use loadtest_testbed::{Port, http};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
@@ -29,7 +29,8 @@ pub(crate) fn start(scorers: &[Scorer], findings: &Findings) -> anyhow::Result<J
     let mut ready = Vec::new();
     for scorer in scorers {
         let (sender, receiver) = watch::channel(true);
-        tasks.spawn(probe(scorer.http, sender));
+        let url = scorer.member.server.url(Port::Http) + "/readyz";
+        tasks.spawn(probe(url, sender));
         ready.push(receiver);
     }
     for offset in 0..CALLERS {
@@ -45,9 +46,9 @@ pub(crate) fn start(scorers: &[Scorer], findings: &Findings) -> anyhow::Result<J
     Ok(tasks)
 }
 
-async fn probe(port: u16, ready: watch::Sender<bool>) {
+async fn probe(url: String, ready: watch::Sender<bool>) {
     loop {
-        ready.send_replace(readyz(port).await.is_ok());
+        ready.send_replace(http::get(&url).await.is_ok());
         tokio::time::sleep(PROBE_PAUSE).await;
     }
 }

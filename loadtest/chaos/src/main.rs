@@ -17,7 +17,6 @@
 //! With Raft, four writers also append through the Store API. Every connection to a node goes through
 //! a proxy that can hold, cut or delay it.
 
-mod certificates;
 mod chains;
 mod checker;
 mod churn;
@@ -42,7 +41,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Parser, ValueEnum};
-use loadtest_engines::until_interrupted;
+use loadtest_testbed::until_interrupted;
 
 use crate::scenario::Scenario;
 

@@ -55,7 +55,7 @@ pub(crate) enum Scenario {
     NewAddresses,
     /// Two of three store nodes are lost for good.
     OneSurvivor,
-    /// The store's authority and certificates are replaced under load. Needs openssl.
+    /// The store's authority and certificates are replaced under load.
     NewCertificates,
     /// Engines' packets are dropped, those of replays too.
     SilentEngines,

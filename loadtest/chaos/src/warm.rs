@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use loadtest_engines::{Cache, Engine, Population, Ports, Prompt, free_ports};
+use loadtest_engines::{Cache, Engine, Population, Ports, Prompt};
+use loadtest_testbed::{free_ports, retry, retry_promptly};
 use proto_api::v1::{EndpointInfo, Trust};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::client::{Client, matched};
 use crate::findings::Findings;
 use crate::fleet::ENGINES;
-use crate::member::wait_for;
 
 pub(crate) const MODEL: &str = "chaos-warm";
 
@@ -104,7 +104,7 @@ impl WarmEngine {
     /// Ghosts stay until there are enough for a sweep. So once all predictions are right, an outage adds more.
     pub(crate) async fn heal(&mut self, limit: Duration, findings: &Findings) {
         let began = Instant::now();
-        let healed = wait_for(limit, async || {
+        let healed = retry_promptly(limit, async || {
             for _ in 0..TURNOVER_PROMPTS {
                 self.serve(0.0).await?;
                 sleep(PAUSE).await;
@@ -147,7 +147,7 @@ impl WarmEngine {
     /// Returns the number of ghosts. The error is a difference that may still heal.
     async fn compare(&self, scorer: &mut Client, limit: Duration) -> Result<u64> {
         let sent = self.engine.sequence();
-        let listed = wait_for(limit, async || {
+        let listed = retry(limit, async || {
             let listed = listing(scorer).await?;
             let seen = listed.next_sequence;
             ensure!(seen == sent, "the index is at {seen}, the engine at {sent}");

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use loadtest_testbed::{LIMIT, Signal, retry};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::sync::{Mutex, RwLock, watch};
@@ -18,7 +19,6 @@ use crate::compare::compare;
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::Incarnations;
-use crate::member::{READY_LIMIT, wait_for};
 use crate::warm::WarmEngine;
 use crate::writer::{LastAck, Writer};
 use crate::{Backend, Settings};
@@ -81,7 +81,7 @@ impl World {
     async fn wait_for_anchor(&self) -> Result<()> {
         for (index, scorer) in self.cluster.scorers.iter().enumerate() {
             let mut client = Client::new(scorer.grpc)?;
-            wait_for(READY_LIMIT, async || match client.anchor_blocks().await {
+            retry(LIMIT, async || match client.anchor_blocks().await {
                 Ok(ANCHOR_BLOCKS) => Ok(()),
                 held => bail!("scorer {index} says {held:?} of the anchor's prompt"),
             })
@@ -148,11 +148,11 @@ impl World {
         self.step("recover");
         self.cluster.links.heal();
         for member in self.cluster.members() {
-            member.signal("CONT").await?;
-            member.start()?;
+            member.signal(Signal::CONT)?;
+            member.spawn()?;
         }
         for member in self.cluster.members() {
-            member.ready().await?;
+            member.server.ready().await?;
         }
         Ok(())
     }
@@ -181,7 +181,8 @@ impl World {
     /// A process that has exited by itself is a violation.
     pub(crate) fn check_exits(&mut self) {
         for member in self.cluster.members() {
-            if let Some((status, log)) = member.ended_by_itself() {
+            if let Some(status) = member.server.take_exit() {
+                let log = member.server.log_end();
                 let what = format!("{} ended with {status}{log}", member.who);
                 self.findings.violation("exit", what);
             }

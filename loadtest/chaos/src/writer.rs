@@ -8,16 +8,16 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use loadtest_testbed::{Certificates, grpc};
 use parking_lot::Mutex;
 use proto_api::AppendRequest;
 use proto_api::v1::AppendResponse;
 use proto_api::v1::store_client::StoreClient;
 use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::certificates::{Certificates, endpoint};
 use crate::chains::AppendedChains;
 use crate::findings::Findings;
 
@@ -159,7 +159,7 @@ impl Writer {
         let client = match connections.open.entry(connections.target.clone()) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(vacant) => {
-                let endpoint = endpoint(vacant.key(), self.certificates.as_ref());
+                let endpoint = self.endpoint(vacant.key());
                 let endpoint = endpoint.map_err(|error| Status::internal(error.to_string()))?;
                 let channel = endpoint.connect_timeout(ATTEMPT_LIMIT).connect_lazy();
                 vacant.insert(StoreClient::new(channel))
@@ -168,6 +168,10 @@ impl Writer {
         let mut request = Request::new(request.clone());
         request.set_timeout(ATTEMPT_LIMIT);
         Ok(client.append(request).await?.into_inner())
+    }
+
+    fn endpoint(&self, address: &str) -> anyhow::Result<Endpoint> {
+        grpc::store_endpoint(address.parse()?, self.certificates.as_ref())
     }
 
     /// Follows the leader hint if it names another node. Otherwise takes the next node.

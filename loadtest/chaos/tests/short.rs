@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 
-use loadtest_engines::kvatlas_for_tests;
+use loadtest_testbed::kvatlas_for_tests;
 
 fn kvatlas() -> &'static PathBuf {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use loadtest_testbed::{Port, grpc, retry};
 use proto_api::v1::store_admin_client::StoreAdminClient;
 use proto_api::v1::{StoreNode as NodeStatus, StoreRole, StoreStatusRequest};
 use tonic::Request;
 
 use super::{Cluster, StoreNode};
-use crate::certificates::endpoint;
-use crate::member::wait_for;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
@@ -21,7 +20,7 @@ const MAX_LAG: u64 = 100;
 impl Cluster {
     /// Of the nodes that claim to lead, the one with the newest term.
     pub(crate) async fn leader(&self) -> Result<u64> {
-        wait_for(LEADER_LIMIT, async || {
+        retry(LEADER_LIMIT, async || {
             let statuses = self.statuses().await;
             let leads = |node: &&NodeStatus| node.role() == StoreRole::Leader;
             let leader = statuses.iter().filter(leads).max_by_key(|node| node.term);
@@ -33,7 +32,10 @@ impl Cluster {
     /// A running follower. `choice` selects among several.
     pub(crate) async fn follower(&self, choice: usize) -> Result<u64> {
         let leader = self.leader().await?;
-        let running = self.nodes.iter().filter(|node| node.member.is_up());
+        let running = self
+            .nodes
+            .iter()
+            .filter(|node| node.member.server.is_running());
         let others: Vec<_> = running.filter(|node| node.id != leader).collect();
         let chosen = others.get(choice % others.len().max(1));
         Ok(chosen.context("no follower runs")?.id)
@@ -42,8 +44,12 @@ impl Cluster {
     /// Waits until every running node is ready and within [`MAX_LAG`] of the others. Appends may go
     /// on meanwhile.
     pub(crate) async fn caught_up(&self, limit: Duration) -> Result<()> {
-        wait_for(limit, async || {
-            let running = self.nodes.iter().filter(|node| node.member.is_up()).count();
+        retry(limit, async || {
+            let running = self
+                .nodes
+                .iter()
+                .filter(|node| node.member.server.is_running())
+                .count();
             let statuses = self.statuses().await;
             let furthest = statuses.iter().filter_map(|node| node.applied).max();
             let near = |node: &NodeStatus| {
@@ -60,7 +66,7 @@ impl Cluster {
 
     /// Waits until all nodes have applied the same, whole log. Appends must be paused.
     pub(crate) async fn in_sync(&self, limit: Duration) -> Result<()> {
-        wait_for(limit, async || {
+        retry(limit, async || {
             let statuses = self.statuses().await;
             let last = statuses.first().and_then(|node| node.last_log);
             let in_sync = |node: &NodeStatus| node.applied == last && node.last_log == last;
@@ -101,7 +107,7 @@ impl Cluster {
     /// Makes a joined node a voter, once it has caught up.
     pub(super) async fn promote(&self, id: u64) -> Result<()> {
         let promote = ["promote", &id.to_string()];
-        wait_for(LEADER_LIMIT, async || {
+        retry(LEADER_LIMIT, async || {
             let leader = self.leader().await?;
             self.administer(leader, &promote).await
         })
@@ -111,7 +117,11 @@ impl Cluster {
     /// The status of every node that answers.
     async fn statuses(&self) -> Vec<NodeStatus> {
         let mut statuses = Vec::new();
-        for node in self.nodes.iter().filter(|node| node.member.is_up()) {
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| node.member.server.is_running())
+        {
             if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_LIMIT, self.status_of(node)).await {
                 statuses.push(answer);
             }
@@ -120,8 +130,8 @@ impl Cluster {
     }
 
     async fn status_of(&self, node: &StoreNode) -> Result<NodeStatus> {
-        let address = format!("127.0.0.1:{}", node.grpc);
-        let endpoint = endpoint(&address, self.certificates.as_ref())?;
+        let address = node.member.server.address(Port::Listen);
+        let endpoint = grpc::store_endpoint(address, self.certificates.as_ref())?;
         let mut client = StoreAdminClient::new(endpoint.connect().await?);
         let mut request = Request::new(StoreStatusRequest {});
         request.set_timeout(ANSWER_LIMIT);

@@ -1,17 +1,18 @@
 //! Store nodes: three of kvatlas, or one Redis.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 
-use anyhow::{Context, Result};
-use loadtest_engines::{Program, Proxy, free_ports, loopback, wait_for_port};
-use serde_json::{Map, Value, json};
+use anyhow::{Context, Result, ensure};
+use loadtest_engines::Proxy;
+use loadtest_testbed::{LIMIT, Port, Server, bootstrap, retry};
+use serde_json::json;
 use tokio::process::Command;
 
 use super::Cluster;
 use crate::Backend;
 use crate::links::Who;
-use crate::member::{Member, Probe, READY_LIMIT, succeeded};
+use crate::member::Member;
 use crate::scenario::Scenario;
 
 const NODES: u64 = 3;
@@ -22,45 +23,47 @@ const LOG_BYTES: &str = "1MiB";
 /// The size of the disks of `disk-full`.
 pub(super) const DISK_MIB: u32 = 64;
 
-/// Addresses by node id.
-type Peers = Map<String, Value>;
-
 /// One node and the proxy in front of it.
 pub(crate) struct StoreNode {
     pub(crate) id: u64,
     pub(crate) member: Member,
-    /// The port behind the proxy.
-    pub(crate) grpc: u16,
-    http: u16,
     pub(crate) proxy: Proxy,
     pub(crate) data: PathBuf,
     /// The file system that the data is on, if it has its own.
     _disk: Option<Tmpfs>,
 }
 
+impl StoreNode {
+    /// The port behind the proxy.
+    pub(super) fn port(&self) -> u16 {
+        self.member.server.address(Port::Listen).port()
+    }
+}
+
 impl Cluster {
     pub(super) async fn prepare_raft(&mut self) -> Result<()> {
-        let mut ports = Vec::new();
         for id in 1..=NODES {
-            ports.push((id, free_ports::<3>().await?));
-        }
-        let peer = |(id, [proxy, ..]): &(u64, [u16; 3])| (id.to_string(), json!(loopback(*proxy)));
-        let peers = ports.iter().map(peer).collect();
-        for (id, ports) in ports {
-            let node = self.raft_node(id, ports, &peers).await?;
+            let node = self.raft_node(id).await?;
             self.nodes.push(node);
+        }
+
+        let settings = bootstrap(self.nodes.iter().map(|node| &node.member.server));
+        for node in &mut self.nodes {
+            node.member.server.set(settings.clone());
         }
         Ok(())
     }
 
     /// Gives a stopped node another address.
     pub(crate) async fn relocate(&mut self, id: u64) -> Result<()> {
-        let [port] = free_ports().await?;
+        let links = self.links.clone();
         let node = self.node(id)?;
-        let (grpc, http) = (node.grpc, node.http);
-        self.node(id)?.proxy = self.links.proxy(port, grpc, Who::Node(id)).await?;
-        // Overwrites the file that the node's member is started with.
-        self.node_program(id, [port, grpc, http], &Map::new())?;
+        node.proxy = links.proxy(node.port(), Who::Node(id)).await?;
+
+        let store = &mut node.member.server.settings["store"];
+        store["advertise"] = json!(node.proxy.address());
+        store["peers"] = json!({});
+        store["bootstrap"] = json!(false);
         Ok(())
     }
 
@@ -69,77 +72,62 @@ impl Cluster {
         let last = self.nodes.iter().map(|node| node.id).max();
         let id = last.context("no nodes")? + 1;
         self.nodes.retain(|node| node.id != lost);
-        let mut node = self.raft_node(id, free_ports().await?, &Map::new()).await?;
+        let mut node = self.raft_node(id).await?;
         let named = format!("{id}={}", node.proxy.address());
-        node.member.start()?;
-        wait_for_port(node.http, READY_LIMIT).await?;
+        node.member.spawn()?;
+        retry(LIMIT, async || node.member.server.get("/healthz").await).await?;
         self.nodes.push(node);
         self.administer(at, &["join", "--node", &named]).await?;
         self.promote(id).await
     }
 
-    async fn raft_node(&self, id: u64, ports: [u16; 3], peers: &Peers) -> Result<StoreNode> {
-        let ([proxy, grpc, http], who) = (ports, Who::Node(id));
-        let folder = self.dir.join(format!("node-{id}"));
-        std::fs::create_dir_all(&folder)?;
-        let program = self.node_program(id, ports, peers)?;
-        let small = self.settings.scenario == Scenario::DiskFull;
-        Ok(StoreNode {
-            id,
-            member: Member::new(who, program, Probe::Http(http), &self.links),
-            grpc,
-            http,
-            proxy: self.links.proxy(proxy, grpc, who).await?,
-            data: folder.join("data"),
-            _disk: small.then(|| Tmpfs::mount(&folder, DISK_MIB)).transpose()?,
-        })
-    }
+    /// A node that waits to be joined.
+    async fn raft_node(&self, id: u64) -> Result<StoreNode> {
+        let mut server = self.bed.raft_node(id).await?;
+        self.fake_clock(&mut server)?;
+        let disk = server.data();
+        std::fs::create_dir_all(&disk)?;
 
-    /// With peers the node bootstraps a cluster. Without, it waits to be joined.
-    fn node_program(&self, id: u64, ports: [u16; 3], peers: &Peers) -> Result<Program> {
-        let ([proxy, grpc, http], name) = (ports.map(loopback), format!("node-{id}"));
+        let mut node = self.behind_proxy(id, server, disk.join("data")).await?;
+        if self.settings.scenario == Scenario::DiskFull {
+            node._disk = Some(Tmpfs::mount(&disk, DISK_MIB)?);
+        }
+
         let log_bytes = self.settings.log_entries.map_or(LOG_BYTES, |_| "64GiB");
-        let store = json!({
-            "node_id": id,
-            "listen": grpc,
-            "http": http,
-            "advertise": proxy,
-            "data": self.dir.join(&name).join("data"),
-            "peers": peers,
-            "bootstrap": !peers.is_empty(),
+        node.member.server.set(json!({"store": {
+            "advertise": node.proxy.address(),
+            "data": node.data,
             "raft": {"log_bytes": log_bytes},
-        });
-        self.program(&name, "store", json!({"store": store}))
+        }}));
+        Ok(node)
     }
 
     pub(super) async fn prepare_redis(&mut self) -> Result<()> {
-        let [proxy, port] = free_ports().await?;
-        let who = Who::Node(1);
-        let proxy = self.links.proxy(proxy, port, who).await?;
-        let data = self.dir.join("redis.data");
-        std::fs::create_dir_all(&data)?;
         let sync = if self.settings.backend == Backend::Redis {
-            "always"
+            "appendfsync always"
         } else {
-            "everysec"
+            "appendfsync everysec"
         };
-        let args = format!(
-            "--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync {sync} \
-             --maxmemory-policy noeviction"
-        );
-        let args = args.split(' ').map(str::to_owned);
-        let args = args.chain(["--save", "", "--dir", &data.to_string_lossy()].map(str::to_owned));
-        let program = Program::new(&self.settings.redis_server, &self.dir, "redis", args);
-        self.nodes.push(StoreNode {
-            id: 1,
-            member: Member::new(who, program, Probe::Port(port), &self.links),
-            grpc: port,
-            http: port,
-            proxy,
+        let lines = ["appendonly yes", sync, "maxmemory-policy noeviction"];
+        let server = self.bed.redis("redis", &lines).await?;
+
+        let data = server.data();
+        let node = self.behind_proxy(1, server, data).await?;
+        self.nodes.push(node);
+        Ok(())
+    }
+
+    async fn behind_proxy(&self, id: u64, server: Server, data: PathBuf) -> Result<StoreNode> {
+        let who = Who::Node(id);
+        let port = server.address(Port::Listen).port();
+
+        Ok(StoreNode {
+            id,
+            member: Member::new(who, server, &self.links),
+            proxy: self.links.proxy(port, who).await?,
             data,
             _disk: None,
-        });
-        Ok(())
+        })
     }
 
     pub(crate) fn node_ids(&self) -> Vec<u64> {
@@ -195,4 +183,11 @@ impl Drop for Tmpfs {
         let mut umount = std::process::Command::new("umount");
         let _ = umount.arg("-l").arg(&self.0).stderr(Stdio::null()).status();
     }
+}
+
+/// The error has the command's standard error.
+fn succeeded(output: &Output, command: &str) -> Result<()> {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command}: {}", stderr.trim());
+    Ok(())
 }

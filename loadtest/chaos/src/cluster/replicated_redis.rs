@@ -8,15 +8,15 @@
 //! | 4 | | the replica of 1 |
 
 use anyhow::{Result, ensure};
-use loadtest_engines::{Program, free_port, loopback};
+use loadtest_testbed::{LIMIT, Port, free_port, loopback, retry};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::Cluster;
+use super::{Cluster, StoreNode};
 use crate::Backend;
 use crate::links::Who;
-use crate::member::{Member, Probe, READY_LIMIT, wait_for};
+use crate::member::Member;
 
 /// How long Redis waits for a silent master before it fails over.
 const DOWN_AFTER_MS: u32 = 3000;
@@ -48,7 +48,7 @@ impl RedisProcess {
 
     /// Repeats the command until its answer contains `expected`.
     pub(crate) async fn until(&self, command: &str, expected: &str) -> Result<String> {
-        wait_for(READY_LIMIT, async || self.ask(command, expected).await).await
+        retry(LIMIT, async || self.ask(command, expected).await).await
     }
 }
 
@@ -66,7 +66,7 @@ async fn ask_redis(port: u16, command: &str) -> Result<String> {
 impl Cluster {
     /// From the first server that has the index.
     pub(super) async fn rules_in_redis(&self) -> Option<u32> {
-        let alone = self.nodes.iter().map(|node| node.grpc);
+        let alone = self.nodes.iter().map(StoreNode::port);
         for port in alone.chain(self.redis.iter().map(|process| process.port)) {
             // The value follows its length, and begins with the version.
             if let Ok(answer) = ask_redis(port, "HGET {kvatlas}:meta configuration").await
@@ -107,20 +107,20 @@ impl Cluster {
 
     /// Writes the configuration, which ends with `lines`. Returns the port.
     async fn add_redis(&mut self, who: Who, machine: u64, lines: &str) -> Result<u16> {
-        let (port, bus) = (free_port().await?, free_port().await?);
+        let bus = free_port().await?;
         let name = who.to_string().replace(' ', "-");
-        let folder = self.dir.join(&name);
-        std::fs::create_dir_all(&folder)?;
-        let file = folder.join("redis.conf");
-        let text = format!(
-            "port {port}\ncluster-port {bus}\nbind 127.0.0.1\ndir {folder:?}\nsave \"\"\n\
-             repl-diskless-sync-delay 0\n{lines}\n"
-        );
-        std::fs::write(&file, text)?;
-        let mut args = vec![file.display().to_string()];
-        args.extend(matches!(who, Who::Sentinel(_)).then(|| "--sentinel".to_owned()));
-        let program = Program::new(&self.settings.redis_server, &self.dir, &name, args);
-        let member = Member::new(who, program, Probe::Port(port), &self.links);
+        let lines = [
+            &format!("cluster-port {bus}"),
+            "repl-diskless-sync-delay 0",
+            lines,
+        ];
+        let mut server = self.bed.redis(&name, &lines).await?;
+        if matches!(who, Who::Sentinel(_)) {
+            server.args(["--sentinel"]);
+        }
+
+        let port = server.address(Port::Listen).port();
+        let member = Member::new(who, server, &self.links);
         self.redis.push(RedisProcess {
             member,
             machine,
@@ -148,7 +148,7 @@ impl Cluster {
     /// On return Redis is able to fail over.
     pub(super) async fn start_replicated_redis(&mut self) -> Result<()> {
         for process in &mut self.redis {
-            process.member.start_ready().await?;
+            process.member.start().await?;
         }
         if self.settings.backend == Backend::RedisCluster {
             return self.form_redis_cluster().await;

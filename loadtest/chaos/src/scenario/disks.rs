@@ -41,11 +41,11 @@ pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()>
         let (node, lost) = (world.cluster.node(id)?, Instant::now());
         node.member.kill().await?;
         fs::remove_dir_all(&node.data)?;
-        node.member.start()?;
+        node.member.spawn()?;
         while !world.cluster.serves_as_voter(id).await {
             world.check_exits();
             let (runs, limit) = (
-                world.cluster.node(id)?.member.is_up(),
+                world.cluster.node(id)?.member.server.is_running(),
                 settings.settle_limit,
             );
             ensure!(runs, "node {id} has ended");
@@ -93,7 +93,7 @@ pub(super) async fn disk_full(world: &mut World, dice: &mut Dice) -> Result<()> 
         fillers.push(cluster.node(*id)?.data.with_file_name("filler"));
     }
     if fillers.is_empty() {
-        fillers.push(cluster.dir.join("disk/filler"));
+        fillers.push(cluster.bed.folder().join("disk/filler"));
     }
     world.step(format!("fill the disks of nodes {victims:?}"));
     for filler in &fillers {
@@ -108,11 +108,11 @@ pub(super) async fn disk_full(world: &mut World, dice: &mut Dice) -> Result<()> 
     for id in victims {
         // A node may have exited or have waited. Both are correct.
         let member = &mut world.cluster.node(id)?.member;
-        if member.ended_by_itself().is_some() {
+        if member.server.take_exit().is_some() {
             world.findings.count("nodes_stopped_by_disk", 1);
         }
         member.kill().await?;
-        member.start()?;
+        member.spawn()?;
     }
     Ok(())
 }
@@ -141,8 +141,8 @@ pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<(
     let damage = damage(&node.data, dice)?;
     world.step(format!("start node {victim} with {damage}"));
     let node = world.cluster.node(victim)?;
-    node.member.start()?;
-    match node.member.wait_for_end(REFUSAL_LIMIT).await {
+    node.member.spawn()?;
+    match node.member.server.wait_for_exit(REFUSAL_LIMIT).await {
         Ok(status) if status.success() => {
             let what = format!("node {victim} with {damage} ended as if all were well");
             world.findings.violation("damage", what);

@@ -2,12 +2,12 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use loadtest_engines::Engine;
+use loadtest_testbed::{Signal, retry_promptly};
 use tokio::time::Instant;
 
 use super::Dice;
 use crate::Backend;
 use crate::client::Client;
-use crate::member::wait_for;
 use crate::world::World;
 
 /// The master's machine goes silent, and stays so until the scorers have been compared.
@@ -15,7 +15,7 @@ pub(super) async fn silent_master(world: &mut World, dice: &mut Dice) -> Result<
     world.findings.set_tail_lost();
     world.step("silence the master's machine");
     for process in world.cluster.redis.iter().filter(|it| it.machine == 1) {
-        process.member.signal("STOP").await?;
+        process.member.signal(Signal::STOP)?;
     }
     events_resume(world).await?;
     dice.wait(200..1000).await;
@@ -48,7 +48,7 @@ pub(super) async fn planned_failover(world: &mut World, dice: &mut Dice) -> Resu
 async fn events_resume(world: &World) -> Result<()> {
     let limit = world.cluster.settings.settle_limit;
     world.step("wait for another master");
-    let master = wait_for(limit, async || {
+    let master = retry_promptly(limit, async || {
         for process in &world.cluster.redis {
             let candidate = process.machine != 1 && !process.is_sentinel();
             // The other masters of a cluster have no keys.
@@ -69,7 +69,7 @@ async fn events_resume(world: &World) -> Result<()> {
     let address = Engine::address_of(0);
     let version = format!("HGET {{kvatlas}}:headers:default/{address} v");
     let before = master.until(&version, "$").await?;
-    wait_for(limit, async || {
+    retry_promptly(limit, async || {
         ensure!(master.ask(&version, "$").await? != before, "no append");
         Ok(())
     })
@@ -79,7 +79,7 @@ async fn events_resume(world: &World) -> Result<()> {
     world.step("wait for events");
     for scorer in &world.cluster.scorers {
         let mut client = Client::new(scorer.grpc)?;
-        wait_for(limit, async || {
+        retry_promptly(limit, async || {
             let (listed, _) = client.endpoints().await?;
             let row = listed.iter().find(|row| row.address == address);
             ensure!(

@@ -26,7 +26,7 @@ pub(super) async fn leader_kill(world: &mut World, dice: &mut Dice) -> Result<()
     world.writes_resume(killed).await;
     dice.wait(0..300).await;
     world.step(format!("start node {leader}"));
-    world.cluster.node(leader)?.member.start_ready().await
+    world.cluster.node(leader)?.member.start().await
 }
 
 /// SIGKILL of all nodes at once.
@@ -40,10 +40,10 @@ pub(super) async fn power_loss(world: &mut World, dice: &mut Dice) -> Result<()>
     dice.wait(0..500).await;
     world.step("start all nodes");
     for node in &mut world.cluster.nodes {
-        node.member.start()?;
+        node.member.spawn()?;
     }
     for node in &mut world.cluster.nodes {
-        node.member.ready().await?;
+        node.member.server.ready().await?;
     }
     if world.backend() == Backend::Raft {
         world.writes_resume(killed).await;

@@ -5,6 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use loadtest_testbed::Certificates;
 
 use super::Dice;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
@@ -31,7 +32,7 @@ pub(super) async fn new_addresses(world: &mut World, dice: &mut Dice) -> Result<
         world.step(format!("node {id} gets another address"));
         world.cluster.node(id)?.member.terminate().await?;
         world.cluster.relocate(id).await?;
-        world.cluster.node(id)?.member.start_ready().await?;
+        world.cluster.node(id)?.member.start().await?;
         world.cluster.caught_up(CATCH_UP_LIMIT).await?;
         dice.wait(100..500).await;
     }
@@ -60,10 +61,10 @@ pub(super) async fn one_survivor(world: &mut World, dice: &mut Dice) -> Result<(
     let old = node.data.with_extension("old");
     fs::rename(&node.data, &old)?;
     let from = old.display().to_string();
-    let config = node.member.program.args[2].clone();
+    let config = node.member.server.settings_file().display().to_string();
     let recover = ["recover", "--from", &from, "--config", &config];
     world.cluster.store_command(&recover).await?;
-    world.cluster.node(survivor)?.member.start_ready().await?;
+    world.cluster.node(survivor)?.member.start().await?;
     for lost in nodes {
         world.step(format!("replace node {lost}"));
         world.cluster.replace(lost, survivor).await?;
@@ -77,7 +78,7 @@ pub(super) async fn new_certificates(world: &mut World, dice: &mut Dice) -> Resu
     let certificates = world.cluster.certificates.clone().context("no TLS")?;
     certificates.trust_new_authority()?;
     tokio::time::sleep(RELOAD).await;
-    certificates.renew()?;
+    certificates.issue(Certificates::NODE)?;
     tokio::time::sleep(RELOAD).await;
     certificates.distrust_older()?;
     tokio::time::sleep(RELOAD).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use loadtest_engines::Quality;
+use loadtest_testbed::Signal;
 use tokio::time::Instant;
 
 use super::{Dice, nodes};
@@ -28,7 +29,7 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
         let leader = world.cluster.leader().await?;
         world.step(format!("freeze the leader, node {leader}"));
         let began = Instant::now();
-        world.cluster.node(leader)?.member.signal("STOP").await?;
+        world.cluster.node(leader)?.member.signal(Signal::STOP)?;
         if !world.writes_resume(began).await {
             break;
         }
@@ -42,7 +43,7 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
 async fn freeze_any(world: &mut World, dice: &mut Dice) -> Result<()> {
     let chosen = any_member(world, dice)?;
     world.step(format!("freeze {chosen}"));
-    world.cluster.member(chosen)?.signal("STOP").await?;
+    world.cluster.member(chosen)?.signal(Signal::STOP)?;
     dice.wait(500..3000).await;
     thaw(world).await?;
     dice.wait(100..500).await;
@@ -64,7 +65,7 @@ async fn restart_engine(world: &World, number: usize, downtime: Duration) -> Res
 async fn thaw(world: &mut World) -> Result<()> {
     world.step("thaw");
     for member in world.cluster.members() {
-        member.signal("CONT").await?;
+        member.signal(Signal::CONT)?;
     }
     Ok(())
 }
@@ -87,7 +88,7 @@ pub(super) async fn clock_jump(world: &mut World, dice: &mut Dice) -> Result<()>
     world.step(format!("restart {chosen}"));
     let member = world.cluster.member(chosen)?;
     member.kill().await?;
-    member.start_ready().await
+    member.start().await
 }
 
 /// SIGTERM and a new start for every process, under load.
@@ -137,9 +138,9 @@ pub(super) async fn restart_each(
         world.step(format!("start {who}"));
         let member = world.cluster.member(who)?;
         if let Some(binary) = binary {
-            binary.clone_into(&mut member.program.binary);
+            binary.clone_into(&mut member.server.program.binary);
         }
-        member.start_ready().await?;
+        member.start().await?;
         if matches!(who, Who::Node(_)) {
             world.cluster.caught_up(CATCH_UP_LIMIT).await?;
         }
@@ -158,9 +159,9 @@ pub(super) async fn active_active(world: &mut World, dice: &mut Dice) -> Result<
         restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..200)).await?;
         dice.wait(100..400).await;
         world.step(format!("start ingestor {chosen}"));
-        world.cluster.ingestors[chosen].start()?;
+        world.cluster.ingestors[chosen].spawn()?;
         if dice.coin() {
-            world.cluster.ingestors[chosen].ready().await?;
+            world.cluster.ingestors[chosen].server.ready().await?;
         }
         dice.wait(100..400).await;
     }
@@ -176,7 +177,7 @@ pub(super) async fn cold_start(world: &mut World, dice: &mut Dice) -> Result<()>
     restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..100)).await?;
     world.step(format!("start scorer {chosen}"));
     let scorer = &mut world.cluster.scorers[chosen];
-    scorer.member.start_ready().await?;
+    scorer.member.start().await?;
     let port = scorer.grpc;
     if world.backend() != Backend::Standalone {
         let held = Client::new(port)?.anchor_blocks().await;
@@ -216,7 +217,7 @@ pub(super) async fn store_lost(world: &mut World, dice: &mut Dice) -> Result<()>
     dice.wait(0..300).await;
     world.step("start Redis with nothing");
     let node = world.cluster.nodes.first_mut().context("no Redis")?;
-    node.member.start_ready().await?;
+    node.member.start().await?;
     // Ingestors notice that the store lost an engine only with that engine's next message.
     world.fleet.publish_everywhere().await?;
     dice.wait(500..1000).await;
@@ -240,7 +241,7 @@ pub(super) async fn silent_engines(world: &mut World, dice: &mut Dice) -> Result
         if dice.coin() {
             let member = world.cluster.member(ingestor)?;
             member.kill().await?;
-            member.start()?;
+            member.spawn()?;
         }
         dice.wait(500..3000).await;
         world.step("heal");
@@ -272,7 +273,7 @@ pub(super) async fn mixed(world: &mut World, dice: &mut Dice) -> Result<()> {
 /// Kills a random process. It stays down until the run's recovery.
 async fn kill_any(world: &mut World, dice: &mut Dice) -> Result<()> {
     let members = world.cluster.members();
-    let up = members.filter(|member| member.is_up());
+    let up = members.filter(|member| member.server.is_running());
     let up: Vec<_> = up.map(|member| member.who).collect();
     if let Some(chosen) = up.get(dice.below(up.len().max(1))) {
         world.step(format!("kill {chosen}, for now"));

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use loadtest_engines::kvatlas_for_tests;
+use loadtest_testbed::kvatlas_for_tests;
 
 const ENGINE_SIM: &str = env!("CARGO_BIN_EXE_loadtest-engine-sim");
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/python");
